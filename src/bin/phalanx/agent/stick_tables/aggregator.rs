@@ -1,0 +1,197 @@
+//! Connects the sessions, the local tables and the replicas. Bytes, records and time go in; bytes and records come out.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use phalanx::NodeId;
+
+use super::{
+    codec::{EntryUpdate, PeerFault},
+    layout::{Millis, TableLayout},
+    local::LocalTable,
+    queue::HEAD_START,
+    records::{CLOCK_KEY, CLOCK_RENEWAL, ClockReading, EntryPage, StickRecord},
+    replicas::TableReplicas,
+    session::{PeerSession, SessionEvent, TABLES_MAX},
+};
+
+/// The time for which a disconnected HAProxy's entries count. It redials within about two seconds.
+const RECONNECT: Millis = 3_000;
+/// Two processes that share a name for longer than this are not the old and the new one of a reload.
+const OVERLAP_MAX: Millis = 10_000;
+
+pub(super) struct Aggregator {
+    node: NodeId,
+    run: u64,
+    max_keys: usize,
+    /// By an id that rises with each connection.
+    sessions: BTreeMap<u64, PeerSession>,
+    /// By the names of HAProxy and table, which survive a reload.
+    tables: BTreeMap<(String, String), Shared>,
+    replicas: TableReplicas,
+    next_clock: Millis,
+}
+
+/// A local table and the sessions that feed it.
+struct Shared {
+    table: LocalTable,
+    sessions: BTreeSet<u64>,
+    /// The time of the last change to `sessions`, until its consequence is drawn.
+    changed: Option<Millis>,
+    was_full: bool,
+}
+
+impl Aggregator {
+    pub(super) fn new(node: NodeId, run: u64, max_keys: usize) -> Self {
+        let (sessions, tables, replicas) =
+            (BTreeMap::new(), BTreeMap::new(), TableReplicas::new(node.clone()));
+        Self { node, run, max_keys, sessions, tables, replicas, next_clock: Millis::MIN }
+    }
+
+    /// Consumes bytes from a connection. After an error the connection must be closed.
+    pub(super) fn receive(&mut self, id: u64, bytes: &[u8], now: Millis) -> Result<(), PeerFault> {
+        let (session, mut is_resynced) = (self.sessions.entry(id).or_default(), false);
+        session.receive(bytes, &self.replicas, now, |balancer, event| {
+            match event {
+                SessionEvent::Defined(layout) => {
+                    let names = (balancer.into(), layout.name.clone());
+                    if self.tables.len() == TABLES_MAX && !self.tables.contains_key(&names) {
+                        return Err(PeerFault::TooManyTables);
+                    }
+                    let shared =
+                        self.tables.entry(names).or_insert_with(|| Shared::new(layout, self.max_keys));
+                    shared.attach(id, layout, now);
+                }
+                SessionEvent::Updated(layout, update) => {
+                    let feeds = |shared: &&mut Shared| {
+                        shared.table.layout() == layout && shared.sessions.contains(&id)
+                    };
+                    if let Some(shared) = self.tables.values_mut().find(feeds) {
+                        shared.update(id, update, now);
+                    }
+                }
+                SessionEvent::Resynced => is_resynced = true,
+            }
+            Ok(())
+        })?;
+        if is_resynced {
+            for shared in self.tables.values_mut().filter(|shared| shared.sessions.contains(&id)) {
+                shared.table.drop_before(id, now);
+            }
+            report_tables(session);
+        }
+        Ok(())
+    }
+
+    /// Returns the next bytes for a connection; none if nothing is due.
+    pub(super) fn transmit(&mut self, id: u64, now: Millis) -> Vec<u8> {
+        self.sessions.get_mut(&id).map(|session| session.transmit(&self.replicas, now)).unwrap_or_default()
+    }
+
+    pub(super) fn close(&mut self, id: u64, now: Millis) {
+        self.sessions.remove(&id);
+        for shared in self.tables.values_mut() {
+            if shared.sessions.remove(&id) {
+                shared.changed = Some(now);
+            }
+        }
+    }
+
+    /// Applies a record from the cluster, or its removal. This node's own are known already, or of an earlier run.
+    pub(super) fn apply(&mut self, node: NodeId, key: String, record: Option<StickRecord>, now: Millis) {
+        if node != self.node {
+            self.replicate(node, key, record, now);
+        }
+    }
+
+    /// Advances time, and returns the records to write (`Some`) and to remove (`None`), by key.
+    pub(super) fn tick(
+        &mut self,
+        is_member: impl Fn(&NodeId) -> bool,
+        now: Millis,
+    ) -> Vec<(String, Option<StickRecord>)> {
+        let records = self.flush(now);
+        for (key, record) in records.iter().cloned() {
+            self.replicate(self.node.clone(), key, record, now);
+        }
+        self.replicas.tick(is_member, now, |table, key| {
+            self.sessions.values_mut().for_each(|session| session.queue(table, key, now));
+        });
+        records
+    }
+
+    fn flush(&mut self, now: Millis) -> Vec<(String, Option<StickRecord>)> {
+        let (written, mut records) = (ClockReading { run: self.run, time: now }, Vec::new());
+        if !self.tables.is_empty() && self.next_clock <= now {
+            self.next_clock = now + CLOCK_RENEWAL;
+            records.push((CLOCK_KEY.into(), Some(StickRecord::Clock(written))));
+        }
+        for ((balancer, name), shared) in &mut self.tables {
+            shared.review_sessions(balancer, now);
+            for (number, entries) in shared.table.flush(now) {
+                let (table, types) = (shared.table.layout().family(), shared.table.layout().summed_types());
+                let page = EntryPage { written, balancer: balancer.clone(), table, types, entries };
+                let record = (!page.entries.is_empty()).then_some(StickRecord::Page(page));
+                records.push((format!("{balancer} {name} {number}"), record));
+            }
+        }
+        self.tables.retain(|_, shared| !shared.sessions.is_empty() || !shared.table.is_empty());
+        records
+    }
+
+    fn replicate(&mut self, node: NodeId, key: String, record: Option<StickRecord>, now: Millis) {
+        self.replicas.apply((node, key), record, now, |table, key| {
+            self.sessions.values_mut().for_each(|session| session.queue(table, key, now - HEAD_START));
+        });
+    }
+}
+
+impl Shared {
+    fn new(layout: &TableLayout, max_keys: usize) -> Self {
+        Self {
+            table: LocalTable::new(layout, max_keys),
+            sessions: BTreeSet::new(),
+            changed: None,
+            was_full: false,
+        }
+    }
+
+    fn attach(&mut self, session: u64, layout: &TableLayout, now: Millis) {
+        self.sessions.insert(session);
+        self.changed = Some(now);
+        if self.sessions.last() == Some(&session) {
+            self.table.redefine(layout, now);
+        }
+    }
+
+    fn update(&mut self, session: u64, update: EntryUpdate, now: Millis) {
+        // In a reload the old process may report a connection whose end it will never report.
+        if self.sessions.last() == Some(&session) {
+            self.table.update(session, update, now);
+        }
+        if self.table.is_full() && !std::mem::replace(&mut self.was_full, true) {
+            tracing::warn!(table = self.table.layout().name, "a stick table has reached max-keys");
+        }
+    }
+
+    fn review_sessions(&mut self, balancer: &str, now: Millis) {
+        let patience = if self.sessions.is_empty() { RECONNECT } else { OVERLAP_MAX };
+        if self.changed.take_if(|changed| now - *changed >= patience).is_some() {
+            match self.sessions.len() {
+                0 => self.table.clear(now),
+                1 => {}
+                _ => tracing::warn!(balancer, "several HAProxies have the same localpeer"),
+            }
+        }
+    }
+}
+
+fn report_tables(session: &PeerSession) {
+    let balancer = session.name();
+    for source in session.layouts().filter(|layout| layout.is_shared()) {
+        if session.layouts().any(|layout| layout.takes_sums_of(source)) {
+            tracing::info!(balancer, table = source.name, "a stick table is summed");
+        } else {
+            tracing::warn!(balancer, table = source.name, "a stick table has no table for its sums");
+        }
+    }
+}

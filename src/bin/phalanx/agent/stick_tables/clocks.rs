@@ -1,0 +1,76 @@
+//! Estimates each agent's clock, and decides whose entries count.
+//!
+//! A rate decays from the moment when it was counted, however late its record arrives. Wall clocks cannot give that
+//! moment: a skew of two seconds would erase every rate with a period of one.
+
+use std::collections::BTreeMap;
+
+use phalanx::NodeId;
+
+use super::{layout::Millis, records::ClockReading};
+
+/// The time without a clock record after which a live node stops counting: it may have restarted without a peer.
+const SILENCE_MAX: Millis = 15_000;
+/// A correction above this is worth sending the sums again.
+const TOLERANCE: Millis = 100;
+
+#[derive(Default)]
+pub(super) struct AgentClocks(BTreeMap<NodeId, Estimate>);
+
+struct Estimate {
+    run: u64,
+    /// Local time minus the agent's: the least value seen, which includes the least delay.
+    offset: Millis,
+    heard: Millis,
+    counts: bool,
+    is_corrected: bool,
+}
+
+impl AgentClocks {
+    /// Takes the reading of a clock record, which also names the node's current run.
+    pub(super) fn renew(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
+        if let Some(known) = self.0.get_mut(node).filter(|known| known.run == reading.run) {
+            // Lets the minimum rise, to follow a slow clock or one that stood still with its suspended host.
+            let excess = now.saturating_sub(reading.time).saturating_sub(known.offset);
+            known.offset = known.offset.saturating_add(excess / 8);
+            known.heard = now;
+            self.refine(node, reading, now);
+        } else {
+            let (run, offset) = (reading.run, now.saturating_sub(reading.time));
+            self.0.insert(
+                node.clone(),
+                Estimate { run, offset, heard: now, counts: false, is_corrected: true },
+            );
+        }
+    }
+
+    /// Takes a reading of any age.
+    pub(super) fn refine(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
+        if let Some(known) = self.0.get_mut(node).filter(|known| known.run == reading.run) {
+            let offset = now.saturating_sub(reading.time);
+            known.is_corrected |= offset.saturating_add(TOLERANCE) < known.offset;
+            known.offset = known.offset.min(offset);
+        }
+    }
+
+    /// The time on the clock of a node's run, or `None` if the entries of that run do not count.
+    pub(super) fn time_at(&self, node: &NodeId, run: u64, now: Millis) -> Option<Millis> {
+        let known = self.0.get(node).filter(|known| known.counts && known.run == run)?;
+        Some(now.saturating_sub(known.offset))
+    }
+
+    /// Returns the nodes whose entries must be added up again.
+    pub(super) fn review(&mut self, is_member: impl Fn(&NodeId) -> bool, now: Millis) -> Vec<NodeId> {
+        let mut changed = Vec::new();
+        self.0.retain(|node, known| {
+            let is_heard = now - known.heard < SILENCE_MAX;
+            let counts = is_heard && is_member(node);
+            if known.is_corrected || known.counts != counts {
+                changed.push(node.clone());
+            }
+            (known.counts, known.is_corrected) = (counts, false);
+            is_heard
+        });
+        changed
+    }
+}

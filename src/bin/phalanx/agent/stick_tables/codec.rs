@@ -1,0 +1,284 @@
+//! Encodes and decodes HAProxy's peers protocol, version 2.1, without I/O.
+//!
+//! A connection begins with three lines of text. Each message then has a class and a type of one byte each and, from
+//! type 128 on, a length and a body. Updates belong to the table that their sender defined last.
+
+use super::layout::{DATA_TYPES, ELEMENTS_MAX, SERVER_KEY, STRING, StickKey, StoredType, TableLayout};
+
+/// HAProxy computes the length of a body in 16 bits.
+const BODY_MAX: usize = 65_535;
+const HELLO_MAX: usize = 1_024;
+/// Two names must fit into the key of a record.
+const NAME_MAX: usize = 200;
+
+const CONTROL: u8 = 0;
+const ERROR: u8 = 1;
+const TABLE: u8 = 10;
+
+const UPDATE: u8 = 128;
+const NEXT_UPDATE: u8 = 129;
+const DEFINE: u8 = 130;
+const SWITCH: u8 = 131;
+const ACK: u8 = 132;
+const TIMED_UPDATE: u8 = 133;
+const NEXT_TIMED_UPDATE: u8 = 134;
+
+/// A reason to close a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum PeerFault {
+    #[error(
+        "the client does not speak the peers protocol 2.1; use this address in a peers section, without ssl"
+    )]
+    Hello,
+    #[error("a peer's or table's name is not 1 to {NAME_MAX} visible ASCII characters; rename it")]
+    Name,
+    #[error("there are too many tables; move some to a peers section without the agent")]
+    TooManyTables,
+    #[error("a message ends early; please report this with HAProxy's version")]
+    Truncated,
+    #[error("a message is invalid; please report this with HAProxy's version")]
+    Invalid,
+    #[error("HAProxy refused a message; please report this with its version")]
+    Refused,
+}
+
+/// A message without a body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PeerSignal {
+    /// Asks for every entry of every table.
+    ResyncRequest = 0,
+    ResyncFinished = 1,
+    /// Ends a resync whose sender is still learning its own tables.
+    ResyncPartial = 2,
+    ResyncConfirm = 3,
+    Heartbeat = 4,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum PeerMessage {
+    Signal(PeerSignal),
+    Define(u64, TableLayout),
+    Switch(u64),
+    Update(EntryUpdate),
+    /// An acknowledgement, or a message of a later version.
+    Other,
+}
+
+/// The whole state of one entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct EntryUpdate {
+    /// `None` stands for the previous id plus one.
+    pub(super) id: Option<u32>,
+    /// Milliseconds until the entry expires. HAProxy sends it only in a resync; `None` stands for the table's `expire`.
+    pub(super) lifetime: Option<u32>,
+    pub(super) key: StickKey,
+    /// Decoding keeps only the numbers of summed types.
+    pub(super) numbers: Vec<u64>,
+}
+
+/// Takes the opening lines from `input` and returns the sender's name, or `None` if they are incomplete.
+pub(super) fn decode_hello(input: &mut &[u8]) -> Result<Option<String>, PeerFault> {
+    if input.iter().zip(b"HAProxyS 2.").any(|(byte, expected)| byte != expected) {
+        return Err(PeerFault::Hello);
+    }
+    let head = &input[..input.len().min(HELLO_MAX)];
+    let lines: Vec<_> = head.splitn(4, |byte| *byte == b'\n').collect();
+    let [_version, _receiver, sender, rest] = lines[..] else {
+        return if head.len() < HELLO_MAX { Ok(None) } else { Err(PeerFault::Hello) };
+    };
+    *input = &input[head.len() - rest.len()..];
+    name(sender.split(|byte| *byte == b' ').next().unwrap_or_default()).map(Some)
+}
+
+/// Takes one message from `input`, or nothing if it is incomplete. `table` is the sender's current table.
+pub(super) fn decode(
+    input: &mut &[u8],
+    table: Option<&TableLayout>,
+) -> Result<Option<PeerMessage>, PeerFault> {
+    let mut reader = Reader(input);
+    let (class, kind, mut body) = match reader.frame() {
+        Err(PeerFault::Truncated) => return Ok(None),
+        frame => frame?,
+    };
+    *input = reader.0;
+    Ok(Some(match (class, kind) {
+        (CONTROL, 0) => PeerMessage::Signal(PeerSignal::ResyncRequest),
+        (CONTROL, 1) => PeerMessage::Signal(PeerSignal::ResyncFinished),
+        (CONTROL, 2) => PeerMessage::Signal(PeerSignal::ResyncPartial),
+        (CONTROL, 3) => PeerMessage::Signal(PeerSignal::ResyncConfirm),
+        (CONTROL, 4) => PeerMessage::Signal(PeerSignal::Heartbeat),
+        (ERROR, _) => return Err(PeerFault::Refused),
+        (TABLE, DEFINE) => PeerMessage::Define(body.number()?, body.layout()?),
+        (TABLE, SWITCH) => PeerMessage::Switch(body.number()?),
+        (TABLE, UPDATE | NEXT_UPDATE | TIMED_UPDATE | NEXT_TIMED_UPDATE) => {
+            PeerMessage::Update(body.update(kind, table.ok_or(PeerFault::Invalid)?)?)
+        }
+        _ => PeerMessage::Other,
+    }))
+}
+
+fn name(bytes: &[u8]) -> Result<String, PeerFault> {
+    let is_valid = (1..=NAME_MAX).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_graphic);
+    is_valid.then(|| String::from_utf8_lossy(bytes).into()).ok_or(PeerFault::Name)
+}
+
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn frame(&mut self) -> Result<(u8, u8, Self), PeerFault> {
+        let [class, kind] = self.array()?;
+        let len = if kind < UPDATE { 0 } else { self.number()? };
+        if len > BODY_MAX {
+            return Err(PeerFault::Invalid);
+        }
+        Ok((class, kind, Self(self.bytes(len)?)))
+    }
+
+    fn layout(&mut self) -> Result<TableLayout, PeerFault> {
+        let (name, key_type, key_len) = (name(self.string()?)?, self.number()?, self.number()?);
+        let (bits, expire) = (self.number::<u64>()?, self.number()?);
+        let types = (0..DATA_TYPES).filter(|id| bits & (1 << id) != 0).map(|id| self.stored_type(id));
+        Ok(TableLayout { name, key_type, key_len, expire, types: types.collect::<Result<_, _>>()? })
+    }
+
+    fn stored_type(&mut self, id: u8) -> Result<StoredType, PeerFault> {
+        let plain = StoredType { id, elements: 1, period: 0 };
+        let repeated_id = if plain.is_array() || plain.is_rate() { self.number()? } else { id };
+        let elements = if plain.is_array() { self.number()? } else { 1 };
+        let period = if plain.is_rate() { self.number()? } else { 0 };
+        let is_valid = repeated_id == id && elements <= ELEMENTS_MAX;
+        is_valid.then_some(StoredType { id, elements, period }).ok_or(PeerFault::Invalid)
+    }
+
+    fn update(&mut self, kind: u8, table: &TableLayout) -> Result<EntryUpdate, PeerFault> {
+        let mut word = || self.array().map(u32::from_be_bytes);
+        let id = matches!(kind, UPDATE | TIMED_UPDATE).then(&mut word).transpose()?;
+        let lifetime = matches!(kind, TIMED_UPDATE | NEXT_TIMED_UPDATE).then(word).transpose()?;
+        let key = if table.key_type == STRING { self.string()? } else { self.bytes(table.key_len)? };
+        if key.len() > table.key_len {
+            return Err(PeerFault::Invalid);
+        }
+        let mut numbers = Vec::with_capacity(table.types.iter().map(|stored| stored.width()).sum());
+        for stored in &table.types {
+            for _ in 0..stored.width() {
+                match stored.id {
+                    SERVER_KEY => _ = self.string()?,
+                    _ if stored.is_summed() => numbers.push(self.number()?),
+                    _ => _ = self.number::<u64>()?,
+                }
+            }
+        }
+        Ok(EntryUpdate { id, lifetime, key: key.into(), numbers })
+    }
+
+    /// Reads HAProxy's variable-length integer, in which the continuation bits count towards the value.
+    fn number<T: TryFrom<u128>>(&mut self) -> Result<T, PeerFault> {
+        let mut number = 0;
+        for shift in [0, 4, 11, 18, 25, 32, 39, 46, 53, 60] {
+            let [byte] = self.array()?;
+            number += u128::from(byte) << shift;
+            if byte < if shift == 0 { 240 } else { 128 } {
+                return T::try_from(number).map_err(|_| PeerFault::Invalid);
+            }
+        }
+        Err(PeerFault::Invalid)
+    }
+
+    fn string(&mut self) -> Result<&'a [u8], PeerFault> {
+        let len = self.number()?;
+        self.bytes(len)
+    }
+
+    fn bytes(&mut self, len: usize) -> Result<&'a [u8], PeerFault> {
+        self.0.split_off(..len).ok_or(PeerFault::Truncated)
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], PeerFault> {
+        let (array, rest) = self.0.split_first_chunk().ok_or(PeerFault::Truncated)?;
+        self.0 = rest;
+        Ok(*array)
+    }
+}
+
+/// A buffer of encoded messages.
+#[derive(Default)]
+pub(super) struct PeerWriter(pub(super) Vec<u8>);
+
+impl PeerWriter {
+    pub(super) fn accept_hello(&mut self) {
+        self.0.extend(b"200\n");
+    }
+
+    pub(super) fn signal(&mut self, signal: PeerSignal) {
+        self.0.extend([CONTROL, signal as u8]);
+    }
+
+    pub(super) fn ack(&mut self, table: u64, update: u32) {
+        let mut body = Self::default();
+        body.number(table);
+        body.0.extend(update.to_be_bytes());
+        self.frame(ACK, &body);
+    }
+
+    pub(super) fn define(&mut self, id: u64, table: &TableLayout) {
+        let mut body = Self::default();
+        body.number(id);
+        body.string(table.name.as_bytes());
+        body.number(table.key_type.into());
+        body.number(table.key_len as u64);
+        body.number(table.types.iter().map(|stored| 1 << stored.id).sum());
+        body.number(table.expire.into());
+        for stored in table.types.iter().filter(|stored| stored.is_array() || stored.is_rate()) {
+            body.number(stored.id.into());
+            if stored.is_array() {
+                body.number(stored.elements.into());
+            }
+            if stored.is_rate() {
+                body.number(stored.period.into());
+            }
+        }
+        self.frame(DEFINE, &body);
+    }
+
+    pub(super) fn update(&mut self, table: &TableLayout, update: &EntryUpdate) {
+        let mut body = Self::default();
+        for word in [update.id, update.lifetime].into_iter().flatten() {
+            body.0.extend(word.to_be_bytes());
+        }
+        if table.key_type == STRING {
+            body.string(&update.key);
+        } else {
+            body.0.extend_from_slice(&update.key);
+        }
+        for number in &update.numbers {
+            body.number(*number);
+        }
+        let kind = match (update.id, update.lifetime) {
+            (Some(_), None) => UPDATE,
+            (None, None) => NEXT_UPDATE,
+            (Some(_), Some(_)) => TIMED_UPDATE,
+            (None, Some(_)) => NEXT_TIMED_UPDATE,
+        };
+        self.frame(kind, &body);
+    }
+
+    fn frame(&mut self, kind: u8, body: &Self) {
+        self.0.extend([TABLE, kind]);
+        self.string(&body.0);
+    }
+
+    fn string(&mut self, bytes: &[u8]) {
+        self.number(bytes.len() as u64);
+        self.0.extend_from_slice(bytes);
+    }
+
+    fn number(&mut self, mut number: u64) {
+        let (mut mark, mut bits) = (240, 4);
+        while number >= u64::from(mark) {
+            self.0.push(number.to_le_bytes()[0] | mark);
+            number = (number - u64::from(mark)) >> bits;
+            (mark, bits) = (128, 7);
+        }
+        self.0.push(number.to_le_bytes()[0]);
+    }
+}

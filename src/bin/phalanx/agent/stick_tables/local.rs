@@ -1,0 +1,218 @@
+//! The agent's copy of one table of a local HAProxy, and the assignment of its entries to pages.
+//!
+//! Changed entries move together to the emptiest page, as in a log-structured store. Traffic thus follows the rate of
+//! changes, whereas with a fixed page for each key every change would resend its unchanged neighbours.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use super::{
+    codec::EntryUpdate,
+    layout::{self, CONN_CUR, Millis, StickKey, StoredType, TableLayout},
+    queue::{HEAD_START, KeyQueue},
+    records::{PAGE_RENEWAL, StickEntry},
+};
+
+const PAGE_ENTRIES_MAX: usize = 256;
+/// Half the limit on a record's value.
+const PAGE_BYTES_MAX: usize = 128 * 1_024;
+/// Up to this many pages, changes get an empty one.
+const SPARSE_PAGES: usize = 256;
+/// Limits on the work of one flush. The rest waits, and further changes of a waiting entry cost nothing.
+const CHANGES_PER_FLUSH: usize = 2_048;
+const REWRITES_PER_FLUSH: usize = 8;
+/// The delay before a page is rewritten without its outdated entries, so that one rewrite covers many.
+const CLEANUP: Millis = 5_000;
+/// The lifetime of an entry that does not expire: 35 years. Being finite, it keeps such entries in the order of use.
+const FOREVER: Millis = 1 << 40;
+
+pub(super) struct LocalTable {
+    layout: TableLayout,
+    types: Arc<[StoredType]>,
+    max_keys: usize,
+    slots: HashMap<StickKey, Slot>,
+    expiry: BTreeSet<(Millis, StickKey)>,
+    changed: KeyQueue,
+    pages: Vec<Page>,
+}
+
+struct Slot {
+    entry: Arc<StickEntry>,
+    page: Option<usize>,
+    /// The session and the id of the last update.
+    origin: (u64, Option<u32>),
+}
+
+#[derive(Default)]
+struct Page {
+    keys: BTreeSet<StickKey>,
+    /// `None` if the page has no record.
+    rewrite: Option<Millis>,
+}
+
+impl Page {
+    fn rewrite_by(&mut self, time: Millis) {
+        self.rewrite = self.rewrite.map(|due| due.min(time));
+    }
+}
+
+impl LocalTable {
+    pub(super) fn new(layout: &TableLayout, max_keys: usize) -> Self {
+        let (slots, expiry, changed, pages) = Default::default();
+        Self { layout: layout.clone(), types: layout.summed_types(), max_keys, slots, expiry, changed, pages }
+    }
+
+    pub(super) fn layout(&self) -> &TableLayout {
+        &self.layout
+    }
+
+    /// Whether the table has neither entries nor records.
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty() && self.pages.iter().all(|page| page.rewrite.is_none())
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.slots.len() >= self.max_keys
+    }
+
+    /// Adopts the layout that a reloaded HAProxy declares. Its resync brings the entries back.
+    pub(super) fn redefine(&mut self, layout: &TableLayout, now: Millis) {
+        if self.layout != *layout {
+            self.clear(now);
+            (self.layout, self.types) = (layout.clone(), layout.summed_types());
+        }
+    }
+
+    /// Stores an entry. A full table drops the entry that would expire first.
+    pub(super) fn update(&mut self, session: u64, update: EntryUpdate, now: Millis) {
+        let (origin, expires) = ((session, update.id), self.expiry_of(session, &update, now));
+        let (mut key, mut page) = (update.key, None);
+        if let Some(old) = self.slots.get(&key) {
+            (key, page) = (old.entry.key.clone(), old.page);
+            self.expiry.remove(&(old.entry.expires, key.clone()));
+            // The published copy must not outlive its successor, or a node that joins later would count it.
+            if let Some(page) = page.filter(|_| old.entry.expires > expires) {
+                self.pages[page].rewrite_by(now + CLEANUP);
+            }
+        } else if self.is_full() {
+            self.remove_first(now);
+        }
+        self.changed.push(&key, if update.lifetime.is_some() { now } else { now - HEAD_START });
+        self.expiry.insert((expires, key.clone()));
+        let entry = StickEntry { key: key.clone(), received: now, expires, numbers: update.numbers.into() };
+        self.slots.insert(key, Slot { entry: entry.into(), page, origin });
+    }
+
+    /// Drops the entries that only sessions before `session` have sent.
+    pub(super) fn drop_before(&mut self, session: u64, now: Millis) {
+        let stale: Vec<_> = self.slots.extract_if(|_, slot| slot.origin.0 < session).collect();
+        for (_, slot) in &stale {
+            self.unlink(slot, now);
+        }
+        if !stale.is_empty() {
+            // Any page may have an older copy of a dropped entry.
+            self.pages.iter_mut().for_each(|page| page.rewrite_by(now));
+        }
+    }
+
+    pub(super) fn clear(&mut self, now: Millis) {
+        self.drop_before(u64::MAX, now);
+    }
+
+    /// Returns the pages to publish, with their numbers. The record of an empty page is to be removed.
+    pub(super) fn flush(&mut self, now: Millis) -> Vec<(usize, Vec<Arc<StickEntry>>)> {
+        while self.expiry.first().is_some_and(|(expires, _)| *expires <= now) {
+            self.remove_first(now);
+        }
+        let mut numbers = self.place_changes(now);
+        let is_due = |number: &usize| self.pages[*number].rewrite.is_some_and(|due| due <= now);
+        numbers.extend((0..self.pages.len()).filter(is_due).take(REWRITES_PER_FLUSH));
+        let write = |number: usize| {
+            let page = &mut self.pages[number];
+            page.rewrite = (!page.keys.is_empty()).then_some(now + PAGE_RENEWAL);
+            (number, page.keys.iter().filter_map(|key| Some(self.slots.get(key)?.entry.clone())).collect())
+        };
+        numbers.into_iter().map(write).collect()
+    }
+
+    fn expiry_of(&self, session: u64, update: &EntryUpdate, now: Millis) -> Millis {
+        // HAProxy keeps an entry as long as a connection tracks it.
+        if layout::find(CONN_CUR, &self.types, &update.numbers).is_some_and(|(_, open)| open != [0]) {
+            return now + 2 * FOREVER;
+        }
+        if self.layout.expire == 0 {
+            return now + FOREVER;
+        }
+        let expires = now + Millis::from(update.lifetime.unwrap_or(self.layout.expire));
+        // After a resync HAProxy repeats its unacknowledged updates, without their lifetimes.
+        let repeated = self.slots.get(&update.key).filter(|old| old.origin == (session, update.id));
+        repeated.map_or(expires, |old| old.entry.expires.min(expires))
+    }
+
+    /// Moves changed entries to the emptiest pages, and returns the numbers of those.
+    fn place_changes(&mut self, now: Millis) -> BTreeSet<usize> {
+        let mut keys: Vec<_> =
+            std::iter::from_fn(|| self.changed.pop_due(now)).take(CHANGES_PER_FLUSH).collect();
+        for key in &keys {
+            if let Some(page) = self.slots.get(key).and_then(|slot| slot.page) {
+                self.leave_page(page, key, now);
+            }
+        }
+        let (mut numbers, capacity) = (BTreeSet::new(), self.page_capacity());
+        while !keys.is_empty() {
+            let number = self.emptiest_page(capacity);
+            let page = &mut self.pages[number];
+            for key in keys.drain(keys.len().saturating_sub(capacity - page.keys.len())..) {
+                self.slots.entry(key.clone()).and_modify(|slot| slot.page = Some(number));
+                page.keys.insert(key);
+            }
+            numbers.insert(number);
+        }
+        numbers
+    }
+
+    /// Finds or adds a page that is at most a quarter full, which bounds both resent entries and the number of pages.
+    fn emptiest_page(&mut self, capacity: usize) -> usize {
+        let resent_max = if self.pages.len() < SPARSE_PAGES { 0 } else { capacity / 4 };
+        match self.pages.iter().map(|page| page.keys.len()).zip(0..).min() {
+            Some((len, number)) if len <= resent_max => number,
+            _ => {
+                self.pages.push(Page::default());
+                self.pages.len() - 1
+            }
+        }
+    }
+
+    fn page_capacity(&self) -> usize {
+        // MessagePack takes up to 9 bytes for a number, and 2 for a byte of the key.
+        let numbers = 3 + self.types.iter().map(|stored| stored.width()).sum::<usize>();
+        (PAGE_BYTES_MAX / (9 * numbers + 2 * self.layout.key_len.min(PAGE_BYTES_MAX)))
+            .clamp(1, PAGE_ENTRIES_MAX)
+    }
+
+    fn remove_first(&mut self, now: Millis) {
+        if let Some(slot) = self.expiry.pop_first().and_then(|(_, key)| self.slots.remove(&key)) {
+            self.unlink(&slot, now);
+        }
+    }
+
+    fn unlink(&mut self, Slot { entry, page, .. }: &Slot, now: Millis) {
+        self.expiry.remove(&(entry.expires, entry.key.clone()));
+        self.changed.remove(&entry.key);
+        let Some(page) = *page else { return };
+        self.leave_page(page, &entry.key, now);
+        if entry.expires > now {
+            self.pages[page].rewrite_by(now + CLEANUP); // an expiry needs no message
+        }
+    }
+
+    fn leave_page(&mut self, number: usize, key: &StickKey, now: Millis) {
+        let page = &mut self.pages[number];
+        page.keys.remove(key);
+        if page.keys.is_empty() {
+            page.rewrite_by(now + CLEANUP);
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Makes the agent a peer of its balancers: each stick table `NAME` comes back as `NAME_fleet`, with the fleet's sums.
+//!
+//! `NAME_others` gets the sums without HAProxy's own counts. A rule that adds it to `NAME` sees its own requests at once,
+//! whereas a flood passes a rule on `NAME_fleet` until the next sum arrives.
+//!
+//! ```text
+//! HAProxy → session → local table → pages → (cluster) → replicas → sum → session → HAProxy
+//! ```
+//!
+//! Agents share each HAProxy's absolute counts, never increments, so nothing that is repeated counts twice. This file
+//! has the sockets and the clock; everything below [`Aggregator`] is free of I/O.
+
+mod aggregator;
+mod clocks;
+mod codec;
+mod layout;
+mod local;
+mod queue;
+mod records;
+mod replicas;
+mod session;
+mod settings;
+mod sum;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use phalanx::{Applied, Cluster, Error, NodeId, Options, StateProvider, StateType, SyncableState};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{
+        TcpListener, TcpStream,
+        tcp::{ReadHalf, WriteHalf},
+    },
+    sync::{Notify, watch},
+    task::{JoinSet, yield_now},
+    time::{Instant, sleep, timeout},
+};
+
+pub(super) use self::settings::StickTableSettings;
+use self::{
+    aggregator::Aggregator,
+    codec::PeerFault,
+    layout::Millis,
+    records::{STATE_TYPE, StickRecord},
+};
+use super::clock;
+
+/// The interval at which changes are published and sums are sent. A count waits for one at each end.
+const TICK: Duration = Duration::from_millis(20);
+/// The pause after a short read. HAProxy writes once for each request, and each read costs a wake-up.
+const READ_PAUSE: Duration = Duration::from_millis(5);
+/// The limit on each read and write. An idle HAProxy sends a heartbeat every three seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// The longest wait for the other agents' entries, without which a restarted agent would lower HAProxy's sums.
+const SYNC_MAX: Duration = Duration::from_secs(1);
+/// Further connections wait in the listen backlog.
+const CONNECTIONS_MAX: usize = 64;
+
+/// The agent's side of the peers protocol.
+pub(super) struct StickTables {
+    cluster: Cluster,
+    listener: TcpListener,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    aggregator: Mutex<Aggregator>,
+    started: Instant,
+    ticked: Notify,
+}
+
+impl StickTables {
+    pub(super) async fn bind(cluster: &Cluster, settings: StickTableSettings) -> Result<Self, String> {
+        let listener = TcpListener::bind(settings.listen).await.map_err(|error| {
+            format!("[haproxy-peer] cannot listen at {}: {error}; choose another address", settings.listen)
+        })?;
+        let aggregator =
+            Aggregator::new(cluster.node_id(), cluster.next_version(), settings.max_keys()).into();
+        let shared = Arc::new(Shared { aggregator, started: clock::now(), ticked: Notify::new() });
+        cluster.register_provider(shared.clone()).map_err(|error| error.to_string())?;
+        Ok(Self { cluster: cluster.clone(), listener, shared })
+    }
+
+    /// Serves until the agent stops.
+    pub(super) async fn run(self, mut ended: watch::Receiver<bool>) {
+        tokio::select! {
+            () = self.publish() => {}
+            () = self.accept() => {}
+            _ = ended.wait_for(|ended| *ended) => {}
+        }
+    }
+
+    async fn publish(&self) {
+        let (cluster, mut unsent) = (&self.cluster, BTreeMap::new());
+        // A stopping node knows no members, which must not set every sum to zero.
+        let is_member =
+            |node: &NodeId| cluster.is_alive(node) || cluster.is_suspected(node) || !cluster.is_running();
+        loop {
+            unsent.extend(self.shared.with(|aggregator, now| aggregator.tick(is_member, now)));
+            self.shared.ticked.notify_waiters();
+            let mut is_overloaded = false;
+            unsent.retain(|key, record| {
+                is_overloaded = is_overloaded || !self.write(key, record.as_ref());
+                is_overloaded
+            });
+            sleep(TICK).await;
+        }
+    }
+
+    /// Writes or removes a record. Returns `false` if the node's send queue is full.
+    fn write(&self, key: &str, record: Option<&StickRecord>) -> bool {
+        let state_type = self.shared.provider_type();
+        let written = if let Some(record) = record {
+            let options = Options { ttl: Some(record.ttl()), ..Options::default() };
+            self.cluster.broadcast_with(state_type, key, record, options)
+        } else {
+            self.cluster.remove(&state_type, key)
+        };
+        let written = written.inspect_err(|error| tracing::debug!(%error, key, "a record was not written"));
+        !matches!(written, Err(Error::Overloaded { .. }))
+    }
+
+    async fn accept(&self) {
+        let _ = self.cluster.wait_synced(SYNC_MAX).await; // a node that is alone serves too
+        let (mut connections, mut logged) = (JoinSet::new(), Vec::new());
+        for id in 0.. {
+            tokio::select! {
+                accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                    Ok((stream, _)) => _ = connections.spawn(self.shared.clone().serve(id, stream)),
+                    Err(_) => sleep(TICK).await, // probably out of file descriptors
+                },
+                Some(closed) = connections.join_next() => {
+                    // Once for each kind: a client can repeat a fault at will.
+                    if let Ok(Some(fault)) = closed && !logged.contains(&fault) {
+                        tracing::warn!(%fault, "a connection to [haproxy-peer] was refused");
+                        logged.push(fault);
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Shared {
+    /// Reads the clock under the lock, so that the aggregator never sees time go back.
+    fn with<T>(&self, call: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
+        let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
+        call(&mut aggregator, (clock::now() - self.started).as_millis().try_into().unwrap_or(Millis::MAX))
+    }
+
+    async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerFault> {
+        let _ = stream.set_nodelay(true); // only latency depends on it
+        let (reader, writer) = stream.split();
+        let ended = tokio::select! {
+            ended = self.read_from(id, reader) => ended,
+            ended = self.write_to(id, writer) => ended,
+        };
+        self.with(|aggregator, now| aggregator.close(id, now));
+        tracing::debug!(?ended, "a connection to [haproxy-peer] has ended");
+        ended.err()?.downcast().ok()
+    }
+
+    async fn read_from(&self, id: u64, mut reader: ReadHalf<'_>) -> io::Result<()> {
+        let mut buffer = vec![0; 16 * 1_024];
+        while let len @ 1.. = timeout(SILENCE_MAX, reader.read(&mut buffer)).await?? {
+            self.with(|aggregator, now| aggregator.receive(id, &buffer[..len], now))
+                .map_err(io::Error::other)?;
+            if len < buffer.len() {
+                sleep(READ_PAUSE).await;
+            } else {
+                yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_to(&self, id: u64, mut writer: WriteHalf<'_>) -> io::Result<()> {
+        loop {
+            let ticked = self.ticked.notified();
+            let bytes = self.with(|aggregator, now| aggregator.transmit(id, now));
+            if bytes.is_empty() {
+                ticked.await;
+            } else {
+                timeout(SILENCE_MAX, writer.write_all(&bytes)).await??;
+                yield_now().await;
+            }
+        }
+    }
+}
+
+impl StateProvider for Shared {
+    fn provider_type(&self) -> StateType {
+        StateType::per_node(STATE_TYPE)
+    }
+
+    fn sync_state(&self) -> Vec<SyncableState> {
+        Vec::new() // every record is broadcast, with a time to live
+    }
+
+    fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
+        let applied = states.len();
+        for SyncableState { source_node, key, value, .. } in states {
+            let record = value.decode().ok(); // an unreadable record counts as a removal
+            self.with(|aggregator, now| aggregator.apply(source_node, key, record, now));
+        }
+        Applied { applied, ..Applied::default() }
+    }
+}

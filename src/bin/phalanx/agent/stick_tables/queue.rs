@@ -1,0 +1,42 @@
+//! A queue of stick table keys, ordered by time, in which each key appears at most once.
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::layout::{Millis, StickKey};
+
+/// Live changes are queued this far in the past, so that they overtake a resync without starving it.
+pub(super) const HEAD_START: Millis = 5_000;
+
+#[derive(Default)]
+pub(super) struct KeyQueue {
+    times: HashMap<StickKey, Millis>,
+    order: BTreeSet<(Millis, StickKey)>,
+}
+
+impl KeyQueue {
+    pub(super) fn len(&self) -> usize {
+        self.times.len()
+    }
+
+    /// Queues the key for `due`, unless it is queued for an earlier time.
+    pub(super) fn push(&mut self, key: &StickKey, due: Millis) {
+        if self.times.get(key).is_none_or(|queued| *queued > due) {
+            self.remove(key);
+            self.times.insert(key.clone(), due);
+            self.order.insert((due, key.clone()));
+        }
+    }
+
+    pub(super) fn remove(&mut self, key: &StickKey) {
+        if let Some((key, due)) = self.times.remove_entry(key) {
+            self.order.remove(&(due, key));
+        }
+    }
+
+    pub(super) fn pop_due(&mut self, now: Millis) -> Option<StickKey> {
+        self.order.first().filter(|(due, _)| *due <= now)?;
+        let (_, key) = self.order.pop_first()?;
+        self.times.remove(&key);
+        Some(key)
+    }
+}

@@ -1,0 +1,75 @@
+//! The records in which agents share their balancers' entries.
+//!
+//! A record per entry would cost 150 bytes of overhead for each change, and leave a tombstone for each client ever seen.
+//! Entries therefore travel in pages, under a bounded set of record keys.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::layout::{Millis, StickKey, StoredType, TableFamily};
+
+/// The per-node type of all these records.
+pub(super) const STATE_TYPE: &str = "haproxy-stick-table";
+pub(super) const CLOCK_KEY: &str = "clock";
+
+/// Intervals at which records are written again. Each record lives twice as long.
+pub(super) const CLOCK_RENEWAL: Millis = 1_000;
+pub(super) const PAGE_RENEWAL: Millis = 300_000;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum StickRecord {
+    /// A reading that is known to be recent, because the record's life is short.
+    Clock(ClockReading),
+    Page(EntryPage),
+}
+
+impl StickRecord {
+    pub(super) fn ttl(&self) -> Duration {
+        let renewal = if matches!(self, Self::Clock(_)) { CLOCK_RENEWAL } else { PAGE_RENEWAL };
+        Duration::from_millis(2 * renewal.unsigned_abs())
+    }
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct ClockReading {
+    /// Differs for each start of the agent.
+    pub(super) run: u64,
+    pub(super) time: Millis,
+}
+
+/// Some entries of one table of one HAProxy. If several pages have a key, the page written last counts.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct EntryPage {
+    pub(super) written: ClockReading,
+    /// HAProxy's `localpeer`.
+    pub(super) balancer: String,
+    pub(super) table: TableFamily,
+    pub(super) types: Arc<[StoredType]>,
+    pub(super) entries: Vec<Arc<StickEntry>>,
+}
+
+/// One HAProxy's counts for one key, with times on its agent's clock. Encoded as an array.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Fields", into = "Fields")]
+pub(super) struct StickEntry {
+    pub(super) key: StickKey,
+    pub(super) received: Millis,
+    pub(super) expires: Millis,
+    pub(super) numbers: Box<[u64]>,
+}
+
+type Fields = (StickKey, Millis, Millis, Box<[u64]>);
+
+impl From<Fields> for StickEntry {
+    fn from((key, received, lifetime, numbers): Fields) -> Self {
+        Self { key, received, expires: received.saturating_add(lifetime), numbers }
+    }
+}
+
+impl From<StickEntry> for Fields {
+    fn from(entry: StickEntry) -> Self {
+        (entry.key, entry.received, entry.expires.saturating_sub(entry.received), entry.numbers)
+    }
+}

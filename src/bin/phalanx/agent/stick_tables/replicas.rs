@@ -1,0 +1,155 @@
+//! Indexes the pages of all agents, this one included, by table and key.
+
+use std::{
+    collections::{BTreeMap, HashMap, VecDeque},
+    sync::Arc,
+};
+
+use phalanx::NodeId;
+
+use super::{
+    clocks::AgentClocks,
+    layout::{Millis, StickKey, TableFamily},
+    records::{EntryPage, StickEntry, StickRecord},
+    sum::Summand,
+};
+
+/// The time for which a replaced page's entries still count: they may have moved to a page that is yet to arrive.
+const GRACE: Millis = 1_000;
+
+/// A node, its run, and the name of one of its balancers.
+type Source = (NodeId, u64, String);
+/// The newest page that has each key, and the entry's position in it.
+type Index = HashMap<StickKey, (Arc<EntryPage>, usize)>;
+
+pub(super) struct TableReplicas {
+    local: NodeId,
+    clocks: AgentClocks,
+    /// By writer and record key.
+    pages: BTreeMap<(NodeId, String), Arc<EntryPage>>,
+    replaced: VecDeque<(Millis, NodeId, Arc<EntryPage>)>,
+    tables: BTreeMap<TableFamily, BTreeMap<Source, Index>>,
+}
+
+impl TableReplicas {
+    pub(super) fn new(local: NodeId) -> Self {
+        let (clocks, pages, replaced, tables) = Default::default();
+        Self { local, clocks, pages, replaced, tables }
+    }
+
+    /// Applies a record or its removal, and reports the keys whose sums may have changed.
+    pub(super) fn apply(
+        &mut self,
+        (node, key): (NodeId, String),
+        record: Option<StickRecord>,
+        now: Millis,
+        changed: impl FnMut(&TableFamily, &StickKey),
+    ) {
+        let old = match record {
+            Some(StickRecord::Clock(reading)) => return self.clocks.renew(&node, reading, now),
+            Some(StickRecord::Page(page)) => {
+                let page = Arc::new(page);
+                self.clocks.refine(&node, page.written, now);
+                self.index(&node, &page, changed);
+                self.pages.insert((node.clone(), key), page)
+            }
+            None => self.pages.remove(&(node.clone(), key)),
+        };
+        self.replaced.extend(old.map(|page| (now + GRACE, node, page)));
+    }
+
+    /// Drops replaced pages and follows the membership. Reports keys like [`Self::apply`].
+    pub(super) fn tick(
+        &mut self,
+        is_member: impl Fn(&NodeId) -> bool,
+        now: Millis,
+        mut changed: impl FnMut(&TableFamily, &StickKey),
+    ) {
+        while self.replaced.front().is_some_and(|(due, ..)| *due <= now)
+            && let Some((_, node, page)) = self.replaced.pop_front()
+        {
+            self.unindex(&node, &page, now, &mut changed);
+        }
+        for node in self.clocks.review(is_member, now) {
+            for (_, page) in self.pages.iter().filter(|((writer, _), _)| *writer == node) {
+                page.entries.iter().for_each(|entry| changed(&page.table, &entry.key));
+            }
+        }
+    }
+
+    /// The keys of a table, in no order and with repetitions.
+    pub(super) fn keys(&self, table: &TableFamily) -> impl Iterator<Item = &StickKey> {
+        self.tables.get(table).into_iter().flat_map(BTreeMap::values).flat_map(HashMap::keys)
+    }
+
+    /// The entries that count for a key, at most one of each HAProxy, and none of the local one named `except`.
+    pub(super) fn summands(
+        &self,
+        table: &TableFamily,
+        key: &StickKey,
+        except: Option<&str>,
+        now: Millis,
+    ) -> Vec<Summand<'_>> {
+        let sources = self.tables.get(table).into_iter().flatten();
+        let sources =
+            sources.filter(|((node, _, balancer), _)| *node != self.local || except != Some(balancer));
+        let summands = sources.filter_map(|((node, run, _), index)| {
+            let (page, position) = index.get(key)?;
+            let (entry, time) = (&page.entries[*position], self.clocks.time_at(node, *run, now)?);
+            (entry.expires > time).then(|| Summand {
+                types: &page.types,
+                numbers: &entry.numbers,
+                age: time.saturating_sub(entry.received).try_into().unwrap_or(0),
+                lifetime: entry.expires.abs_diff(time),
+            })
+        });
+        summands.collect()
+    }
+
+    fn index(
+        &mut self,
+        node: &NodeId,
+        page: &Arc<EntryPage>,
+        mut changed: impl FnMut(&TableFamily, &StickKey),
+    ) {
+        let index = self.tables.entry(page.table.clone()).or_default().entry(source(node, page)).or_default();
+        for (position, entry) in page.entries.iter().enumerate() {
+            let old = index.get(&entry.key);
+            if old.is_some_and(|(old, _)| old.written.time > page.written.time) {
+                continue;
+            }
+            if old.is_none_or(|(old, position)| old.entries[*position] != *entry) {
+                changed(&page.table, &entry.key);
+            }
+            index.insert(entry.key.clone(), (page.clone(), position));
+        }
+    }
+
+    fn unindex(
+        &mut self,
+        node: &NodeId,
+        page: &Arc<EntryPage>,
+        now: Millis,
+        mut changed: impl FnMut(&TableFamily, &StickKey),
+    ) {
+        let Some(sources) = self.tables.get_mut(&page.table) else { return };
+        let Some(index) = sources.get_mut(&source(node, page)) else { return };
+        let time = self.clocks.time_at(node, page.written.run, now);
+        for StickEntry { key, expires, .. } in page.entries.iter().map(Arc::as_ref) {
+            if index.get(key).is_some_and(|(newest, _)| Arc::ptr_eq(newest, page)) {
+                index.remove(key);
+                if time.is_none_or(|time| time < *expires) {
+                    changed(&page.table, key);
+                }
+            }
+        }
+        sources.retain(|_, index| !index.is_empty());
+        if sources.is_empty() {
+            self.tables.remove(&page.table);
+        }
+    }
+}
+
+fn source(node: &NodeId, page: &EntryPage) -> Source {
+    (node.clone(), page.written.run, page.balancer.clone())
+}

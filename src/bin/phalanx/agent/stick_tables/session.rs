@@ -1,0 +1,232 @@
+//! The state of one connection from HAProxy: handshake, resyncs, acknowledgements, and the sums that it is yet to get.
+
+use std::collections::BTreeMap;
+
+use super::{
+    codec::{self, EntryUpdate, PeerFault, PeerMessage, PeerSignal, PeerWriter},
+    layout::{GPT0, Millis, StickKey, TableFamily, TableLayout},
+    queue::KeyQueue,
+    replicas::TableReplicas,
+    sum::EntrySum,
+};
+
+/// The limit on the tables of one connection, and on the tables that an agent shares.
+pub(super) const TABLES_MAX: usize = 256;
+/// HAProxy closes a connection that is silent for five seconds.
+const HEARTBEAT: Millis = 2_000;
+/// The pause before a partial resync is repeated. HAProxy never pushes the entries that it inherits in a reload.
+const RESYNC_RETRY: Millis = 500;
+/// Sums computed for each table in one call, during which other connections wait.
+const SUMS_PER_TRANSMIT: usize = 512;
+/// The limit on a table's waiting sums. Further keys are skipped until they change again.
+const WAITING_MAX: usize = 2_000_000;
+
+/// The news in a message from HAProxy.
+pub(super) enum SessionEvent<'a> {
+    Defined(&'a TableLayout),
+    Updated(&'a TableLayout, EntryUpdate),
+    /// HAProxy has sent all its entries.
+    Resynced,
+}
+
+#[derive(Default)]
+pub(super) struct PeerSession {
+    /// HAProxy's `localpeer`, once the hello has arrived.
+    name: Option<String>,
+    unread: Vec<u8>,
+    unsent: PeerWriter,
+    replies: Vec<PeerSignal>,
+    /// By HAProxy's id, which the agent uses for its own messages too.
+    tables: BTreeMap<u64, Table>,
+    current: u64,
+    resync: Option<Millis>,
+    heartbeat: Millis,
+}
+
+struct Table {
+    layout: TableLayout,
+    last_update: u32,
+    unacknowledged: Option<u32>,
+    sums: Option<Sums>,
+}
+
+struct Sums {
+    family: TableFamily,
+    /// The table's layout without the data types that the agent leaves alone.
+    layout: TableLayout,
+    waiting: KeyQueue,
+    last_update: u32,
+}
+
+impl PeerSession {
+    pub(super) fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or_default()
+    }
+
+    pub(super) fn layouts(&self) -> impl Iterator<Item = &TableLayout> {
+        self.tables.values().map(|table| &table.layout)
+    }
+
+    /// Consumes bytes from HAProxy, and calls `handle` with its name and the events of the tables that it counts in.
+    pub(super) fn receive(
+        &mut self,
+        bytes: &[u8],
+        replicas: &TableReplicas,
+        now: Millis,
+        mut handle: impl FnMut(&str, SessionEvent<'_>) -> Result<(), PeerFault>,
+    ) -> Result<(), PeerFault> {
+        let buffer = [&self.unread, bytes].concat();
+        let mut input = &buffer[..];
+        if self.name.is_none()
+            && let Some(name) = codec::decode_hello(&mut input)?
+        {
+            self.unsent.accept_hello();
+            (self.name, self.resync) = (Some(name), Some(now));
+        }
+        if let Some(name) = self.name.clone() {
+            while let Some(message) = codec::decode(&mut input, self.current_layout())? {
+                let event = match message {
+                    PeerMessage::Signal(signal) => self.on_signal(signal, now),
+                    PeerMessage::Define(id, layout) => self.on_define(id, layout, replicas, now)?,
+                    PeerMessage::Update(update) => self.on_update(update, now),
+                    PeerMessage::Switch(id) => {
+                        self.current = id;
+                        None
+                    }
+                    PeerMessage::Other => None,
+                };
+                event.map_or(Ok(()), |event| handle(&name, event))?;
+            }
+        }
+        self.unread = input.into();
+        Ok(())
+    }
+
+    /// Queues the sum of a key, if this HAProxy has a table for it.
+    pub(super) fn queue(&mut self, family: &TableFamily, key: &StickKey, due: Millis) {
+        let all = self.tables.values_mut().filter_map(|table| table.sums.as_mut());
+        for sums in all.filter(|sums| sums.family == *family) {
+            sums.queue(key, due);
+        }
+    }
+
+    /// Returns the next bytes for HAProxy; none if nothing is due.
+    pub(super) fn transmit(&mut self, replicas: &TableReplicas, now: Millis) -> Vec<u8> {
+        let Some(name) = &self.name else { return Vec::new() };
+        let mut out = std::mem::take(&mut self.unsent);
+        self.replies.drain(..).for_each(|signal| out.signal(signal));
+        for (id, table) in &mut self.tables {
+            if let Some(update) = table.unacknowledged.take() {
+                out.ack(*id, update);
+            }
+            if let Some(sums) = &mut table.sums {
+                sums.write_due(*id, name, replicas, now, &mut out);
+            }
+        }
+        if self.resync.take_if(|due| *due <= now).is_some() {
+            out.signal(PeerSignal::ResyncRequest);
+        }
+        if self.heartbeat <= now {
+            self.heartbeat = now + HEARTBEAT;
+            out.signal(PeerSignal::Heartbeat);
+        }
+        out.0
+    }
+
+    fn current_layout(&self) -> Option<&TableLayout> {
+        self.tables.get(&self.current).map(|table| &table.layout)
+    }
+
+    fn on_signal(&mut self, signal: PeerSignal, now: Millis) -> Option<SessionEvent<'_>> {
+        let reply = match signal {
+            // HAProxy holds back its updates until it has this answer. Every session gets all sums anyway.
+            PeerSignal::ResyncRequest => PeerSignal::ResyncFinished,
+            PeerSignal::ResyncFinished => PeerSignal::ResyncConfirm,
+            PeerSignal::ResyncPartial => {
+                self.resync = Some(now + RESYNC_RETRY);
+                PeerSignal::ResyncConfirm
+            }
+            PeerSignal::ResyncConfirm | PeerSignal::Heartbeat => return None,
+        };
+        if !self.replies.contains(&reply) {
+            self.replies.push(reply);
+        }
+        (signal == PeerSignal::ResyncFinished).then_some(SessionEvent::Resynced)
+    }
+
+    fn on_define(
+        &mut self,
+        id: u64,
+        layout: TableLayout,
+        replicas: &TableReplicas,
+        now: Millis,
+    ) -> Result<Option<SessionEvent<'_>>, PeerFault> {
+        self.current = id;
+        // HAProxy repeats the definition whenever it changes between tables.
+        if let Some(known) = self.current_layout() {
+            return if *known == layout { Ok(None) } else { Err(PeerFault::Invalid) };
+        }
+        if self.tables.len() == TABLES_MAX {
+            return Err(PeerFault::TooManyTables);
+        }
+        let sums = layout.receives_sums().then(|| Sums::new(layout.clone(), replicas, now));
+        let table =
+            self.tables.entry(id).or_insert(Table { layout, last_update: 0, unacknowledged: None, sums });
+        Ok(table.layout.is_shared().then_some(SessionEvent::Defined(&table.layout)))
+    }
+
+    fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
+        let table = self.tables.get_mut(&self.current)?;
+        table.last_update = *update.id.get_or_insert(table.last_update.wrapping_add(1));
+        // The ids in a resync are not in order, and HAProxy would resume from an acknowledged one.
+        if update.lifetime.is_none() {
+            table.unacknowledged = update.id;
+        }
+        if let Some(sums) = &mut table.sums {
+            sums.queue(&update.key, now); // a sum from an earlier session, whose summands may be gone
+        }
+        table.layout.is_shared().then_some(SessionEvent::Updated(&table.layout, update))
+    }
+}
+
+impl Sums {
+    fn new(mut layout: TableLayout, replicas: &TableReplicas, now: Millis) -> Self {
+        layout.types.retain(|stored| stored.is_summed() || stored.id == GPT0);
+        let mut sums = Self { family: layout.family(), layout, waiting: KeyQueue::default(), last_update: 0 };
+        replicas.keys(&sums.family.clone()).for_each(|key| sums.queue(key, now));
+        sums
+    }
+
+    fn queue(&mut self, key: &StickKey, due: Millis) {
+        // HAProxy would cut a longer string, and so overwrite another key's sum. `key_len` includes a closing NUL.
+        let fits = self.family.key_len.map_or(key.len() < self.layout.key_len, |len| key.len() == len);
+        if fits && self.waiting.len() < WAITING_MAX {
+            self.waiting.push(key, due);
+        }
+    }
+
+    fn write_due(
+        &mut self,
+        id: u64,
+        balancer: &str,
+        replicas: &TableReplicas,
+        now: Millis,
+        out: &mut PeerWriter,
+    ) {
+        let except = self.layout.omits_own_counts().then_some(balancer);
+        for written in 0..SUMS_PER_TRANSMIT {
+            let Some(key) = self.waiting.pop_due(now) else { return };
+            if written == 0 {
+                out.define(id, &self.layout);
+            }
+            let EntrySum { numbers, lifetime, valid_for } =
+                EntrySum::new(&self.layout, &replicas.summands(&self.family, &key, except, now));
+            if let Some(time) = valid_for {
+                self.waiting.push(&key, now + Millis::from(time.max(1)));
+            }
+            self.last_update = self.last_update.wrapping_add(1);
+            let update = EntryUpdate { id: Some(self.last_update), lifetime: Some(lifetime), key, numbers };
+            out.update(&self.layout, &update);
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! The `[haproxy-peer]` table of the agent's configuration.
+
+use std::{net::SocketAddr, num::NonZeroUsize};
+
+use serde::{Deserialize, Deserializer, de::Error as _};
+
+use crate::control::options::web_address;
+
+/// Room for a table of `size 200k`.
+const MAX_KEYS: usize = 250_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub(in crate::agent) struct StickTableSettings {
+    /// The address that HAProxy's `peers` section gives for the agent.
+    #[serde(deserialize_with = "address")]
+    pub(super) listen: SocketAddr,
+    max_keys: Option<NonZeroUsize>,
+}
+
+impl StickTableSettings {
+    /// The entries shared of each table. HAProxy reports neither a table's size nor its evictions.
+    pub(super) fn max_keys(self) -> usize {
+        self.max_keys.map_or(MAX_KEYS, NonZeroUsize::get)
+    }
+}
+
+fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
+    let given = toml::Value::deserialize(deserializer)?;
+    web_address(&given.as_str().map_or_else(|| given.to_string(), Into::into)).map_err(D::Error::custom)
+}

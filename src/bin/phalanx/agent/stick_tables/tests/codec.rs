@@ -1,0 +1,132 @@
+//! Properties of the codec, and of a session that is fed arbitrary bytes.
+
+use phalanx::NodeId;
+use proptest::{collection::vec, option, prelude::*};
+
+use super::fleet::{HELLO, layout};
+use crate::agent::stick_tables::{
+    aggregator::Aggregator,
+    codec::{EntryUpdate, PeerFault, PeerMessage, PeerWriter, decode, decode_hello},
+    layout::{DATA_TYPES, SERVER_KEY, STRING, StoredType, TableLayout},
+    session::TABLES_MAX,
+};
+
+/// Numbers of every encoded length.
+fn number() -> impl Strategy<Value = u64> {
+    prop_oneof![(any::<u64>(), 0..64).prop_map(|(bits, shift)| bits >> shift), 238..242_u64, Just(u64::MAX)]
+}
+
+fn table() -> impl Strategy<Value = TableLayout> {
+    let key = prop::sample::select(&[(2, 4), (4, 4), (5, 16), (STRING, 300), (7, 9)]);
+    (key, any::<[u32; 3]>(), 1..4_u8).prop_map(|((key_type, key_len), [bits, expire, period], elements)| {
+        let types = (0..DATA_TYPES).filter(|id| bits & (1 << id) != 0).map(|id| {
+            let plain = StoredType { id, elements: 1, period: 0 };
+            let period = if plain.is_rate() { period } else { 0 };
+            StoredType { id, elements: if plain.is_array() { elements } else { 1 }, period }
+        });
+        let types = types.filter(|stored| stored.is_summed()).collect();
+        TableLayout { name: "/t".into(), key_type, key_len, expire, types }
+    })
+}
+
+fn table_and_update() -> impl Strategy<Value = (TableLayout, EntryUpdate)> {
+    table().prop_flat_map(|table| {
+        let key = vec(any::<u8>(), if table.key_type == STRING { 0 } else { table.key_len }..=table.key_len);
+        let numbers = vec(number(), table.types.iter().map(|stored| stored.width()).sum::<usize>());
+        let update = (option::of(any::<u32>()), option::of(any::<u32>()), key, numbers)
+            .prop_map(|(id, lifetime, key, numbers)| EntryUpdate { id, lifetime, key: key.into(), numbers });
+        (Just(table), update)
+    })
+}
+
+fn aggregator() -> Aggregator {
+    Aggregator::new(NodeId::new("lb-1").unwrap(), 1, 10)
+}
+
+proptest! {
+    #[test]
+    fn messages_survive_encoding_and_any_split(
+        (table, update) in table_and_update(), id in number(), chunk in 1..50_usize,
+    ) {
+        let mut writer = PeerWriter::default();
+        writer.define(id, &table);
+        writer.ack(id, 7);
+        writer.update(&table, &update);
+        let (mut buffer, mut messages) = (Vec::new(), Vec::new());
+        for chunk in writer.0.chunks(chunk) {
+            buffer.extend(chunk);
+            let mut input = &buffer[..];
+            messages.extend(std::iter::from_fn(|| decode(&mut input, Some(&table)).unwrap()));
+            buffer = input.into();
+        }
+        prop_assert!(buffer.is_empty());
+        prop_assert_eq!(messages, [PeerMessage::Define(id, table), PeerMessage::Other, PeerMessage::Update(update)]);
+    }
+
+    #[test]
+    fn damaged_input_is_refused_or_answered_with_valid_messages(
+        (table, update) in table_and_update(), damage in vec(any::<(usize, u8)>(), 0..3),
+    ) {
+        let mut writer = PeerWriter::default();
+        writer.define(1, &TableLayout { name: "/t_fleet".into(), ..table.clone() });
+        writer.define(2, &table);
+        writer.update(&table, &update);
+        for (position, byte) in damage {
+            let position = position % writer.0.len();
+            writer.0[position] = byte;
+        }
+        let mut aggregator = aggregator();
+        if aggregator.receive(0, &[HELLO, &writer.0].concat(), 0).is_ok() {
+            aggregator.tick(|_| true, 20);
+            let answer = aggregator.transmit(0, 20);
+            let (mut input, mut current) = (answer.strip_prefix(b"200\n").unwrap(), None);
+            while let Some(message) = decode(&mut input, current.as_ref()).unwrap() {
+                if let PeerMessage::Define(_, table) = message {
+                    current = Some(table);
+                }
+            }
+            prop_assert!(input.is_empty());
+        }
+    }
+}
+
+#[test]
+fn servers_tags_and_unknown_data_types_are_skipped() {
+    let stored = |id| StoredType { id, elements: 1, period: 0 };
+    let mut writer = PeerWriter::default();
+    writer
+        .define(1, &TableLayout { types: [0, 1, 2, SERVER_KEY, 20, 40].map(stored).into(), ..layout("/t") });
+    let Ok(Some(PeerMessage::Define(_, table))) = decode(&mut &writer.0[..], None) else { panic!() };
+    let bytes = [10, 129, 15, 0, 0, 0, 1, 8, 9, 0xf4, 0x94, 0x01, 3, 1, 1, b'a', 5, 77];
+    let Ok(Some(PeerMessage::Update(update))) = decode(&mut &bytes[..], Some(&table)) else { panic!() };
+    assert_eq!(update.numbers, [0x1234, 5]);
+}
+
+#[test]
+fn a_hello_is_read_only_when_it_is_complete() {
+    for len in 0..HELLO.len() {
+        assert_eq!(decode_hello(&mut &HELLO[..len]), Ok(None));
+    }
+    assert_eq!(decode_hello(&mut &HELLO[..]), Ok(Some("haproxy".into())));
+}
+
+#[test]
+fn each_kind_of_bad_input_is_refused() {
+    let after_hello = |bytes: &[u8]| [HELLO, bytes].concat();
+    let mut tables = PeerWriter::default();
+    (0..=TABLES_MAX as u64).for_each(|id| tables.define(id, &layout(&format!("/t{id}"))));
+    for (bytes, fault) in [
+        (b"GET /".to_vec(), PeerFault::Hello),
+        (b"HAProxyS 3.0\n".to_vec(), PeerFault::Hello),
+        (b"HAProxyS 2.1".repeat(100), PeerFault::Hello),
+        (b"HAProxyS 2.1\nphalanx\n\x1b[2J 1 1\n".to_vec(), PeerFault::Name),
+        (after_hello(&[10, 130, 255, 255, 127]), PeerFault::Invalid), // too long
+        (after_hello(&[255; 20]), PeerFault::Invalid),                // an endless number
+        (after_hello(&[10, 129, 0]), PeerFault::Invalid),             // an update without a table
+        (after_hello(&[10, 130, 2, 1, 9]), PeerFault::Truncated),
+        (after_hello(&[1, 0]), PeerFault::Refused),
+        (after_hello(&tables.0), PeerFault::TooManyTables),
+    ] {
+        assert_eq!(aggregator().receive(0, &bytes, 0), Err(fault), "{bytes:?}");
+    }
+}

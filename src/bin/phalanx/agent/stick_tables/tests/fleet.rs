@@ -1,0 +1,192 @@
+//! Simulated hosts, each with an aggregator and a model of HAProxy, whose clocks are hours apart.
+
+use std::collections::BTreeMap;
+
+use phalanx::{NodeId, Value};
+
+use crate::agent::stick_tables::{
+    aggregator::Aggregator,
+    codec::{EntryUpdate, PeerMessage, PeerSignal, PeerWriter, decode},
+    layout::{CONN_CUR, Millis, StickKey, StoredType, TableLayout},
+};
+
+pub(super) const HELLO: &[u8] = b"HAProxyS 2.1\nphalanx\nhaproxy 4711 1\n";
+pub(super) const PERIOD: u64 = 10_000;
+pub(super) const RATE: StoredType = StoredType { id: 10, elements: 1, period: 10_000 };
+pub(super) const EXPIRE: Millis = 60_000;
+pub(super) const TICK: Millis = 20;
+
+/// A table of integers with `conn_cur`, `http_req_cnt` and `http_req_rate`.
+pub(super) fn layout(name: &str) -> TableLayout {
+    let [open, requests] = [CONN_CUR, 9].map(|id| StoredType { id, elements: 1, period: 0 });
+    let expire = EXPIRE.try_into().unwrap();
+    TableLayout { name: name.into(), key_type: 2, key_len: 4, expire, types: vec![open, requests, RATE] }
+}
+
+/// The value that HAProxy reads from a rate `later` milliseconds after receiving it.
+pub(super) fn read_rate(rate: &[u64], later: u64) -> u64 {
+    match rate[0] + later {
+        age if age < PERIOD => rate[1] + rate[2] * (PERIOD - age) / PERIOD,
+        age => rate[1] * (2 * PERIOD).saturating_sub(age) / PERIOD,
+    }
+}
+
+pub(super) struct Simulation {
+    pub(super) hosts: Vec<Host>,
+    /// The cluster's records with their expiry, by host and key.
+    pub(super) records: BTreeMap<(usize, String), (Value, Millis)>,
+    pub(super) bytes_written: usize,
+    /// The chance, in percent, that a record in transit arrives in a tick.
+    pub(super) arrival: u8,
+    pub(super) rng: fastrand::Rng,
+    max_keys: usize,
+    now: Millis,
+}
+
+pub(super) struct Host {
+    pub(super) is_alive: bool,
+    pub(super) resync_requests: usize,
+    aggregator: Aggregator,
+    clock: Millis,
+    session: u64,
+    in_transit: BTreeMap<(usize, String), Option<Value>>,
+    /// HAProxy's table of sums, with the time of each update.
+    sums: BTreeMap<StickKey, (Millis, EntryUpdate)>,
+}
+
+fn node(host: usize) -> NodeId {
+    NodeId::new(format!("lb-{host}")).unwrap()
+}
+
+impl Simulation {
+    pub(super) fn new(hosts: usize, max_keys: usize) -> Self {
+        let (records, rng) = (BTreeMap::new(), fastrand::Rng::with_seed(1));
+        let mut fleet =
+            Self { hosts: Vec::new(), records, bytes_written: 0, arrival: 100, rng, max_keys, now: 0 };
+        fleet.hosts = (0..hosts).map(|host| fleet.start_agent(host)).collect();
+        fleet.pass(2 * TICK);
+        fleet
+    }
+
+    pub(super) fn restart_agent(&mut self, host: usize) {
+        self.hosts[host] =
+            Host { sums: std::mem::take(&mut self.hosts[host].sums), ..self.start_agent(host) };
+    }
+
+    fn start_agent(&mut self, host: usize) -> Host {
+        let mut host = Host {
+            is_alive: true,
+            resync_requests: 0,
+            aggregator: Aggregator::new(node(host), self.rng.u64(..), self.max_keys),
+            clock: self.rng.i64(0..100_000_000),
+            session: 0,
+            in_transit: self
+                .records
+                .iter()
+                .map(|(key, (value, _))| (key.clone(), Some(value.clone())))
+                .collect(),
+            sums: BTreeMap::new(),
+        };
+        host.reconnect(&layout("/t"));
+        host
+    }
+
+    /// The connections, requests and request rate that a host's HAProxy has for the fleet.
+    pub(super) fn sums(&self, host: usize, key: u32) -> [u64; 3] {
+        let Some((received, update)) = self.hosts[host].sums.get(&key.to_be_bytes()[..]) else {
+            return [0; 3];
+        };
+        let (age, numbers) = (self.now.abs_diff(*received), &update.numbers);
+        let is_expired = age >= update.lifetime.unwrap().into();
+        if is_expired { [0; 3] } else { [numbers[0], numbers[1], read_rate(&numbers[2..], age)] }
+    }
+
+    pub(super) fn pass(&mut self, time: Millis) {
+        let alive: Vec<_> = (0..self.hosts.len()).filter(|host| self.hosts[*host].is_alive).collect();
+        let members: Vec<_> = alive.iter().copied().map(node).collect();
+        for _ in 0..time / TICK {
+            self.now += TICK;
+            self.hosts.iter_mut().for_each(|host| host.clock += TICK);
+            let expired = self.records.iter().filter(|(_, (_, expires))| *expires <= self.now);
+            for key in expired.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+                self.write(key, None);
+            }
+            for host in &alive {
+                self.tick(*host, &members);
+            }
+        }
+    }
+
+    fn tick(&mut self, host: usize, members: &[NodeId]) {
+        let Host { aggregator, clock, .. } = &mut self.hosts[host];
+        for (key, record) in aggregator.tick(|node| members.contains(node), *clock) {
+            let expires = |ttl: std::time::Duration| self.now + Millis::try_from(ttl.as_millis()).unwrap();
+            let record = record.map(|record| (Value::encode(&record).unwrap(), expires(record.ttl())));
+            self.write((host, key), record);
+        }
+        self.hosts[host].read(self.now);
+        for Host { aggregator, clock, in_transit, .. } in &mut self.hosts {
+            in_transit.retain(|(writer, key), value| {
+                let arrives = *writer == host && self.rng.u8(..100) < self.arrival;
+                if arrives {
+                    let record = value.as_ref().map(|value| value.decode().unwrap());
+                    aggregator.apply(node(host), key.clone(), record, *clock);
+                }
+                !arrives
+            });
+        }
+    }
+
+    fn write(&mut self, key: (usize, String), record: Option<(Value, Millis)>) {
+        let value = record.as_ref().map(|(value, _)| value);
+        self.bytes_written += value.map_or(0, |value| value.as_bytes().len());
+        self.hosts.iter_mut().for_each(|host| _ = host.in_transit.insert(key.clone(), value.cloned()));
+        self.records.remove(&key);
+        self.records.extend(record.map(|record| (key, record)));
+    }
+}
+
+impl Host {
+    /// Reports an entry whose requests have all just arrived.
+    pub(super) fn count(&mut self, key: u32, open: u64, requests: u64) {
+        self.send(|out| out.update(&layout("/t"), &entry(key, open, requests)));
+    }
+
+    pub(super) fn send(&mut self, write: impl FnOnce(&mut PeerWriter)) {
+        let mut out = PeerWriter::default();
+        write(&mut out);
+        self.aggregator.receive(self.session, &out.0, self.clock).unwrap();
+    }
+
+    pub(super) fn disconnect(&mut self) {
+        self.aggregator.close(self.session, self.clock);
+    }
+
+    pub(super) fn reconnect(&mut self, table: &TableLayout) {
+        self.disconnect();
+        self.session += 1;
+        self.send(|out| {
+            out.0.extend(HELLO);
+            out.define(1, &layout("/t_fleet"));
+            out.define(2, table);
+        });
+    }
+
+    fn read(&mut self, now: Millis) {
+        while let bytes @ [_, ..] = &self.aggregator.transmit(self.session, self.clock)[..] {
+            let (mut input, table) = (bytes.strip_prefix(b"200\n").unwrap_or(bytes), layout("/t_fleet"));
+            while let Some(message) = decode(&mut input, Some(&table)).unwrap() {
+                match message {
+                    PeerMessage::Update(update) => _ = self.sums.insert(update.key.clone(), (now, update)),
+                    PeerMessage::Signal(PeerSignal::ResyncRequest) => self.resync_requests += 1,
+                    _ => {}
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn entry(key: u32, open: u64, requests: u64) -> EntryUpdate {
+    let numbers = vec![open, requests, 0, requests, 0];
+    EntryUpdate { id: None, lifetime: None, key: key.to_be_bytes().into(), numbers }
+}

@@ -1,0 +1,216 @@
+//! The rules of summing, shown on simulated hosts.
+
+use super::fleet::{EXPIRE, Simulation, TICK, entry, layout};
+use crate::agent::stick_tables::{
+    codec::{EntryUpdate, PeerSignal},
+    layout::TableLayout,
+    records::PAGE_RENEWAL,
+};
+
+/// Two hosts that have counted 100 and 30 requests for key 1.
+fn counted() -> Simulation {
+    let mut fleet = Simulation::new(2, 1_000);
+    fleet.hosts[0].count(1, 0, 100);
+    fleet.hosts[1].count(1, 0, 30);
+    fleet.pass(2 * TICK);
+    fleet
+}
+
+#[test]
+fn every_haproxy_has_the_sum_after_two_ticks() {
+    let fleet = counted();
+    assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[0, 130, 130]; 2]);
+}
+
+#[test]
+fn each_summand_decays_and_expires_at_its_own_time() {
+    let mut fleet = Simulation::new(2, 10);
+    fleet.hosts[0].count(1, 0, 100);
+    fleet.pass(5_000);
+    fleet.hosts[1].count(1, 0, 30);
+    for (time, requests, rate) in [
+        (5_000, 130, 130),
+        (5_000, 130, 80),
+        (5_000, 130, 15),
+        (5_000, 130, 0),
+        (35_000, 30, 0),
+        (5_000, 0, 0),
+    ] {
+        fleet.pass(time);
+        assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[0, requests, rate]; 2]);
+    }
+    fleet.pass(6_000);
+    assert_eq!(fleet.records.len(), 2, "only the clocks are left");
+}
+
+#[test]
+fn a_rate_that_arrives_late_has_decayed() {
+    let mut fleet = counted();
+    fleet.pass(14_000 - 2 * TICK);
+    fleet.restart_agent(1);
+    fleet.pass(1_000);
+    assert_eq!(fleet.sums(1, 1), [0, 100, 50]);
+}
+
+#[test]
+fn open_connections_and_tables_without_expire_outlive_their_records() {
+    let mut fleet = Simulation::new(2, 10);
+    fleet.hosts[0].count(1, 3, 1);
+    fleet.hosts[1].reconnect(&TableLayout { expire: 0, ..layout("/t") });
+    fleet.hosts[1].count(1, 0, 5);
+    fleet.pass(2 * PAGE_RENEWAL + 2_000);
+    assert_eq!([fleet.sums(0, 1), fleet.sums(1, 1)], [[3, 6, 0]; 2]);
+}
+
+#[test]
+fn a_node_that_joins_does_not_count_a_connection_that_has_closed() {
+    let mut fleet = Simulation::new(2, 10);
+    fleet.hosts[0].count(1, 1, 1);
+    fleet.hosts[0].count(2, 1, 1); // keeps the first page in use
+    fleet.pass(TICK);
+    fleet.hosts[0].count(1, 0, 1);
+    fleet.pass(EXPIRE + 10_000);
+    fleet.restart_agent(1);
+    fleet.pass(2 * TICK);
+    assert_eq!([fleet.sums(1, 1), fleet.sums(1, 2)], [[0; 3], [1, 1, 0]]);
+}
+
+#[test]
+fn a_dead_agent_leaves_the_sums_and_returns_if_it_was_only_cut_off() {
+    let mut fleet = counted();
+    for (is_alive, time, requests) in [(false, TICK, 100), (false, 20_000, 100), (true, 2 * TICK, 130)] {
+        fleet.hosts[1].is_alive = is_alive;
+        fleet.pass(time);
+        assert_eq!(fleet.sums(0, 1)[1], requests);
+    }
+}
+
+#[test]
+fn a_restarted_agent_does_not_count_twice() {
+    let mut fleet = counted();
+    fleet.hosts[1].count(2, 0, 7); // in a page that the next run does not overwrite
+    fleet.pass(2 * TICK);
+    fleet.restart_agent(1);
+    fleet.hosts[1].count(1, 0, 31);
+    fleet.hosts[1].count(2, 0, 8);
+    fleet.pass(2 * TICK);
+    for host in 0..2 {
+        assert_eq!([fleet.sums(host, 1)[1], fleet.sums(host, 2)[1]], [131, 8]);
+    }
+}
+
+#[test]
+fn a_partial_resync_is_repeated_and_only_a_finished_one_drops_entries() {
+    let mut fleet = counted();
+    fleet.hosts[1].reconnect(&layout("/t"));
+    fleet.pass(TICK);
+    for (end, requests) in [(PeerSignal::ResyncPartial, 130), (PeerSignal::ResyncFinished, 100)] {
+        fleet.hosts[1].send(|out| out.signal(end));
+        fleet.pass(1_100);
+        assert_eq!((fleet.sums(0, 1)[1], fleet.hosts[1].resync_requests), (requests, 3));
+    }
+}
+
+#[test]
+fn an_update_that_is_repeated_after_a_resync_keeps_its_expiry() {
+    let mut fleet = Simulation::new(1, 10);
+    for lifetime in [Some(1_000), None] {
+        let update = EntryUpdate { id: Some(9), lifetime, ..entry(1, 0, 5) };
+        fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
+    }
+    for requests in [5, 0] {
+        fleet.pass(600);
+        assert_eq!(fleet.sums(0, 1)[1], requests);
+    }
+}
+
+#[test]
+fn a_sum_whose_summands_vanished_while_the_agent_was_down_is_reset() {
+    let mut fleet = counted();
+    fleet.hosts[1].is_alive = false;
+    fleet.restart_agent(0);
+    fleet.hosts[0].send(|out| {
+        out.define(1, &layout("/t_fleet"));
+        out.update(&layout("/t_fleet"), &entry(1, 0, 130));
+    });
+    fleet.pass(TICK);
+    assert_eq!(fleet.sums(0, 1), [0; 3]);
+}
+
+#[test]
+fn a_stopped_haproxy_leaves_the_sums_and_no_records() {
+    let mut fleet = counted();
+    fleet.hosts[1].disconnect();
+    for requests in [130, 100] {
+        fleet.pass(2_500);
+        assert_eq!(fleet.sums(0, 1)[1], requests);
+    }
+    assert!(fleet.records.keys().all(|(host, _)| *host == 0));
+}
+
+#[test]
+fn sums_neither_fall_nor_overshoot_when_records_arrive_out_of_order() {
+    let mut fleet = Simulation::new(3, 1_000);
+    fleet.arrival = 30;
+    let (mut counts, mut seen) = ([[0; 3]; 40], [0; 40]);
+    for tick in 0..700 {
+        for _ in 0..if tick < 600 { 8 } else { 0 } {
+            let (key, host) = (fleet.rng.u8(..40), fleet.rng.usize(..3));
+            counts[usize::from(key)][host] += 1;
+            fleet.hosts[host].count(key.into(), 0, counts[usize::from(key)][host]);
+        }
+        fleet.pass(TICK);
+        for ((key, seen), counts) in (0..).zip(&mut seen).zip(counts) {
+            let sum = fleet.sums(0, key)[1];
+            assert!((*seen..=counts.iter().sum()).contains(&sum), "{sum} after {seen}, of {counts:?}");
+            *seen = sum;
+        }
+    }
+    assert_eq!(seen, counts.map(|counts| counts.iter().sum::<u64>()));
+}
+
+#[test]
+fn a_full_table_drops_its_oldest_entries_but_no_open_connection() {
+    let mut fleet = Simulation::new(1, 100);
+    for key in 0..2_000 {
+        fleet.hosts[0].count(key, (key == 0).into(), 1);
+        fleet.pass(if key % 3 == 1 { TICK } else { 0 });
+        assert!(fleet.records.len() < 40);
+    }
+    fleet.pass(7_000);
+    let counted: Vec<_> = (0..2_000).filter(|key| fleet.sums(0, *key)[1] == 1).collect();
+    assert_eq!(counted, [0].into_iter().chain(1_901..2_000).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_live_change_overtakes_a_resync() {
+    let mut fleet = Simulation::new(1, 10_000);
+    for key in 0..3_000 {
+        let update = EntryUpdate { lifetime: Some(9_000), ..entry(key, 0, 1) };
+        fleet.hosts[0].send(|out| out.update(&layout("/t"), &update));
+    }
+    fleet.hosts[0].count(2_999, 0, 2);
+    fleet.pass(TICK);
+    assert_eq!([fleet.sums(0, 2_998)[1], fleet.sums(0, 2_999)[1]], [0, 2]);
+}
+
+#[test]
+#[ignore = "takes several seconds"]
+fn traffic_follows_the_changes_and_not_the_100_000_keys() {
+    let mut fleet = Simulation::new(1, 100_000);
+    (0..100_000).for_each(|key| fleet.hosts[0].count(key, 0, 1));
+    fleet.pass(1_000);
+    assert!((0..100_000).all(|key| fleet.sums(0, key)[1] == 1));
+    let filling = std::mem::take(&mut fleet.bytes_written) / 100_000;
+    fleet.pass(10_000);
+    let idle = std::mem::take(&mut fleet.bytes_written) / 10;
+    for _ in 0..100 {
+        for _ in 0..100 {
+            fleet.hosts[0].count(fleet.rng.u32(..100_000), 0, 2);
+        }
+        fleet.pass(TICK);
+    }
+    let (changing, records) = (fleet.bytes_written / 10_000, fleet.records.len());
+    println!("{filling} B per new key, {changing} B per change, {idle} B/s when idle, {records} records");
+    assert!(filling < 30 && changing < 30 && idle < 50 && records < 600);
+}
