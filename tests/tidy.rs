@@ -70,7 +70,7 @@ const LINES_MAX: usize = 800;
 const FLOORS: [(&str, [u64; 3]); 3] =
     [("quinn-proto", [0, 11, 19]), ("rustls", [0, 23, 46]), ("rustls-webpki", [0, 103, 16])];
 
-/// Each function of the original API, and ours. `tests/api.rs` has a test for each, under `// original:
+/// Each function of the original API, and ours. `tests/library/api.rs` has a test for each, under `// original:
 /// name`.
 const ORIGINALS: [(&str, &str); 24] = [
     ("start!", "start"),
@@ -479,10 +479,10 @@ fn faults_in_api_tests(api: &str) -> Vec<String> {
             names.split(',').any(|name| name.trim() == original)
         });
         if !marked {
-            faults.push(format!("tests/api.rs: no test is marked `// original: {original}`"));
+            faults.push(format!("tests/library/api.rs: no test is marked `// original: {original}`"));
         }
         if !api.contains(ours) {
-            faults.push(format!("tests/api.rs: {ours} ({original}) is not used"));
+            faults.push(format!("tests/library/api.rs: {ours} ({original}) is not used"));
         }
     }
     faults
@@ -564,7 +564,7 @@ fn no_private_key_is_in_the_repository() {
 
 #[test]
 fn every_function_of_the_original_has_a_test() {
-    let path = root().join("tests/api.rs");
+    let path = root().join("tests/library/api.rs");
     none(&faults_in_api_tests(&fs::read_to_string(&path).unwrap_or_default()));
 }
 
@@ -725,7 +725,10 @@ mod each_check_fires {
         let all = ORIGINALS.map(|(original, ours)| format!("    // original: {original}\n{ours}\n")).concat();
         assert_eq!(faults_in_api_tests(&all), [""; 0]);
         let without = all.replace("// original: stop!\n", "");
-        assert_eq!(faults_in_api_tests(&without), ["tests/api.rs: no test is marked `// original: stop!`"]);
+        assert_eq!(
+            faults_in_api_tests(&without),
+            ["tests/library/api.rs: no test is marked `// original: stop!`"]
+        );
         let grouped =
             all.replace("// original: node-id\n", "").replace(": get-node-id", ": node-id, get-node-id");
         assert_eq!(faults_in_api_tests(&grouped), [""; 0]);

@@ -1,12 +1,5 @@
 //! Black-box tests of the agent, its commands and its control socket, with real processes and certificates.
 
-#![cfg(unix)]
-#![expect(clippy::unwrap_used, reason = "a test may fail")]
-
-#[path = "common/agents.rs"]
-mod agents;
-mod common;
-
 use std::{
     fs,
     io::{BufRead, BufReader, Read, Write},
@@ -24,7 +17,7 @@ use std::{
 
 use serde_json::json;
 
-use self::{
+use crate::{
     agents::{Agent, Desk, LIMIT, Outcome, outcome},
     common::{id, until},
 };
@@ -546,7 +539,7 @@ async fn top_follows_backend_events_and_restores_the_terminal() {
 fn the_example_configuration_is_one_that_an_agent_starts_with() {
     let desk = Desk::new();
     desk.authority.issue(&id("lb-1")).unwrap().write_to(desk.path("etc")).unwrap();
-    let example = include_str!("../contrib/agent.toml");
+    let example = include_str!("../../contrib/agent.toml");
     // Once as shipped and once with its commented settings, except those that name missing files.
     let whole: Vec<_> = example
         .lines()

@@ -1,13 +1,5 @@
 //! Agents check real servers on 127.0.0.1, and balancers in another process follow the results.
 
-#![cfg(feature = "agent")]
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
-#![expect(clippy::disallowed_methods, reason = "prints measured times")]
-
-#[path = "common/agents.rs"]
-mod agents;
-mod common;
-
 use std::{
     sync::{
         Arc,
@@ -16,8 +8,6 @@ use std::{
     time::Instant,
 };
 
-use agents::{Agent, Desk, outcome, reserved_port};
-use common::{config, id, started, until};
 use phalanx::{
     Cluster,
     lb::{Backend, BackendState, Fleet},
@@ -26,6 +16,11 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpListener,
     task::JoinHandle,
+};
+
+use crate::{
+    agents::{Agent, Desk, outcome, reserved_port},
+    common::{config, id, started, until},
 };
 
 /// A backend that answers with that status until it is killed, and how often it was asked.

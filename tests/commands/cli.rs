@@ -1,9 +1,5 @@
 //! End-to-end tests of the certificate commands, with library nodes that use the files they write.
 
-#![expect(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -16,7 +12,7 @@ use rustls::pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use self::common::{started, until};
+use crate::common::{self, started, until};
 
 /// A directory in which commands run.
 struct Desk(TempDir);
@@ -643,7 +639,7 @@ fn doctor_finds_every_fault_at_once() {
 
 #[test]
 fn the_commands_of_the_page_run_as_they_stand() {
-    let page = include_str!("../certs/README.md");
+    let page = include_str!("../../certs/README.md");
     let chapter = page.split("\n## The command line\n").nth(1).unwrap().split("\n## ").next().unwrap();
     let desk = Desk::new();
     desk.write(

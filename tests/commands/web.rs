@@ -1,11 +1,6 @@
 //! The agent's HTTP server over plain sockets: metrics, the live view's routes, and misbehaving clients.
 //! `tests/browser` tests the page itself.
 
-#![cfg(unix)]
-#![expect(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::{
     collections::BTreeSet,
     fs,
@@ -17,8 +12,9 @@ use std::{
     time::Duration,
 };
 
-use common::{authority, id, until};
 use tempfile::TempDir;
+
+use crate::common::{authority, id, until};
 
 /// Timeout for the agent's own timers, which take seconds.
 const LIMIT: Duration = Duration::from_secs(60);

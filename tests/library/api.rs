@@ -1,21 +1,18 @@
 //! Every function of the original API, on real sockets: one test for each row of the table that says where it
 //! went. Each names the original; what happens when things go wrong is `cluster` and `security`.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use common::{authority, id, node, started, text, until};
 use phalanx::{
     Applied, Authority, Cluster, ClusterEvent, EventKind, NodeId, NodeStatus, StateKey, StateProvider,
     StateType, Status, SyncableState, Value,
 };
+
+use crate::common::{authority, id, node, started, text, until};
 
 async fn start(authority: &Authority, name: &str, seeds: &[&Cluster]) -> Cluster {
     started(node(authority, name, seeds)).await

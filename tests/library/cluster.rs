@@ -1,9 +1,5 @@
 //! Clusters on real sockets: starts and stops in every order, membership changes, state, and faulty user code.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, UdpSocket},
@@ -11,13 +7,14 @@ use std::{
     time::Duration,
 };
 
-use common::{Log, authority, fleet, id, node, started, still_serves, text, until};
 use futures_util::{StreamExt as _, future::FutureExt as _};
 use phalanx::{
     Cluster, ClusterEvent, Config, Error, EventData, EventKind, NodeStatus, StateChange, StateType, Status,
     SyncableState, Value,
     lb::{Drain, Health},
 };
+
+use crate::common::{Log, authority, fleet, id, node, started, still_serves, text, until};
 
 const SOON: Duration = Duration::from_secs(30);
 

@@ -1,17 +1,14 @@
 //! Nodes that rejoin through a state directory, a seeds file or a `SeedSource`.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
-
-mod common;
-
 use std::{
     fs,
     path::Path,
     sync::{Arc, Mutex},
 };
 
-use common::{authority, id, node, started, text, until};
 use phalanx::{Authority, Cluster, Config, EventData, EventKind, SeedSource, StateType};
+
+use crate::common::{authority, id, node, started, text, until};
 
 fn routes() -> StateType {
     StateType::shared("routes")

@@ -1,9 +1,5 @@
 //! Direct messages on real sockets: delivery, answers, refusals and isolation.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::{
     sync::{
         Arc, Mutex,
@@ -14,9 +10,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{authority, fleet, id, node, started, still_serves, text, until};
 use futures_util::{StreamExt as _, future::join_all};
 use phalanx::{Cluster, DirectFault, Error, Value};
+
+use crate::common::{authority, fleet, id, node, started, still_serves, text, until};
 
 /// A generous limit for things that must happen.
 const SOON: Duration = Duration::from_secs(30);

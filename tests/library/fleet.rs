@@ -1,21 +1,18 @@
 //! Tests the `Fleet` handle between real nodes.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
-
-mod common;
-
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicUsize, Ordering::SeqCst},
     time::Duration,
 };
 
-use common::{authority, fleet, until};
 use futures_util::StreamExt;
 use phalanx::{
     Cluster, Error,
     lb::{Backend, BackendState, Balancer, Carried, Change, Drain, DrainState, Fleet, Health},
 };
+
+use crate::common::{authority, fleet, until};
 
 fn attached(nodes: &[Cluster]) -> Vec<Fleet> {
     nodes.iter().map(|node| Fleet::attach(node).unwrap()).collect()

@@ -1,9 +1,5 @@
 //! Tests the load balancer tables between real nodes.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
-
-mod common;
-
 use std::{
     collections::BTreeMap,
     sync::{
@@ -13,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use common::{authority, fleet, id, node, started, until};
 use futures_util::StreamExt;
 use phalanx::{
     Applied, Cluster, Error, StateProvider, StateType, SyncableState, Value,
@@ -22,6 +17,8 @@ use phalanx::{
         DrainState, Drains, Flow, FlowKey, Health, HealthRule, HealthRules, HealthStatus, HealthTable,
     },
 };
+
+use crate::common::{authority, fleet, id, node, started, until};
 
 const LIMIT: Duration = Duration::from_secs(30);
 

@@ -1,11 +1,5 @@
 //! Concurrent, misordered and re-entrant calls, and configurations from files and the environment. Nothing may hang.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-#[path = "common/lines.rs"]
-mod lines;
-
 use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},
     process::Command,
@@ -17,12 +11,15 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use common::{Log, authority, config, fleet, id, node, started, still_serves, text, until};
 use futures_util::{StreamExt as _, future::FutureExt as _};
-use lines::Lines;
 use phalanx::{
     Applied, Cluster, ClusterEvent, Config, Error, EventData, EventKind, StateProvider, StateType, Status,
     Subscription, SyncableState, Validity, Value,
+};
+
+use crate::{
+    common::{Log, authority, config, fleet, id, node, started, still_serves, text, until},
+    lines::Lines,
 };
 
 const SOON: Duration = Duration::from_secs(30);
@@ -474,7 +471,7 @@ fn a_file_with_the_environment_over_it_makes_a_node() {
     std::fs::write(&path, toml).unwrap();
     let with = |variable: &str, value: &str| {
         let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "a_file_with_the_environment_over_it_makes_a_node", "--nocapture"])
+            .args(["--exact", "misuse::a_file_with_the_environment_over_it_makes_a_node", "--nocapture"])
             .env(FILE, &path)
             .env(variable, value)
             .output()

@@ -1,9 +1,5 @@
 //! Providers on real sockets: the calls they get, and the isolation of those that panic, block or are large.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{
@@ -14,10 +10,11 @@ use std::{
     time::Duration,
 };
 
-use common::{Log, authority, fleet, id, node, started, until};
 use phalanx::{
     Applied, EventKind, NodeId, Options, StateKey, StateProvider, StateType, SyncableState, Value,
 };
+
+use crate::common::{Log, authority, fleet, id, node, started, until};
 
 /// A provider with configurable faults.
 struct Unruly {

@@ -1,12 +1,6 @@
 //! Certificates that live for years without a restart: renewed, revoked, expired, on real sockets and under
 //! live connections.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-#[path = "common/mint.rs"]
-mod mint;
-
 use std::{
     collections::BTreeMap,
     fs,
@@ -18,10 +12,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use common::{Log, authority, config, fleet, fleet_of, id, node, started, still_serves, text, until};
-use mint::Mint;
 use phalanx::{Authority, Cluster, Config, EventKind, Identity, SignatureScheme, SigningKey, Validity};
 use rcgen::{KeyPair, SigningKey as _};
+
+use crate::{
+    common::{Log, authority, config, fleet, fleet_of, id, node, started, still_serves, text, until},
+    mint::Mint,
+};
 
 /// A configuration that does not mistake a busy machine for a dead peer.
 fn calm(mut config: Config) -> Config {

@@ -1,13 +1,10 @@
 //! Tests of refused identities, in handshakes and at the start: the message, the counter, and that the cluster runs on.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::time::{Duration, SystemTime};
 
-use common::{Log, authority, config, fleet, id, node, started, still_serves, text, until};
 use phalanx::{Authority, Cluster, Error, EventKind, Validity};
+
+use crate::common::{Log, authority, config, fleet, id, node, started, still_serves, text, until};
 
 /// Checks that the cluster refuses the stranger, and that both sides count it under that name.
 async fn is_refused(stranger: &Cluster, member: &Cluster, name: &str) {

@@ -1,13 +1,10 @@
 //! Tests of signed records on real sockets: renewal, revocation, and a node that does not sign.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::time::Duration;
 
-use common::{Log, authority, config, fleet_of, id, node, started, text, until};
 use phalanx::{Cluster, Config, EventKind, Identity, Options, Shown, Sign, StateType};
+
+use crate::common::{Log, authority, config, fleet_of, id, node, started, text, until};
 
 fn routes() -> StateType {
     StateType::shared("routes")

@@ -1,19 +1,14 @@
 //! Bare QUIC clients and servers whose certificates each have one fault. Checks the close code, the counter, the log,
 //! and that the cluster keeps serving.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-#[path = "common/lines.rs"]
-mod lines;
-#[path = "common/mint.rs"]
-mod mint;
-
-use common::{config, started, text, until};
-use lines::Lines;
-use mint::{Certificate, Mint, knock, listen, uri};
 use phalanx::{Cluster, Config, Error, Identity};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Eku, date_time_ymd};
+
+use crate::{
+    common::{config, started, text, until},
+    lines::Lines,
+    mint::{Certificate, Mint, knock, listen, uri},
+};
 
 const NODE: &str = "spiffe://test/node/mallory";
 const ALPN: &str = "phalanx/1";

@@ -1,23 +1,20 @@
 //! The `tracing` targets, names and fields that `docs/log.md` promises.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-#[path = "common/lines.rs"]
-mod lines;
-
 use std::{
     sync::{Arc, OnceLock, mpsc},
     time::Duration,
 };
 
-use common::{authority, fleet_of, id, node, until};
-use lines::Lines;
 use phalanx::Cluster;
 use tracing::{Event, Level, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::{
     filter::Targets,
     layer::{Context, Layer, SubscriberExt as _},
+};
+
+use crate::{
+    common::{authority, fleet_of, id, node, started, until},
+    lines::Lines,
 };
 
 #[tokio::test]
@@ -88,7 +85,7 @@ fn a_log_subscriber_may_read_from_the_cluster() {
             let cluster = Cluster::new(node(&authority, "a", &[])).unwrap();
             asked.set(cluster.clone()).unwrap();
             cluster.start().await.unwrap();
-            let peer = common::started(node(&authority, "b", &[&cluster])).await;
+            let peer = started(node(&authority, "b", &[&cluster])).await;
             until("probes and events were logged", || cluster.stats().membership.alive_count == 2).await;
             cluster.reload_identity(authority.issue(&id("a")).unwrap()).unwrap();
             peer.stop().await.unwrap();

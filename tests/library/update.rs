@@ -1,9 +1,5 @@
 //! Reconfiguring a running node: changes apply entirely or are refused.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
-mod common;
-
 use std::{
     fs,
     net::UdpSocket,
@@ -11,10 +7,11 @@ use std::{
     time::Duration,
 };
 
-use common::{Log, authority, fleet, id, node, started, still_serves, until};
 use phalanx::{
     Applied, Cluster, Config, Error, EventKind, StateProvider, StateType, SyncableState, Updated, Value,
 };
+
+use crate::common::{Log, authority, fleet, id, node, started, still_serves, until};
 
 fn keys(updated: &Updated) -> Vec<&str> {
     updated.changes.iter().map(|change| change.key.as_str()).collect()

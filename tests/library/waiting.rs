@@ -1,17 +1,14 @@
 //! Every wait ends: at once on a stopped node or with a zero limit, and as soon as the node stops.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
-
-mod common;
-
 use std::{future::Future, time::Duration};
 
-use common::{authority, fleet, id, node, started, until};
 use futures_util::{FutureExt as _, StreamExt as _};
 use phalanx::{
     Cluster, Error, Options, StateChange, StateType,
     lb::{Drain, Drains},
 };
+
+use crate::common::{authority, fleet, id, node, started, until};
 
 /// Nobody waits that long.
 const HOURS: Duration = Duration::from_secs(100_000);
