@@ -16,6 +16,8 @@ mod balancers;
 #[path = "../../examples/multi_datacenter/links.rs"]
 mod links;
 mod moving;
+#[cfg(feature = "srv")]
+mod name_server;
 mod nat;
 mod net;
 mod node;

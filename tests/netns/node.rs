@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use phalanx::{Authority, Cluster, ClusterView, Config, EventKind, NodeId, Stats};
+use phalanx::{Authority, Cluster, ClusterView, Config, EventKind, NodeId, SeedSource, Stats};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -20,6 +20,8 @@ use crate::{
 /// The time limit for a condition.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 const ROUTES: &str = "routes";
+/// The file next to a node's configuration that its [`Registry`] reads.
+const REGISTRY: &str = "registry";
 
 /// A node's view of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -82,6 +84,11 @@ impl Plan {
         let tls = "tls = { ca = \"ca.pem\", cert = \"cert.pem\", key = \"key.pem\" }";
         let text = format!("[cluster]\nenabled = true\nseeds = {seeds:?}\n{tls}\n{more}\n");
         fs::write(&self.config, text).unwrap();
+    }
+
+    /// Gives its program a source of seeds that returns these, or changes what the source returns.
+    pub(crate) fn register(&self, seeds: &[&str]) {
+        fs::write(self.config.with_file_name(REGISTRY), seeds.join("\n")).unwrap();
     }
 
     /// The warnings about its configuration on that host.
@@ -168,9 +175,22 @@ pub(crate) fn assert_nobody_died(seen: &[Look]) {
     }
 }
 
+/// A program's own source of seeds.
+struct Registry(PathBuf);
+
+impl SeedSource for Registry {
+    fn seeds(&self) -> Vec<String> {
+        fs::read_to_string(&self.0).unwrap().lines().map(Into::into).collect()
+    }
+}
+
 /// The process of a node.
 pub(crate) async fn serve(config: &Path) {
     let cluster = Cluster::new(Config::load(config).unwrap()).unwrap();
+    let registry = config.with_file_name(REGISTRY);
+    if registry.exists() {
+        cluster.add_seed_source(Arc::new(Registry(registry)));
+    }
     let told = Arc::new(Mutex::new(Vec::new()));
     let events = Arc::clone(&told);
     cluster.subscribe(move |event| {

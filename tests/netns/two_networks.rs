@@ -5,7 +5,7 @@ use std::fs;
 
 use crate::{
     net::{Host, Net, tell},
-    node::{Fleet, Look, agree, until},
+    node::{Fleet, Look, Node, agree, until},
 };
 
 /// The cluster's network.
@@ -69,6 +69,57 @@ async fn nodes_advertise_a_reachable_address_with_any_kind_of_seed() {
     nodes.remove(0).kill().await;
     nodes[3].write("after", "it").await;
     until(&mut nodes, "they reach one another", |seen| seen.iter().all(|look| look.records.len() == 1)).await;
+}
+
+/// Three hosts with a management network, and one without a default route.
+fn four_hosts(net: &mut Net, router: &Host) -> [Host; 4] {
+    [1, 2, 3, 4].map(|number| {
+        let host = net.plug(router, (LAN, number), &format!("n{number}"));
+        if number < 4 {
+            add_management(&host, number);
+        } else {
+            remove_default_route(&host);
+        }
+        host
+    })
+}
+
+/// Checks that four nodes advertise their addresses in the cluster's network, and replicate without their seed.
+async fn assert_four_reach_one_another(mut nodes: Vec<Node>) {
+    until(&mut nodes, "all are where they are reached", |seen| are_there(seen, &[1, 2, 3, 4])).await;
+    nodes.remove(0).kill().await;
+    nodes[0].write("after", "it").await;
+    until(&mut nodes, "they reach one another", |seen| seen.iter().all(|look| look.records.len() == 1)).await;
+}
+
+#[cfg(feature = "srv")]
+#[tokio::test]
+async fn nodes_advertise_the_network_of_their_srv_seeds_and_not_that_of_the_name_server() {
+    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let (router, fleet) = (net.router("lan"), Fleet::new());
+    let (mut nodes, mut name_servers) = (Vec::new(), Vec::new());
+    for (number, host) in (1..).zip(four_hosts(&mut net, &router)) {
+        name_servers.push(crate::name_server::start(&host, "10.9.1.1:7946").await);
+        let server = if number < 4 { format!("172.31.{number}.1") } else { "127.0.0.1".into() };
+        let seed = format!("dns+srv://{server}:53/_phalanx._udp.test");
+        nodes.push(fleet.node(&format!("n{number}"), &[&seed], "").start(&host).await);
+    }
+    assert_four_reach_one_another(nodes).await;
+}
+
+#[tokio::test]
+async fn nodes_advertise_a_reachable_address_with_seeds_from_the_programs_own_source() {
+    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let (router, fleet) = (net.router("lan"), Fleet::new());
+    let (mut nodes, seeds) = (Vec::new(), ["10.9.1.1:7946"]);
+    for (number, host) in (1..).zip(four_hosts(&mut net, &router)) {
+        let plan = fleet.node(&format!("n{number}"), &[], "");
+        // The third node's source is empty until after its start.
+        plan.register(if number == 3 { &[] } else { &seeds });
+        nodes.push(plan.start(&host).await);
+        plan.register(&seeds);
+    }
+    assert_four_reach_one_another(nodes).await;
 }
 
 #[tokio::test]

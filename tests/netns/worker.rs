@@ -115,6 +115,8 @@ async fn harness_a_process_in_its_role() {
     match role.split_once(' ').unwrap() {
         ("node", config) => node::serve(config.as_ref()).await,
         ("doctor", config) => say(&phalanx::Diagnosis::of_file(config).warnings.join("; ")),
+        #[cfg(feature = "srv")]
+        ("name-server", seed) => crate::name_server::serve(seed.parse().unwrap()).await,
         ("relay", nodes) => relay::serve(nodes).await,
         _ => panic!("{role} is no role"),
     }
