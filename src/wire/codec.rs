@@ -1,13 +1,16 @@
 //! Encodes and decodes packets. A packet is a version byte followed by parts; a part is a kind, a length and a
-//! MessagePack body. Receivers skip unknown kinds from 128 up, so that later versions can add parts.
+//! MessagePack body. Receivers skip unknown kinds from 128 up, and unknown fields at the end of a struct, so that
+//! later versions can add both.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use bytestring::ByteString;
 use serde::{Deserialize, Serialize};
 
 use crate::wire::{
+    hello::VERSION_MAX,
     limits,
     message::{ReadRecord, RecordBatch, WireRecord},
+    unknown_fields::Skipping,
 };
 
 /// The first byte of a packet, unless its receiver is known to support a newer version.
@@ -111,14 +114,30 @@ pub(crate) fn encode<T: Serialize>(body: &T) -> Vec<u8> {
     rmp_serde::to_vec(body).expect("a wire type always encodes into memory")
 }
 
-/// Decodes exactly one MessagePack value, after checking its depth and that its lengths fit the input.
+/// Decodes exactly one MessagePack value, after checking its depth and that its lengths fit the input. Skips
+/// unknown fields.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, Malformed> {
     match limits::scan(bytes, DEPTH_MAX) {
         Ok(read) if read == bytes.len() => {}
         Ok(_) => return Err(Malformed("more bytes follow the message")),
         Err((_, fault)) => return Err(Malformed(fault)),
     }
-    rmp_serde::from_slice(bytes).map_err(|_| Malformed("not the message its kind promises"))
+    let decoded = match rmp_serde::from_slice(bytes) {
+        Err(rmp_serde::decode::Error::LengthMismatch(_)) => decode_skipping(bytes),
+        decoded => decoded,
+    };
+    decoded.map_err(|_| Malformed("not the message its kind promises"))
+}
+
+/// Decodes a message of a later version. This is a second attempt, so that other messages do not pay for the adapter.
+#[cold]
+fn decode_skipping<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
+    T::deserialize(Skipping(&mut rmp_serde::Deserializer::from_read_ref(bytes)))
+}
+
+/// Returns a name that ends its frame, without the fields that a later version may add behind a zero byte.
+pub(crate) fn last_name(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes.split(|byte| *byte == 0).next()?).ok()
 }
 
 /// Decodes records without copying: keys and values are slices of `body`. A frame carries a thousand records, and
@@ -149,7 +168,7 @@ pub(crate) fn keep_records(body: &Bytes, read: RecordBatch<ReadRecord<'_>>) -> R
 
 /// Splits a packet into parts. Fails as a whole if any part's framing is malformed.
 pub(crate) fn parts(packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
-    parts_up_to(PACKET_VERSION, packet)
+    parts_up_to(u8::try_from(VERSION_MAX).unwrap_or(u8::MAX), packet)
 }
 
 /// Like [`parts`], accepting packet versions up to `newest`.

@@ -2,10 +2,10 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use crate::wire::limits::CHANNEL_LEN_MAX;
+use crate::wire::{codec, limits::CHANNEL_LEN_MAX};
 
-/// The longest head, in bytes.
-pub(crate) const HEAD_LEN_MAX: usize = 1 + CHANNEL_LEN_MAX;
+/// The longest head, in bytes, with room for the fields of later versions.
+pub(crate) const HEAD_LEN_MAX: usize = 1024;
 
 /// The header of a direct message: one byte for `wants_answer`, then the channel's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,10 +23,10 @@ impl Head {
         head.freeze()
     }
 
-    /// Returns `None` for a header that this version would not write.
+    /// Returns `None` for an invalid channel or an unknown first byte.
     pub(crate) fn decode(head: &[u8]) -> Option<Self> {
         let (wants, channel) = head.split_first().filter(|(wants, _)| **wants <= 1)?;
-        let channel = str::from_utf8(channel).ok().filter(|name| is_channel(name))?;
+        let channel = codec::last_name(channel).filter(|name| is_channel(name))?;
         Some(Self { channel: channel.into(), wants_answer: *wants == 1 })
     }
 }
@@ -78,6 +78,13 @@ mod tests {
         for bad in [&b""[..], b"\x00", b"\x01", b"\x02cfg", b"\x00\xff", b"\x00a\nb"] {
             assert_eq!(Head::decode(bad), None, "{bad:x?}");
         }
+    }
+
+    #[test]
+    fn unknown_fields_of_a_header_are_skipped() {
+        let head = Head { channel: "purge".into(), wants_answer: true };
+        assert_eq!(Head::decode(b"\x01purge\x00\xff\x00later"), Some(head));
+        assert_eq!(Head::decode(b"\x01\x00later"), None);
     }
 
     #[test]

@@ -14,8 +14,9 @@ pub(crate) const VERSION_MIN: u16 = 1;
 ///
 /// A cluster is upgraded node by node: two nodes use the newest version that both support. Relayed data (claims,
 /// records) has no version, and must stay readable for the oldest node. Most changes need no new version, because
-/// receivers skip unknown kinds from [`OPTIONAL_FROM`](super::codec::OPTIONAL_FROM) up.
-pub(crate) const VERSION_MAX: u16 = 1;
+/// receivers skip unknown kinds from [`OPTIONAL_FROM`](super::codec::OPTIONAL_FROM) up and, from version 2 on,
+/// unknown fields.
+pub(crate) const VERSION_MAX: u16 = 2;
 /// A mock next version for upgrade tests. Each of its packets has a part that the current version refuses.
 #[cfg(test)]
 pub(crate) const VERSION_NEXT: u16 = VERSION_MAX + 1;

@@ -34,6 +34,8 @@ pub(crate) const HELLO_LEN_MAX: usize = 32 * 1024;
 pub(crate) const DATAGRAM_LEN_MAX: usize = 1_150;
 /// The longest certificate chain in a claim, in bytes.
 pub(crate) const CHAIN_LEN_MAX: usize = 16 * 1024;
+/// The longest body of a claim, in bytes. Its known fields take under 5 KiB; unknown ones are stored and relayed too.
+pub(crate) const CLAIM_LEN_MAX: usize = 8 * 1024;
 /// The longest proof of a record, in bytes: an RSA-8192 signature and the other fields.
 pub(crate) const PROOF_LEN_MAX: usize = 1_200;
 
@@ -195,7 +197,7 @@ static PLAIN: LazyLock<[u8; 256]> = LazyLock::new(|| {
 });
 
 /// Returns the end of the value at `at`, excluding its children, and the number of children.
-fn head(bytes: &[u8], at: usize) -> Result<(usize, u64), (usize, &'static str)> {
+pub(super) fn head(bytes: &[u8], at: usize) -> Result<(usize, u64), (usize, &'static str)> {
     let marker = *bytes.get(at).ok_or((at, "it ends in the middle"))?;
     let (header, body, children) = shape(marker, &bytes[at + 1..]).ok_or((at, "it ends in the middle"))?;
     let left = (bytes.len() - at) as u64;

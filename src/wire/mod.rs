@@ -7,10 +7,14 @@ pub(crate) mod direct;
 #[cfg(test)]
 mod golden;
 pub(crate) mod hello;
+#[cfg(test)]
+pub(crate) mod later_version;
 pub(crate) mod limits;
 pub(crate) mod message;
 #[cfg(test)]
 mod tests;
+mod unknown_fields;
+pub(crate) mod version_1;
 
 use std::net::SocketAddr;
 

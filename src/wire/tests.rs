@@ -1,4 +1,5 @@
-//! Property tests of the wire types: they round-trip, and damaged bytes give an error or a value no larger than them.
+//! Property tests of the wire types: they round-trip, also with unknown fields, and damaged bytes give an error or a
+//! value no larger than them.
 
 use std::{fmt::Debug, net::SocketAddr};
 
@@ -9,6 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     codec::{self, Packet},
     hello::Introduction,
+    later_version::with_more_fields,
     message::*,
 };
 use crate::NodeId;
@@ -279,6 +281,10 @@ where
     proptest!(|(value in of, damages in prop::collection::vec(damage(), 16))| {
         let good = codec::encode(&value);
         prop_assert_eq!(&codec::decode::<T>(&good).expect("it decodes"), &value);
+        let later = with_more_fields(&value);
+        prop_assert!(rmp_serde::from_slice::<T>(&later).is_err(), "version 1 refuses unknown fields");
+        prop_assert_eq!(&codec::decode::<T>(&later).expect("unknown fields are skipped"), &value);
+        check_decoded::<T>(&damages[0].of(&later))?;
         for cut in 0..good.len() {
             prop_assert!(codec::decode::<T>(&good[..cut]).is_err(), "cut at {} of {}", cut, good.len());
         }
@@ -316,6 +322,9 @@ fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
     check((number(), type_name(), node(), number(), number()).prop_map(
         |(ticket, state_type, source, epoch, seq)| AskHeld { ticket, state_type, source, epoch, seq },
     ));
+    check(node().prop_map(|node_id| Conflict { node_id }));
+    check(address().prop_map(|address| SeenAt { address }));
+    check(any::<bool>().prop_map(|synced| SyncStatus { synced }));
     check(head());
     check(accusation());
     let list_head = (number(), bytes()).prop_map(|(issuer, age)| ListHead { issuer, age });
@@ -327,8 +336,25 @@ fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
 #[test]
 fn records_decoded_without_copying_round_trip() {
     proptest!(|(batch in batch())| {
-        let body = Bytes::from(codec::encode(&batch));
-        prop_assert_eq!(codec::decode_records(&body), Ok(batch));
+        for body in [codec::encode(&batch), with_more_fields(&batch)] {
+            prop_assert_eq!(&codec::decode_records(&body.into()).unwrap(), &batch);
+        }
+    });
+}
+
+#[test]
+fn a_missing_field_and_a_longer_tuple_are_refused() {
+    assert!(codec::decode::<Ping>(&codec::encode(&(1, (2, 3), "later"))).is_err());
+    assert!(codec::decode::<Dots>(&codec::encode(&(("t", false), "a", 1, [(1, 2)], "later"))).is_ok());
+    assert!(codec::decode::<Dots>(&codec::encode(&(("t", false), "a", 1, [(1, 2, 3)], "later"))).is_err());
+}
+
+#[test]
+fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
+    proptest!(|(body in claim_body(), signed in signed(), version in 1..4_u16)| {
+        let signed = SignedClaim { body: body.encode(version), ..signed };
+        prop_assert_eq!(signed.speaks_v2(), version >= 2);
+        prop_assert_eq!(rmp_serde::from_slice::<ClaimBody>(&signed.body).unwrap(), body);
     });
 }
 

@@ -1,0 +1,99 @@
+//! Tests a node between peers of wire version 1 and peers that send unknown fields.
+
+use bytes::Bytes;
+
+use super::membership::{a_knowing_b, claim, tell};
+use crate::{
+    Options, Value,
+    proto::{
+        CoreCrypto as _, Protocol, Signed,
+        membership::claims::signed_message,
+        testing::support::{Seal, at, connect, core, core_with, drain, id, sent},
+    },
+    wire::{
+        codec::{self, Packet},
+        later_version::with_more_fields,
+        limits::CLAIM_LEN_MAX,
+        message::{ClaimBody, Proof, RecordBatch, SignedClaim, Span, SpreadHead, kind},
+    },
+};
+
+#[test]
+fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
+    let mut a = a_knowing_b(0);
+    for (restarts, version) in [(1, 1), (2, 2), (3, 1)] {
+        let b = core_with("b", |config| {
+            config.epoch += restarts;
+            config.versions.1 = version;
+        });
+        tell(&mut a, &b.claim_with_chain(b.id()).unwrap(), restarts);
+        assert_eq!(a.members.get(b.id()).unwrap().speaks_v2(), version == 2);
+        assert!(a.node(b.id()).unwrap().tags.is_empty());
+    }
+}
+
+#[test]
+fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
+    for (len, is_taken) in [(100, true), (CLAIM_LEN_MAX, false)] {
+        let known = claim(|body| body.incarnation = 1, "b");
+        let mut body = with_more_fields(&codec::decode::<ClaimBody>(&known.body).unwrap());
+        body[2] += 1;
+        body.extend(codec::encode(&"x".repeat(len)));
+        let signature = Seal(id("b")).sign(&signed_message("edge", &body)).unwrap();
+        let later = SignedClaim { body: body.into(), signature, ..known };
+        let mut a = a_knowing_b(0);
+        tell(&mut a, &later, 1);
+        assert_eq!(a.claim_with_chain(&id("b")) == Some(later), is_taken);
+    }
+}
+
+/// The head and the records of the first hand-off that has any.
+fn handoff(core: &mut Protocol) -> (SpreadHead, Bytes) {
+    let parts = sent(&drain(core)).into_iter().flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
+    let found = parts.filter(|(part, _)| *part == kind::SPREAD).find_map(|(_, body)| {
+        let (head, payload) = codec::head_and_rest(&body).unwrap();
+        let records =
+            codec::bare_parts(&payload).unwrap().into_iter().find(|part| part.0 == kind::RECORDS)?;
+        Some((codec::decode(&head).unwrap(), records.1))
+    });
+    found.expect("a hand-off with records")
+}
+
+/// Connects two cores and returns the hand-off of a write.
+fn write(writer: &mut Protocol, to: &mut Protocol) -> (SpreadHead, RecordBatch) {
+    connect(writer, to, at(0));
+    writer.broadcast(&"routes".into(), "k", Value::encode(&1).unwrap(), Options::default(), at(1)).unwrap();
+    writer.handle_timeout(at(5));
+    let (head, records) = handoff(writer);
+    (head, codec::decode(&records).unwrap())
+}
+
+#[test]
+fn unknown_fields_of_records_are_relayed_to_version_2_but_not_to_version_1() {
+    for version in [1, 2] {
+        let (mut writer, mut relay) = (core("a"), core("b"));
+        connect(&mut relay, &mut core_with("c", |config| config.versions.1 = version), at(0));
+        let (head, batch) = write(&mut writer, &mut relay);
+        let head = with_more_fields(&SpreadHead { span: Span { zone: None, lo: 0, hi: u64::MAX }, ..head });
+        let (mut payload, mut packet) = (Packet::new(), Packet::new());
+        payload.push_raw(kind::RECORDS, &[&with_more_fields(&batch)]);
+        packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &payload.into_parts()]);
+        relay.handle_message(writer.id(), &packet.into_bytes(), at(6));
+        assert!(relay.get(&"routes".into(), "k").is_some());
+        let expected = if version == 1 { codec::encode(&batch) } else { with_more_fields(&batch) };
+        assert_eq!(handoff(&mut relay).1, expected);
+    }
+}
+
+#[test]
+fn a_proof_with_unknown_fields_is_verified() {
+    let [mut writer, mut reader] =
+        ["a", "b"].map(|name| core_with(name, |config| config.signed = Signed::All));
+    let (_, mut batch) = write(&mut writer, &mut reader);
+    let proof = &mut batch.records[0].proof;
+    *proof = with_more_fields(&codec::decode::<Proof>(proof).unwrap()).into();
+    let mut packet = Packet::new();
+    packet.push_raw(kind::RECORDS, &[&with_more_fields(&batch)]);
+    reader.handle_message(writer.id(), &packet.into_bytes(), at(6));
+    assert!(reader.get(&"routes".into(), "k").is_some());
+}

@@ -1,0 +1,42 @@
+//! Encodes wire types for tests as a later version might: with more fields behind those of every struct.
+
+use serde::Serialize;
+
+use crate::wire::{codec, limits::head};
+
+/// Two fields: a number, and a map that holds a text, bytes and nil.
+const MORE: &[u8] = b"\x2a\x81\xa1k\x93\xa1x\xc4\x01\xff\xc0";
+
+pub(crate) fn with_more_fields<T: Serialize>(value: &T) -> Vec<u8> {
+    let mut out = Vec::new();
+    extend(&mut &codec::encode(value)[..], &mut &rmp_serde::to_vec_named(value).unwrap()[..], &mut out);
+    out
+}
+
+/// Copies one value. A struct is an array in the `plain` encoding and a map in the `named` one.
+fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
+    let (header, children) = take(plain);
+    if header == take(named).0 {
+        out.extend(header);
+        return (0..children).for_each(|_| extend(plain, named, out));
+    }
+    let (mut fields, mut names) = (Vec::new(), Vec::new());
+    for _ in 0..children {
+        names.push(str::from_utf8(&take(named).0[1..]).unwrap());
+        extend(plain, named, &mut fields);
+    }
+    // Only the last field can be omitted.
+    let omitted: &[u8] = match names[..] {
+        [.., "ttl_ms", "value"] => b"\xc4\x00",
+        ["claim", .., "disabled"] => b"\xa1n",
+        _ => b"",
+    };
+    let len = u8::try_from(children).unwrap() + u8::from(!omitted.is_empty()) + 2;
+    out.extend([&[0xdc, 0, len], &fields[..], omitted, MORE].concat());
+}
+
+/// Takes a scalar, or the header of an array or map, and returns it with its number of children.
+fn take<'a>(bytes: &mut &'a [u8]) -> (&'a [u8], u64) {
+    let (end, children) = head(bytes, 0).unwrap();
+    (bytes.split_off(..end).unwrap(), children)
+}
