@@ -1,21 +1,21 @@
 //! The state file: a node's peers, epoch and version clock and, with `persist-state`, its records. It is replaced
 //! atomically and read once per start. Faults are reported, and the node runs without it.
 
+mod format;
+
 use std::{
     fs::{self, File},
-    hash::Hasher as _,
     io::{self, BufWriter, Write},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, TryLockError, Weak},
     time::Duration,
 };
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use siphasher::sip::SipHasher13;
 use tokio::{task::spawn_blocking, time::sleep};
 
+pub(super) use self::format::{SavedState, parse};
+use self::format::{StateSummary, StateWriter};
 use crate::{
     EventData, EventKind, NodeId, clock,
     driver::{Driver, running::Running},
@@ -25,7 +25,6 @@ use crate::{
         snapshot::{Refused, Slice, Written},
     },
     sync::lock,
-    wire::codec,
 };
 
 /// How often the file is written, if anything has changed.
@@ -34,29 +33,6 @@ const EVERY: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 30;
 /// How often last-seen times are saved when nothing else has changed.
 const SEEN_MS: u64 = 3_600 * 1_000;
-const MAGIC: &[u8] = b"phalanx state 1\n";
-/// The end marker: an empty frame, followed by a hash of everything before.
-const END: [u8; 4] = [0; 4];
-const HASH_LEN: usize = 8;
-
-/// The last frame of the file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StateSummary {
-    cluster: String,
-    pub(super) epoch: u64,
-    pub(super) clock: u64,
-    /// When the write began, in Unix milliseconds. Times to live have kept running since.
-    written_ms: u64,
-    /// Peers and when each was last seen, in Unix milliseconds.
-    pub(super) peers: Vec<(SocketAddr, u64)>,
-}
-
-/// A parsed state file.
-#[derive(Debug, Default)]
-pub(super) struct SavedState {
-    pub(super) summary: StateSummary,
-    slices: Vec<Bytes>,
-}
 
 /// The state that a run starts from: read from disk, or handed over by another process.
 #[derive(Default)]
@@ -145,17 +121,16 @@ pub(super) fn state_of(run: &Running) -> io::Result<Vec<u8>> {
 
 fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W> {
     let over = || io::Error::other("the node has stopped");
-    let mut out = Hashed { out, hasher: SipHasher13::new() };
+    let mut out = StateWriter::new(out)?;
     let written_ms = proto::time::wall_ms(clock::wall_now());
-    out.write_all(MAGIC)?;
     let types = if with_records { run.read(Protocol::kept_types).ok_or_else(over)? } else { vec![] };
     for of in types {
         let mut written = Written::default();
         loop {
             let slice = run.step(|protocol, now| protocol.snapshot_slice(&of, &mut written, now));
             match slice.ok_or_else(over)? {
-                Slice::Some(slice) => out.frame(&slice)?,
-                Slice::Last(slice) => break out.frame(&slice)?,
+                Slice::Some(slice) => out.slice(&slice)?,
+                Slice::Last(slice) => break out.slice(&slice)?,
                 Slice::Void => return Err(io::ErrorKind::Interrupted.into()),
             }
         }
@@ -163,61 +138,7 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid file.
     let (epoch, clock) = run.read(Protocol::epoch_and_clock).ok_or_else(over)?;
     let (cluster, peers) = (run.cluster().into(), run.peers.all());
-    out.frame(&codec::encode(&StateSummary { cluster, epoch, clock, written_ms, peers }))?;
-    out.write_all(&END)?;
-    let hash = out.hasher.finish().to_be_bytes();
-    out.write_all(&hash)?;
-    out.flush()?;
-    Ok(out.out)
-}
-
-struct Hashed<W> {
-    out: W,
-    hasher: SipHasher13,
-}
-
-impl<W: Write> Hashed<W> {
-    fn frame(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-        self.write_all(&len.to_be_bytes())?;
-        self.write_all(bytes)
-    }
-}
-
-impl<W: Write> Write for Hashed<W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.out.write(bytes)?;
-        self.hasher.write(&bytes[..written]);
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
-}
-
-pub(super) fn parse(file: &Bytes) -> Result<SavedState, &'static str> {
-    let damaged = "it is damaged, or was cut short";
-    if !file.starts_with(MAGIC) {
-        return Err("it is not a state file of this version");
-    }
-    let at = file.len() - HASH_LEN.min(file.len());
-    let mut hasher = SipHasher13::new();
-    hasher.write(&file[..at]);
-    if at < MAGIC.len() || hasher.finish().to_be_bytes() != file[at..] {
-        return Err(damaged);
-    }
-    let (mut rest, mut slices) = (file.slice(MAGIC.len()..at), Vec::new());
-    while rest.len() > END.len() {
-        let len = rest.split_to(END.len()).iter().fold(0, |len, byte| len << 8 | usize::from(*byte));
-        if len > rest.len() {
-            return Err(damaged);
-        }
-        slices.push(rest.split_to(len));
-    }
-    let summary = slices.pop().filter(|_| rest[..] == END).ok_or(damaged)?;
-    let summary = codec::decode(&summary).map_err(|_| damaged)?;
-    Ok(SavedState { summary, slices })
+    out.finish(&StateSummary { cluster, epoch, clock, written_ms, peers })
 }
 
 impl SavedState {
@@ -322,40 +243,13 @@ impl Driver {
 mod tests {
     use super::*;
 
-    fn encoded(frames: &[&[u8]]) -> Vec<u8> {
-        let mut file = MAGIC.to_vec();
-        for frame in frames {
-            file.extend(u32::try_from(frame.len()).unwrap().to_be_bytes());
-            file.extend(*frame);
-        }
-        file.extend(END);
-        let mut hasher = SipHasher13::new();
-        hasher.write(&file);
-        file.extend(hasher.finish().to_be_bytes());
-        file
-    }
-
-    #[test]
-    fn a_file_that_was_cut_or_changed_is_never_taken_for_whole() {
-        let summary = StateSummary { cluster: "edge".into(), epoch: 7, ..StateSummary::default() };
-        let whole = encoded(&[b"records", &codec::encode(&summary)]);
-        let saved = parse(&whole.clone().into()).unwrap();
-        assert_eq!((saved.summary, saved.slices.len()), (summary, 1));
-        for cut in 0..whole.len() {
-            assert!(parse(&Bytes::copy_from_slice(&whole[..cut])).is_err(), "cut at {cut}");
-            let mut changed = whole.clone();
-            changed[cut] ^= 0x10;
-            assert!(parse(&changed.into()).is_err(), "changed at {cut}");
-        }
-    }
-
     #[test]
     fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
         let dir = tempfile::tempdir().unwrap();
         let file = StateFile::of(dir.path(), &NodeId::new("lb-1").unwrap(), true, &Arc::default());
         assert!(file.read("edge").1.is_none(), "none is no fault");
-        let other =
-            encoded(&[&codec::encode(&StateSummary { cluster: "core".into(), ..StateSummary::default() })]);
+        let summary = StateSummary { cluster: "core".into(), ..StateSummary::default() };
+        let other = StateWriter::new(Vec::new()).unwrap().finish(&summary).unwrap();
         for (contents, words) in [(&b"phalanx state 1\ntorn"[..], "damaged"), (&other, "\"core\"")] {
             fs::write(&file.path, contents).unwrap();
             let (saved, fault) = file.read("edge");

@@ -134,6 +134,7 @@ impl Protocol {
                 }
                 kind::RECORDS => self.restore_records(codec::decode_records(&body)?, ago_ms, refused, now),
                 kind::COVERS => self.restore_covers(&codec::decode(&body)?, refused, now),
+                _ if kind >= codec::OPTIONAL_FROM => {}
                 _ => return Err(Malformed("a part that does not belong in a snapshot")),
             }
         }

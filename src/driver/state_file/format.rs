@@ -1,0 +1,232 @@
+//! The bytes of the state file: a first line, a frame for each slice of the snapshot, a frame for the head, and a hash.
+//!
+//! Format 2 is also a valid file of format 1. A downgraded node therefore keeps its state, and there is no second file
+//! that could go stale. Readers of format 1 refuse unknown parts and longer arrays, but skip unknown names in a map. So
+//! the head is a map, and the slices' optional parts are stored in it.
+
+use std::{
+    hash::Hasher as _,
+    io::{self, Write},
+    net::SocketAddr,
+};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use crate::wire::codec::{self, Malformed, OPTIONAL_FROM, Packet};
+
+/// The first line names the oldest format whose readers understand the file.
+const MAGIC: &[u8] = b"phalanx state 1\n";
+const FORMAT: u32 = 2;
+/// The end marker: an empty frame, followed by a hash of everything before.
+const END: [u8; 4] = [0; 4];
+const HASH_LEN: usize = 8;
+
+#[derive(Serialize)]
+struct FileHead<'a> {
+    #[serde(flatten)]
+    summary: &'a StateSummary,
+    #[serde(flatten)]
+    additions: Additions,
+}
+
+/// The fields of the head that every format has. Their names and order are stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::driver) struct StateSummary {
+    pub(super) cluster: String,
+    pub(in crate::driver) epoch: u64,
+    pub(in crate::driver) clock: u64,
+    /// When the write began, in Unix milliseconds. Times to live have kept running since.
+    pub(super) written_ms: u64,
+    /// Peers and when each was last seen, in Unix milliseconds.
+    pub(super) peers: Vec<(SocketAddr, u64)>,
+}
+
+/// The fields that format 2 adds to the head.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Additions {
+    format: u32,
+    /// Ascending by slice and position.
+    sections: Vec<OptionalPart>,
+}
+
+/// An optional part, and its place among all parts of its slice.
+#[derive(Serialize, Deserialize)]
+struct OptionalPart {
+    slice: usize,
+    position: usize,
+    kind: u8,
+    body: Bytes,
+}
+
+/// A parsed state file.
+#[derive(Debug, Default)]
+pub(in crate::driver) struct SavedState {
+    pub(in crate::driver) summary: StateSummary,
+    pub(super) slices: Vec<Bytes>,
+}
+
+/// Writes a state file slice by slice.
+pub(super) struct StateWriter<W> {
+    out: W,
+    hasher: SipHasher13,
+    slices: usize,
+    sections: Vec<OptionalPart>,
+}
+
+impl<W: Write> StateWriter<W> {
+    pub(super) fn new(out: W) -> io::Result<Self> {
+        let mut writer = Self { out, hasher: SipHasher13::new(), slices: 0, sections: Vec::new() };
+        writer.write(MAGIC)?;
+        Ok(writer)
+    }
+
+    pub(super) fn slice(&mut self, slice: &Bytes) -> io::Result<()> {
+        let parts = codec::parts(slice).map_err(|Malformed(fault)| io::Error::other(fault))?;
+        let mut required = Packet::new();
+        for (position, (kind, body)) in parts.into_iter().enumerate() {
+            if kind < OPTIONAL_FROM {
+                required.push_raw(kind, &[&body]);
+            } else {
+                // Copied, or every slice would stay in memory until the end.
+                let body = Bytes::copy_from_slice(&body);
+                self.sections.push(OptionalPart { slice: self.slices, position, kind, body });
+            }
+        }
+        self.slices += 1;
+        self.frame(&required.into_bytes())
+    }
+
+    pub(super) fn finish(mut self, summary: &StateSummary) -> io::Result<W> {
+        let additions = Additions { format: FORMAT, sections: std::mem::take(&mut self.sections) };
+        let head = rmp_serde::to_vec_named(&FileHead { summary, additions }).map_err(io::Error::other)?;
+        self.end(&head)
+    }
+
+    fn end(mut self, head: &[u8]) -> io::Result<W> {
+        self.frame(head)?;
+        self.write(&END)?;
+        self.out.write_all(&self.hasher.finish().to_be_bytes())?;
+        self.out.flush()?;
+        Ok(self.out)
+    }
+
+    fn frame(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
+        self.write(&len.to_be_bytes())?;
+        self.write(bytes)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hasher.write(bytes);
+        self.out.write_all(bytes)
+    }
+}
+
+pub(in crate::driver) fn parse(file: &Bytes) -> Result<SavedState, &'static str> {
+    if !file.starts_with(MAGIC) {
+        return Err("it is not a state file of this version");
+    }
+    frames(file).and_then(decode).ok_or("it is damaged, or was cut short")
+}
+
+/// Checks the hash and splits the file.
+fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
+    let (hashed, hash) = file.split_last_chunk::<HASH_LEN>()?;
+    if SipHasher13::new().hash(hashed).to_be_bytes() != *hash {
+        return None;
+    }
+    let (mut rest, mut frames) = (hashed.strip_prefix(MAGIC)?, Vec::new());
+    while rest != END {
+        let (len, after) = rest.split_first_chunk()?;
+        let (frame, after) = after.split_at_checked(usize::try_from(u32::from_be_bytes(*len)).ok()?)?;
+        frames.push(file.slice_ref(frame));
+        rest = after;
+    }
+    Some(frames)
+}
+
+fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
+    let head = frames.pop()?;
+    let is_map = matches!(head.first()?, 0x80..=0x8f | 0xde | 0xdf);
+    let additions = if is_map { codec::decode(&head).ok()? } else { Additions::default() };
+    for sections in additions.sections.chunk_by(|one, next| one.slice == next.slice) {
+        let slice = frames.get_mut(sections[0].slice)?;
+        *slice = with_optional_parts(slice, sections)?;
+    }
+    Some(SavedState { summary: codec::decode(&head).ok()?, slices: frames })
+}
+
+fn with_optional_parts(slice: &Bytes, optional: &[OptionalPart]) -> Option<Bytes> {
+    let mut parts = codec::parts(slice).ok()?;
+    for part in optional {
+        parts.insert(part.position.min(parts.len()), (part.kind, part.body.clone()));
+    }
+    let mut packet = Packet::new();
+    for (kind, body) in parts {
+        packet.push_raw(kind, &[&body]);
+    }
+    Some(packet.into_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::later_version::with_more_fields;
+
+    fn summary() -> StateSummary {
+        let peers = vec![(([10, 0, 0, 1], 7_946).into(), 5), ("[fd00::1]:7946".parse().unwrap(), 6)];
+        StateSummary { cluster: "edge".into(), epoch: 7, clock: 8, written_ms: 9, peers }
+    }
+
+    fn slice(kinds: &[u8]) -> Bytes {
+        let mut packet = Packet::new();
+        for kind in kinds {
+            packet.push(*kind, kind);
+        }
+        packet.into_bytes()
+    }
+
+    fn file(slices: &[Bytes]) -> Bytes {
+        let mut writer = StateWriter::new(Vec::new()).unwrap();
+        for slice in slices {
+            writer.slice(slice).unwrap();
+        }
+        writer.finish(&summary()).unwrap().into()
+    }
+
+    #[test]
+    fn a_file_that_was_cut_or_changed_is_never_taken_for_whole() {
+        let whole = file(&[slice(&[14, 200])]);
+        assert_eq!(parse(&whole).unwrap().summary, summary());
+        for cut in 0..whole.len() {
+            assert!(parse(&whole.slice(..cut)).is_err(), "cut at {cut}");
+            let mut changed = whole.to_vec();
+            changed[cut] ^= 0x10;
+            assert!(parse(&changed.into()).is_err(), "changed at {cut}");
+        }
+    }
+
+    #[test]
+    fn optional_parts_keep_their_places_and_are_hidden_from_readers_of_format_1() {
+        let slices = [slice(&[200, 14, 201, 202, 34, 203]), slice(&[14]), slice(&[204])];
+        let file = file(&slices);
+        assert_eq!(parse(&file).unwrap().slices, slices);
+        let mut frames = frames(&file).unwrap();
+        assert_eq!(rmp_serde::from_slice::<StateSummary>(&frames.pop().unwrap()).unwrap(), summary());
+        assert_eq!(frames, [slice(&[14, 34]), slice(&[14]), slice(&[])]);
+    }
+
+    #[test]
+    fn unknown_fields_of_the_head_are_skipped() {
+        let mut by_name = rmp_serde::to_vec_named(&summary()).unwrap();
+        by_name[0] += 2;
+        by_name.extend(b"\xa6format\x03\xa5later\x91\x01");
+        for head in [by_name, with_more_fields(&summary())] {
+            let file = StateWriter::new(Vec::new()).unwrap().end(&head).unwrap();
+            assert_eq!(parse(&file.into()).unwrap().summary, summary());
+        }
+    }
+}
