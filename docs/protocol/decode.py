@@ -32,6 +32,13 @@ class Reader:
     def note(self, since, depth, text):
         self.lines.append((self.data[since : self.at].hex(" "), "  " * depth + text))
 
+    def skip(self):
+        """Passes a value with all that it contains."""
+        mark, length = self.data[self.at], self.value()
+        is_map, is_array = mark >> 4 == 8 or mark == 0xDE, mark >> 4 == 9 or mark == 0xDC
+        for _ in range(2 * length if is_map else length if is_array else 0):
+            self.skip()
+
     def value(self):
         """A MessagePack value without others in it; of an array or a map its length."""
         mark = self.take(1)[0]
@@ -72,9 +79,15 @@ def read(reader, kind, name, depth=0):
         fields = [field.strip().split(": ") for field in split(TYPES[kind])]
         length = reader.value()
         reader.note(since, depth, f"{label}{kind}")
-        if length < sum("|absent" not in of for _, of in fields) or length > len(fields):
+        if length < sum("|absent" not in of for _, of in fields):
             raise ValueError(f"{kind} has {len(fields)} fields, not {length}")
-        return [read(reader, of.removesuffix("|absent"), field, depth + 1) for field, of in fields[:length]]
+        for field, of in fields[:length]:
+            read(reader, of.removesuffix("|absent"), field, depth + 1)
+        for _ in range(len(fields), length):
+            since = reader.at
+            reader.skip()
+            reader.note(since, depth + 1, "unknown field")
+        return None
     if kind in TYPES:
         return read(reader, TYPES[kind], name, depth)
     if kind.startswith("bin<"):
@@ -134,8 +147,7 @@ def explain(name, data):
         since, channel = reader.at, reader.take(len(data) - 1).decode()
         reader.note(since, 0, f"channel: {json.dumps(channel)}")
     else:
-        reader.take(1)
-        reader.note(0, 0, "packet version 1")
+        reader.note(0, 0, f"packet version {reader.take(1)[0]}")
         parts(reader, len(data))
     if reader.at != len(data):
         raise ValueError(f"{len(data) - reader.at} bytes are left over")

@@ -1,15 +1,16 @@
 //! The fuzz target for the header of a direct message and the status of its response.
 
 use crate::wire::{
-    direct::{HEAD_LEN_MAX, Head, Outcome},
+    direct::{Head, Outcome},
     limits::CHANNEL_LEN_MAX,
 };
 
 /// Checks that a decoded header encodes to the same bytes and names a valid channel.
 pub(super) fn direct(input: &[u8]) {
     if let Some(head) = Head::decode(input) {
-        assert_eq!(head.encode(), input, "one head has one spelling");
-        assert!(input.len() <= HEAD_LEN_MAX && (1..=CHANNEL_LEN_MAX).contains(&head.channel.len()));
+        let rest = input.strip_prefix(&head.encode()[..]).expect("one head has one spelling");
+        assert!(matches!(rest, [] | [0, ..]), "only unknown fields follow");
+        assert!((1..=CHANNEL_LEN_MAX).contains(&head.channel.len()));
         assert!(!head.channel.contains(char::is_control));
     }
     if let Some(first) = input.first() {

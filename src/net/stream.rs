@@ -31,7 +31,7 @@ use crate::{
     },
     sync::lock,
     wire::{
-        CloseCode, StreamEvent, StreamId,
+        CloseCode, StreamEvent, StreamId, codec,
         limits::{EXCHANGE_AGE, EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, HEADER, STILL},
     },
 };
@@ -447,6 +447,6 @@ pub(crate) async fn ask_echo(connection: &quinn::Connection) -> Option<(NodeId, 
     let _ = send.finish();
     let answer = read_frame(&mut recv, HEADER, 256).await.ok()??;
     let (epoch, node) = answer.split_first_chunk::<8>()?;
-    let node = NodeId::new(std::str::from_utf8(node).ok()?).ok()?;
+    let node = NodeId::new(codec::last_name(node)?).ok()?;
     Some((node, u64::from_be_bytes(*epoch)))
 }

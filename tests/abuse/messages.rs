@@ -262,14 +262,14 @@ async fn w06_what_a_later_version_says_is_skipped_where_it_may_be_and_refused_wh
     let (send, _recv) = peer.stream(99, b"x").await;
     assert_eq!(crate::peer::stopped(&send).await, Some(0x20));
     assert_eq!(world.stats().net.streams_refused, 1);
-    for versions in [(2, 3), (0, 0), (3, 2)] {
+    for versions in [(3, 4), (0, 0), (3, 2)] {
         let mask = world.mask("a-new");
         let hello = wire::Introduction { versions, ..mask.introduction() };
         let ended = mask.introduce(world.door(), &hello).await.expect_err("no common version");
         let (min, max) = versions;
         assert_eq!(ended.code, 0x21, "{ended:?}");
         assert!(
-            ended.reason.contains(&format!("{min} to {max} of the one, 1 to 1 of the other")),
+            ended.reason.contains(&format!("{min} to {max} of the one, 1 to 2 of the other")),
             "{ended:?}"
         );
     }

@@ -499,7 +499,7 @@ async fn q17_programs_messages_that_never_end_take_their_part_of_the_room_and_no
     let mut jobs = world.victim().messages("jobs").unwrap();
     let peer = world.peer("a-nagger").await;
     let announced = |size: u32| [wire::frame(b"\x00jobs"), size.to_be_bytes().to_vec()].concat();
-    for bad in [wire::frame(&[1; 66]), announced((1 << 20) + 1)] {
+    for bad in [wire::frame(&[1; 1_025]), announced((1 << 20) + 1)] {
         let (_send, mut recv) = peer.stream(wire::DIRECT, &bad).await;
         assert!(recv.read(&mut [0]).await.is_err(), "the stream is lost");
     }

@@ -27,6 +27,7 @@ use crate::{
     wire::{
         codec::{self, Malformed, Packet},
         message::{Span, SpreadHead, Took, kind},
+        version_1,
     },
 };
 
@@ -420,8 +421,12 @@ impl Protocol {
             number: batch.number,
             span: span.clone(),
         });
+        let is_old =
+            batch.origin != self.me && self.members.get(to).is_some_and(|member| !member.speaks_v2());
+        let payload =
+            if is_old { &version_1::without_unknown_fields(&batch.payload) } else { &batch.payload };
         let mut packet = Packet::new();
-        packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, &batch.payload]);
+        packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
         self.counters.handoffs += 1;
         if self.members.get(to).is_some_and(|member| !member.linked) {
             self.dial(to);

@@ -82,7 +82,8 @@ impl Protocol {
     pub(in crate::proto) fn read_claim(signed: &SignedClaim, now: Now) -> Option<ClaimBody> {
         let body: ClaimBody = codec::decode(&signed.body).ok()?;
         let chain_fits = signed.chain.as_ref().is_none_or(|chain| chain.len() <= limits::CHAIN_LEN_MAX);
-        (chain_fits && within_bounds(&body, now.wall_ms)).then_some(body)
+        (chain_fits && signed.body.len() <= limits::CLAIM_LEN_MAX && within_bounds(&body, now.wall_ms))
+            .then_some(body)
     }
 
     pub(super) fn is_signed(&self, body: &ClaimBody, signed: &SignedClaim, chain: &[u8]) -> bool {

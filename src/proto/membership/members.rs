@@ -136,6 +136,11 @@ impl Member {
         matches!(self.status, NodeStatus::Alive | NodeStatus::Suspect)
     }
 
+    /// Whether the member speaks wire version 2 or later in the epoch of its claim. Needs no connection.
+    pub(crate) fn speaks_v2(&self) -> bool {
+        self.signed.speaks_v2()
+    }
+
     pub(crate) fn is_heard_within(&self, span: Duration, now: Time) -> bool {
         self.heard.is_some_and(|heard| now.since(heard) < span)
     }

@@ -12,7 +12,7 @@ use crate::{
     EventKind,
     proto::{ChainTerm, Now, Protocol, timers::Timer},
     wire::{
-        codec, limits,
+        limits,
         message::{ClaimBody, SignedClaim, kind},
     },
 };
@@ -57,7 +57,7 @@ impl Protocol {
     fn publish_claim(&mut self, now: Now) {
         let me = self.members.me();
         let (body, before) = (me.body.clone(), me.signed.chain_hash);
-        let encoded = Bytes::from(codec::encode(&body));
+        let encoded = body.encode(self.config.versions.1);
         let message = signed_message(&self.config.cluster, &encoded);
         let Some(signature) = self.vouch.sign_later(&message) else {
             self.counters.sign_failures += u64::from(self.swim.own_claim.sign_wait >= SIGN_AGAIN.1);
@@ -88,7 +88,7 @@ impl Protocol {
 
     /// Signs a claim, blocking. For the first claim, without which no peer would admit this node.
     pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &Bytes) -> SignedClaim {
-        let encoded = Bytes::from(codec::encode(body));
+        let encoded = body.encode(self.config.versions.1);
         let message = signed_message(&self.config.cluster, &encoded);
         let signature = self.vouch.sign(&message).unwrap_or_else(|| {
             self.counters.sign_failures += 1;

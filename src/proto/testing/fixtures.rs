@@ -12,7 +12,7 @@ use crate::{
         membership::{claims::signed_message, members::chain_hash},
     },
     wire::{
-        codec,
+        hello::VERSION_MAX,
         message::{ClaimBody, SignedClaim},
     },
 };
@@ -81,7 +81,7 @@ impl CoreCrypto for Seal {
 /// A claim signed by its own node, with the chain attached.
 #[cfg_attr(not(any(test, feature = "fuzzing")), allow(dead_code, reason = "benchmarks make no claims"))]
 pub(crate) fn signed(body: &ClaimBody) -> SignedClaim {
-    let (seal, encoded) = (Seal(body.node_id.clone()), Bytes::from(codec::encode(body)));
+    let (seal, encoded) = (Seal(body.node_id.clone()), body.encode(VERSION_MAX));
     let signature = seal.sign(&signed_message("edge", &encoded)).unwrap_or_default();
     let chain = seal.chain();
     SignedClaim { body: encoded, signature, chain_hash: chain_hash(&chain), chain: Some(chain) }

@@ -16,3 +16,4 @@ mod small_worlds;
 mod state;
 mod unknown_roots;
 mod vectors;
+mod wire_versions;

@@ -459,8 +459,12 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     tell(&mut c, "b", &batch, 20);
     tell(&mut c, "b", &batch, 21);
     let need = NeedChain { node_id: id("a"), chain_hash: chain_of(&a) };
-    let asked: Vec<_> = sent(&drain(&mut c));
-    assert_eq!(asked, [(id("b"), message(kind::NEED_CHAIN, &need))], "the one not asked for was not kept");
+    let asked: Vec<_> = sent(&drain(&mut c)).into_iter().map(|(to, bytes)| (to, bytes.slice(1..))).collect();
+    assert_eq!(
+        asked,
+        [(id("b"), message(kind::NEED_CHAIN, &need).slice(1..))],
+        "the one not asked for was not kept"
+    );
     assert_eq!((c.counters().records_unproved, number(&c, "x")), (2, None));
     tell(&mut b, "a", &batch, 22);
     drain(&mut b);
@@ -501,7 +505,8 @@ fn a_record_signed_under_an_unknown_root_names_nobody_and_its_certificates_are_a
     proof.chain_hash = crate::proto::membership::members::chain_hash(&chain);
     batch.records[0].proof = codec::encode(&proof).into();
     let need = message(kind::NEED_CHAIN, &NeedChain { node_id: id("a"), chain_hash: proof.chain_hash });
-    let asked = |c: &mut Protocol| sent(&drain(c)).iter().filter(|(_, bytes)| *bytes == need).count();
+    let asked =
+        |c: &mut Protocol| sent(&drain(c)).iter().filter(|(_, bytes)| bytes[1..] == need[1..]).count();
     tell(&mut c, "m", &batch, 20);
     assert_eq!(asked(&mut c), 1);
     c.handle_message(&id("m"), &message(kind::CHAIN, &Chain { node_id: id("a"), chain }), at(21));
