@@ -383,7 +383,10 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     if of_the_library && !RENAMES.contains(&source.path.as_str()) {
         refuse(&source.product, "fs::rename", "durable::rename syncs the directory, too");
     }
-    refuse(&source.code, "thread::sleep", "wait for a condition");
+    // The soak waits for no condition: it paces its writes, and lets a quiet minute pass.
+    if source.path != "examples/soak/rounds.rs" {
+        refuse(&source.code, "thread::sleep", "wait for a condition");
+    }
     refuse(&source.code, "unbounded_channel", "a queue has a bound and says what it does when full");
     refuse(&source.code, "todo!", "finish it");
     refuse(&source.code, "unimplemented!", "finish it");
