@@ -23,6 +23,9 @@ mod net;
 mod node;
 mod relay;
 mod rolling;
+#[expect(dead_code, reason = "only the tests of the soak's checkers run here")]
+#[path = "../../examples/soak/checks/mod.rs"]
+mod soak;
 mod two_networks;
 mod worker;
 mod zones;
