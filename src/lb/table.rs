@@ -274,6 +274,21 @@ impl<H: TableLogic> AttachedTable<H> {
         result
     }
 
+    /// The time as the logic gets it.
+    pub(super) fn now(&self) -> Moment {
+        self.shared.now()
+    }
+
+    /// Has the feeder ask the logic for its next timeout again.
+    pub(super) fn wake(&self) {
+        self.shared.wake();
+    }
+
+    /// Performs the pending writes, as far as the core takes them.
+    pub(super) fn flush(&self) {
+        while self.shared.flush() == Flush::More {}
+    }
+
     /// Blocks the feeder until the guard is dropped. Readers are not blocked.
     pub(super) fn pause_feeder(&self) -> MutexGuard<'_, ()> {
         lock(&self.shared.feeding)

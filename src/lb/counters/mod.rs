@@ -1,7 +1,9 @@
 //! Shared counters: each node writes its own part, and readers see the sum and the maximum.
 
+mod windows;
+
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::Arc,
     time::Duration,
@@ -9,6 +11,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use self::windows::Windows;
 use super::{
     Change, ChangeStream, check,
     live_nodes::{Live, Moment},
@@ -18,9 +21,6 @@ use super::{
     views::Views,
 };
 use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, sync::DeferredLogs};
-
-/// Buckets per window. The window slides, and changes are shared, once per bucket.
-const PARTS: u32 = 10;
 
 /// One node's part of a counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,18 @@ pub struct CounterView {
     pub max: u64,
     /// The part of each live node that has one.
     pub parts: BTreeMap<NodeId, CounterPart>,
+}
+
+impl CounterView {
+    fn of(parts: BTreeMap<NodeId, CounterPart>) -> Self {
+        let values = || parts.values().map(|part| part.value);
+        Self { sum: values().fold(0, u64::saturating_add), max: values().fold(0, u64::max), parts }
+    }
+
+    fn insert(&mut self, node: &NodeId, part: CounterPart) {
+        self.parts.insert(node.clone(), part);
+        *self = Self::of(std::mem::take(&mut self.parts));
+    }
 }
 
 pub(crate) struct SumRule;
@@ -69,9 +81,7 @@ impl ViewRule for SumRule {
             .filter(|(node, register)| counts(node, register))
             .map(|(node, register)| (node.clone(), register.value))
             .collect();
-        let max = parts.values().map(|part| part.value).max()?;
-        let sum = parts.values().fold(0, |sum: u64, part| sum.saturating_add(part.value));
-        Some(CounterView { sum, max, parts })
+        (!parts.is_empty()).then(|| CounterView::of(parts))
     }
 
     fn lasts(part: &CounterPart) -> Option<Duration> {
@@ -79,62 +89,28 @@ impl ViewRule for SumRule {
     }
 }
 
-/// This node's sliding window for one key.
-#[derive(Debug)]
-struct Window {
-    span: Duration,
-    /// The start and count of each non-empty bucket.
-    parts: VecDeque<(Moment, u64)>,
-    sum: u64,
-    shared: Moment,
-    due: Moment,
-}
-
-impl Window {
-    fn part(&self) -> Duration {
-        (self.span / PARTS).max(Duration::from_millis(1))
-    }
-
-    fn add(&mut self, by: u64, now: Moment) {
-        let part = self.part();
-        match self.parts.back_mut() {
-            Some((begun, count)) if now < *begun + part => *count = count.saturating_add(by),
-            _ => self.parts.push_back((now, by)),
-        }
-        self.sum = self.sum.saturating_add(by);
-    }
-
-    fn slide(&mut self, now: Moment) {
-        while let Some((begun, count)) =
-            self.parts.front().copied().filter(|(begun, _)| *begun + self.span <= now)
-        {
-            debug_assert!(begun <= now, "a part lies in the past");
-            self.sum -= count.min(self.sum);
-            self.parts.pop_front();
-        }
-    }
-}
-
-/// Sums of parts, and this node's own windows.
+/// Sums of parts, and the schedule on which this node's windows are shared.
 pub(crate) struct Counted {
     sums: Observations<SumRule>,
-    windows: BTreeMap<Arc<str>, Window>,
+    windows: Arc<Windows>,
     due: BTreeSet<(Moment, Arc<str>)>,
 }
 
 impl Counted {
     pub(crate) fn new(me: NodeId) -> Self {
-        Self { sums: Observations::new(SumRule, me), windows: BTreeMap::new(), due: BTreeSet::new() }
+        Self { sums: Observations::new(SumRule, me), windows: Arc::default(), due: BTreeSet::new() }
     }
 
     pub(crate) fn set(&mut self, key: &str, value: u64, changes: &mut Changes<CounterView>) {
-        self.forget_window(key);
         let part = CounterPart { value, window: None };
         if self.sums.own(key) != Some(&part) {
             self.sums.report(key, part, None, changes);
         }
+        self.forget_window(key);
     }
 
+    /// Counts, and shares a new window at once.
+    #[cfg(test)]
     pub(crate) fn add(
         &mut self,
         key: &str,
@@ -143,56 +119,35 @@ impl Counted {
         now: Moment,
         changes: &mut Changes<CounterView>,
     ) {
-        let (key, mut window) = match self.windows.remove_entry(key) {
-            Some((key, window)) if window.span == span => (key, window),
-            other => {
-                let key = other.map_or_else(
-                    || key.into(),
-                    |(key, old)| {
-                        self.due.remove(&(old.due, Arc::clone(&key)));
-                        key
-                    },
-                );
-                (key, Window { span, parts: VecDeque::new(), sum: 0, shared: now, due: now })
-            }
-        };
-        let is_due = window.due <= now;
-        window.add(by, now);
-        if is_due {
-            self.due.remove(&(window.due, Arc::clone(&key)));
-            self.share(&key, &mut window, now, changes);
-        }
-        self.due.insert((window.due, Arc::clone(&key)));
-        self.windows.insert(key, window);
-    }
-
-    /// Shares a window's sum and schedules its next update.
-    fn share(
-        &mut self,
-        key: &Arc<str>,
-        window: &mut Window,
-        now: Moment,
-        changes: &mut Changes<CounterView>,
-    ) {
-        window.slide(now);
-        let part = CounterPart { value: window.sum, window: Some(window.span) };
-        // The record expires after one window, so an unchanged sum is refreshed.
-        if self.sums.own(key) != Some(&part) || now >= window.shared + window.span / 2 {
-            self.sums.report(key, part, Some(now + window.span), changes);
-            window.shared = now;
-        }
-        window.due = now + window.part();
-    }
-
-    fn forget_window(&mut self, key: &str) {
-        if let Some((key, window)) = self.windows.remove_entry(key) {
-            self.due.remove(&(window.due, key));
-        }
+        self.windows.add(key, by, span, now);
+        self.share_new(now, changes);
     }
 
     pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<CounterView>) -> bool {
-        self.forget_window(key);
-        self.sums.withdraw(key, changes)
+        self.sums.withdraw(key, changes) | self.forget_window(key)
+    }
+
+    fn share_new(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
+        for key in self.windows.take_new() {
+            self.share(key, now, changes);
+        }
+    }
+
+    /// Shares a window's sum and schedules its next update, or withdraws a window that has emptied.
+    fn share(&mut self, key: Arc<str>, now: Moment, changes: &mut Changes<CounterView>) {
+        let Some(update) = self.windows.slide(&key, self.sums.own(&key), now) else { return };
+        self.due.remove(&(update.was_due, Arc::clone(&key)));
+        if let Some(part) = update.report {
+            self.sums.report(&key, part, part.window.map(|span| now + span), changes);
+        }
+        match update.due {
+            Some(due) => self.due.insert((due, key)),
+            None => self.sums.withdraw(&key, changes),
+        };
+    }
+
+    fn forget_window(&mut self, key: &str) -> bool {
+        self.windows.remove(key).inspect(|timer| _ = self.due.remove(timer)).is_some()
     }
 
     #[cfg(test)]
@@ -231,21 +186,17 @@ impl TableLogic for Counted {
     fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
         while let Some((_, key)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
             self.due.pop_first();
-            let Some(mut window) = self.windows.remove(&key) else { continue };
-            window.slide(now);
-            if window.sum == 0 && window.parts.is_empty() {
-                self.sums.withdraw(&key, changes);
-                continue;
-            }
-            self.share(&key, &mut window, now, changes);
-            self.due.insert((window.due, Arc::clone(&key)));
-            self.windows.insert(key, window);
+            self.share(key, now, changes);
+        }
+        if self.windows.batch_due().is_some_and(|due| due <= now) {
+            self.share_new(now, changes);
         }
         self.sums.handle_timeout(now, changes);
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        self.due.first().map(|(at, _)| *at).into_iter().chain(self.sums.next_timeout()).min()
+        let due = self.due.first().map(|(at, _)| *at);
+        [due, self.windows.batch_due(), self.sums.next_timeout()].into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {
@@ -269,8 +220,9 @@ impl TableLogic for Counted {
 /// writes its own part, and all nodes see the sum and the maximum.
 ///
 /// [`set`](Self::set) stores a level, such as open connections; [`add`](Self::add) counts over a sliding window. A part
-/// stops counting when its node dies or leaves, or when its window passes without a write. Readers lag by up to a tenth
-/// of the window plus the network delay.
+/// stops counting when its node dies or leaves, or when its window passes without a write. `add` counts in memory, where
+/// this node reads it at once. Subscribers and other nodes lag by up to a tenth of the window plus the network delay, so
+/// a limit that must hold needs [`Limits`](super::Limits).
 ///
 /// A cheap handle; the table is detached when the last clone is dropped.
 ///
@@ -290,11 +242,23 @@ impl TableLogic for Counted {
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Counters(Arc<AttachedTable<Counted>>);
+pub struct Counters(Arc<Attached>);
+
+struct Attached {
+    table: AttachedTable<Counted>,
+    windows: Arc<Windows>,
+}
+
+impl Drop for Attached {
+    fn drop(&mut self) {
+        self.table.act(Counted::share_new);
+        self.table.flush();
+    }
+}
 
 impl fmt::Debug for Counters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Counters").field("parts", &self.0.look(|logic| logic.sums.len())).finish()
+        f.debug_struct("Counters").field("parts", &self.0.table.look(|logic| logic.sums.len())).finish()
     }
 }
 
@@ -304,7 +268,9 @@ impl Counters {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        Ok(Self(Arc::new(AttachedTable::attach(cluster, Counted::new(cluster.node_id()))?)))
+        let logic = Counted::new(cluster.node_id());
+        let windows = Arc::clone(&logic.windows);
+        Ok(Self(Arc::new(Attached { table: AttachedTable::attach(cluster, logic)?, windows })))
     }
 
     /// Sets this node's part of a level.
@@ -313,7 +279,7 @@ impl Counters {
     /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes.
     pub fn set(&self, name: impl AsRef<str>, value: u64) -> Result<(), Error> {
         check::key(name.as_ref())?;
-        self.0.act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
+        self.0.table.act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
         Ok(())
     }
 
@@ -325,53 +291,100 @@ impl Counters {
     pub fn add(&self, name: impl AsRef<str>, by: u64, window: Duration) -> Result<(), Error> {
         check::key(name.as_ref())?;
         check::period("the window", window)?;
-        self.0.act(|logic, now, changes| logic.add(name.as_ref(), by, window, now, changes));
+        if self.0.windows.add(name.as_ref(), by, window, self.0.table.now()) {
+            self.0.table.wake();
+        }
         Ok(())
     }
 
     /// Withdraws this node's part of a counter. Returns whether there was one.
     pub fn withdraw(&self, name: impl AsRef<str>) -> bool {
-        self.0.act(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
+        self.0.table.act(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
     }
 
     /// The sum of the live nodes' parts.
     #[must_use]
     pub fn sum(&self, name: impl AsRef<str>) -> u64 {
-        self.0.views().look(name.as_ref(), |view| view.map_or(0, |view| view.sum))
+        self.fold(name.as_ref(), u64::saturating_add)
     }
 
     /// The greatest of the live nodes' parts.
     #[must_use]
     pub fn max(&self, name: impl AsRef<str>) -> u64 {
-        self.0.views().look(name.as_ref(), |view| view.map_or(0, |view| view.max))
+        self.fold(name.as_ref(), u64::max)
     }
 
     /// Returns a counter with each node's part.
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> CounterView {
-        self.0.views().look(name.as_ref(), |view| view.cloned().unwrap_or_default())
+        let mut view = self.0.table.views().look(name.as_ref(), |view| view.cloned().unwrap_or_default());
+        if let Some(own) = self.0.windows.part(name.as_ref()) {
+            view.insert(self.0.table.node(), own);
+        }
+        view
     }
 
     /// Every counter of which a live node has a part.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, CounterView> {
-        let views = self.0.views().all().into_iter();
-        views.map(|(name, view)| (name, Arc::unwrap_or_clone(view))).collect()
+        let views = self.0.table.views().all().into_iter();
+        let mut all: BTreeMap<_, _> = views.map(|(name, view)| (name, Arc::unwrap_or_clone(view))).collect();
+        for (name, own) in self.0.windows.parts() {
+            all.entry(name).or_default().insert(self.0.table.node(), own);
+        }
+        all
     }
 
     /// Calls `callback` with every change of a counter, in order, on a dedicated thread.
     pub fn on_change(&self, callback: impl Fn(&Change<CounterView>) + Send + Sync + 'static) -> Subscription {
-        self.0.subscribe(callback)
+        self.0.table.subscribe(callback)
     }
 
     /// Returns a stream of all future changes.
     pub fn changes(&self) -> ChangeStream<CounterView> {
-        self.0.changes()
+        self.0.table.changes()
     }
 
     /// The number of other nodes' values that were skipped as unreadable.
     #[must_use]
     pub fn unreadable(&self) -> u64 {
-        self.0.look(TableLogic::unreadable)
+        self.0.table.look(TableLogic::unreadable)
+    }
+
+    /// Combines a counter's parts, with this node's window in place of the part that it shared last.
+    fn fold(&self, name: &str, combine: fn(u64, u64) -> u64) -> u64 {
+        let (views, me) = (self.0.table.views(), self.0.table.node());
+        let own = self.0.windows.part(name).map(|part| part.value);
+        views.look(name, |view| {
+            let parts = view.into_iter().flat_map(|view| &view.parts);
+            let shared = parts.filter(|(node, _)| own.is_none() || *node != me);
+            shared.map(|(_, part)| part.value).fold(own.unwrap_or(0), combine)
+        })
+    }
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use super::*;
+    use crate::testing::TestCluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_count_is_read_here_at_once_and_shared_in_a_batch_or_when_the_table_is_dropped() {
+        let fleet = TestCluster::start(2).await.unwrap();
+        let [here, there] = [0, 1].map(|node| Counters::attach(&fleet[node]).unwrap());
+        let window = Duration::from_secs(10);
+        (0..100).for_each(|_| here.add("a", 1, window).unwrap());
+        assert_eq!([here.sum("a"), here.max("a"), here.view("a").sum, here.all()["a"].max], [100; 4]);
+        assert!(fleet[0].states(&StateType::COUNTER).is_empty(), "a request writes no record");
+        there.add("a", 5, window).unwrap();
+        let lag = fleet.until("both have the sum", |_| here.sum("a") == 105 && there.sum("a") == 105).await;
+        assert!(lag < window / 10);
+
+        here.add("b", 1, window).unwrap();
+        assert!(here.withdraw("b") && here.sum("b") == 0);
+        here.add("c", 7, window).unwrap();
+        drop(here);
+        fleet.until("the last count arrives", |_| there.sum("c") == 7).await;
+        assert_eq!(there.sum("b"), 0);
     }
 }

@@ -1,0 +1,156 @@
+//! This node's sliding windows. A request locks one of many shards, and never waits for the table or the store.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    hash::{BuildHasher as _, RandomState},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use super::CounterPart;
+use crate::{lb::live_nodes::Moment, sync::lock};
+
+/// Buckets per window. The window slides, and changes are shared, once per bucket.
+const BUCKETS: u32 = 10;
+const SHARDS: usize = 256;
+/// The time for which new windows are collected before they are shared.
+const BATCH: Duration = Duration::from_millis(1);
+
+type Shard = HashMap<Arc<str>, Window>;
+
+#[derive(Debug, Default)]
+struct Window {
+    span: Duration,
+    /// The start and count of each non-empty bucket.
+    buckets: VecDeque<(Moment, u64)>,
+    sum: u64,
+    shared: Option<Moment>,
+    due: Moment,
+}
+
+impl Window {
+    fn step(&self) -> Duration {
+        (self.span / BUCKETS).max(Duration::from_millis(1))
+    }
+
+    const fn part(&self) -> CounterPart {
+        CounterPart { value: self.sum, window: Some(self.span) }
+    }
+
+    fn add(&mut self, by: u64, now: Moment) {
+        let step = self.step();
+        match self.buckets.back_mut() {
+            Some((begun, count)) if now < *begun + step => *count = count.saturating_add(by),
+            _ => {
+                self.slide(now);
+                self.buckets.push_back((now, by));
+            }
+        }
+        self.sum = self.sum.saturating_add(by);
+    }
+
+    fn slide(&mut self, now: Moment) {
+        self.buckets.retain(|(begun, _)| now < *begun + self.span);
+        self.sum = self.buckets.iter().fold(0, |sum, (_, count)| sum.saturating_add(*count));
+    }
+}
+
+/// The table's work after a window has slid.
+pub(super) struct WindowUpdate {
+    pub(super) report: Option<CounterPart>,
+    pub(super) was_due: Moment,
+    /// `None` if the window was empty and is gone.
+    pub(super) due: Option<Moment>,
+}
+
+pub(super) struct Windows {
+    shards: Vec<Mutex<Shard>>,
+    hasher: RandomState,
+    /// The time of the next batch, and the keys that it shares for the first time.
+    new: Mutex<Option<(Moment, Vec<Arc<str>>)>>,
+}
+
+impl Default for Windows {
+    fn default() -> Self {
+        let shards = std::iter::repeat_with(Mutex::default).take(SHARDS).collect();
+        Self { shards, hasher: RandomState::new(), new: Mutex::default() }
+    }
+}
+
+impl Windows {
+    /// Counts in a window, which begins again if its span differs. Returns whether that started a batch.
+    pub(super) fn add(&self, key: &str, by: u64, span: Duration, now: Moment) -> bool {
+        let mut shard = self.shard(key);
+        if let Some(window) = shard.get_mut(key).filter(|window| window.span == span) {
+            window.add(by, now);
+            return false;
+        }
+        let key: Arc<str> = key.into();
+        let window = shard.entry(Arc::clone(&key)).or_default();
+        let is_in_batch = window.shared.is_none() && !window.buckets.is_empty();
+        *window = Window { span, due: window.due, ..Window::default() };
+        window.add(by, now);
+        if is_in_batch {
+            return false;
+        }
+        let mut new = lock(&self.new);
+        let (_, keys) = new.get_or_insert((now + BATCH.min(span / BUCKETS), Vec::new()));
+        keys.push(key);
+        keys.len() == 1
+    }
+
+    pub(super) fn part(&self, key: &str) -> Option<CounterPart> {
+        self.shard(key).get(key).map(Window::part)
+    }
+
+    pub(super) fn parts(&self) -> Vec<(String, CounterPart)> {
+        let mut parts = Vec::new();
+        for shard in &self.shards {
+            parts.extend(lock(shard).iter().map(|(key, window)| (key.to_string(), window.part())));
+        }
+        parts
+    }
+
+    pub(super) fn batch_due(&self) -> Option<Moment> {
+        lock(&self.new).as_ref().map(|(due, _)| *due)
+    }
+
+    pub(super) fn take_new(&self) -> Vec<Arc<str>> {
+        lock(&self.new).take().unwrap_or_default().1
+    }
+
+    /// Slides a window whose part was last `reported` like that.
+    pub(super) fn slide(
+        &self,
+        key: &str,
+        reported: Option<&CounterPart>,
+        now: Moment,
+    ) -> Option<WindowUpdate> {
+        let mut shard = self.shard(key);
+        let window = shard.get_mut(key)?;
+        let was_due = window.due;
+        window.slide(now);
+        if window.buckets.is_empty() {
+            shard.remove(key);
+            return Some(WindowUpdate { report: None, was_due, due: None });
+        }
+        // The record expires after one window, so an unchanged sum is refreshed.
+        let is_old = window.shared.is_none_or(|at| now >= at + window.span / 2);
+        let report = Some(window.part()).filter(|part| is_old || reported != Some(part));
+        if report.is_some() {
+            window.shared = Some(now);
+        }
+        window.due = now + window.step();
+        Some(WindowUpdate { report, was_due, due: Some(window.due) })
+    }
+
+    /// Removes a window, and returns when it was due, with its key.
+    pub(super) fn remove(&self, key: &str) -> Option<(Moment, Arc<str>)> {
+        self.shard(key).remove_entry(key).map(|(key, window)| (window.due, key))
+    }
+
+    fn shard(&self, key: &str) -> MutexGuard<'_, Shard> {
+        let place = self.hasher.hash_one(key) % SHARDS as u64;
+        lock(&self.shards[usize::try_from(place).unwrap_or(0)])
+    }
+}
