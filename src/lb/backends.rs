@@ -7,12 +7,10 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use super::{
     Change, ChangeStream, check,
     drain::TARGET_LEN_MAX,
-    live_nodes::{Live, Moment},
-    registers::{TableWrite, Unreadable},
-    table::{AttachedTable, Changes, TableLogic},
-    views::Views,
+    list::{ListEntry, SharedList},
+    table::{AttachedTable, TableLogic},
 };
-use crate::{Cluster, Error, NodeId, Options, StateChange, StateType, Subscription, SyncableState, Value};
+use crate::{Cluster, Error, Subscription};
 
 /// The type of the list's records.
 pub(super) const TYPE: &str = "backend";
@@ -47,6 +45,8 @@ pub struct Backend {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disabled: Option<String>,
 }
+
+impl ListEntry for Backend {}
 
 impl Backend {
     /// Creates an entry with only an address.
@@ -123,126 +123,6 @@ impl<'de> Deserialize<'de> for Backend {
     }
 }
 
-struct Stored {
-    version: (u64, NodeId),
-    /// Removed locally, and not yet confirmed by the store.
-    is_removed: bool,
-    reading: u64,
-}
-
-pub(crate) struct BackendList {
-    stored: BTreeMap<Arc<str>, Stored>,
-    views: Arc<Views<Backend>>,
-    reading: u64,
-    unreadable: Unreadable,
-}
-
-impl BackendList {
-    fn new() -> Self {
-        Self { stored: BTreeMap::new(), views: Arc::default(), reading: 0, unreadable: Unreadable::default() }
-    }
-
-    fn put(&mut self, record: &SyncableState, changes: &mut Changes<Backend>) {
-        let (key, version) = (record.key.as_str(), (record.version, record.source_node.clone()));
-        // A local write is applied before the store delivers older changes.
-        if self.stored.get(key).is_some_and(|stored| {
-            stored.version > version || (stored.is_removed && stored.version == version)
-        }) {
-            return;
-        }
-        let key = self.stored.get_key_value(key).map_or_else(|| key.into(), |(key, _)| Arc::clone(key));
-        let backend = match record.value.decode::<Backend>() {
-            Ok(backend) => Some(Arc::new(backend)),
-            Err(error) => {
-                self.unreadable.note(record, error, &mut changes.lines);
-                None
-            }
-        };
-        self.stored.insert(Arc::clone(&key), Stored { version, is_removed: false, reading: self.reading });
-        self.show(&key, backend, changes);
-    }
-
-    /// Applies a removal: a confirmed one from the store, or a local one.
-    fn remove(&mut self, record: &SyncableState, is_confirmed: bool, changes: &mut Changes<Backend>) {
-        let version = (record.version, record.source_node.clone());
-        let Some((key, stored)) = self.stored.get_key_value(record.key.as_str()) else { return };
-        if stored.version > version {
-            return; // it was listed again meanwhile
-        }
-        let key = Arc::clone(key);
-        if is_confirmed {
-            self.stored.remove(&key);
-        } else {
-            self.stored.insert(Arc::clone(&key), Stored { version, is_removed: true, reading: self.reading });
-        }
-        self.show(&key, None, changes);
-    }
-
-    fn show(&self, key: &Arc<str>, new: Option<Arc<Backend>>, changes: &mut Changes<Backend>) {
-        let old = self.views.get(key);
-        if old != new {
-            self.views.set(key, new.as_ref());
-            changes.push(key, old, new);
-        }
-    }
-}
-
-impl TableLogic for BackendList {
-    type View = Backend;
-
-    fn types(&self) -> Vec<StateType> {
-        vec![TYPE.into()]
-    }
-
-    fn views(&self) -> Arc<Views<Backend>> {
-        Arc::clone(&self.views)
-    }
-
-    fn tell(&mut self, change: &StateChange, _: u64, _: Moment, changes: &mut Changes<Backend>) {
-        match change {
-            StateChange::Put { new, .. } => self.put(new, changes),
-            StateChange::Removed { old } | StateChange::Expired { old } => self.remove(old, true, changes),
-            StateChange::Lagged { .. } => {}
-        }
-    }
-
-    fn set_live(&mut self, _: Arc<Live>, _: Moment, _: &mut Changes<Backend>) {}
-
-    fn begin_reading(&mut self, _: bool, _: Moment) {
-        self.reading += 1;
-    }
-
-    fn end_reading(&mut self, _: Moment, changes: &mut Changes<Backend>) {
-        let reading = self.reading;
-        let gone = self.stored.iter().filter(|(_, stored)| stored.reading != reading);
-        let gone: Vec<_> = gone.map(|(key, _)| Arc::clone(key)).collect();
-        for key in gone {
-            self.stored.remove(&key);
-            self.show(&key, None, changes);
-        }
-    }
-
-    fn handle_timeout(&mut self, _: Moment, _: &mut Changes<Backend>) {}
-
-    fn next_timeout(&self) -> Option<Moment> {
-        None
-    }
-
-    fn has_writes(&self) -> bool {
-        false
-    }
-
-    fn take_writes(&mut self, _: Moment) -> Vec<TableWrite> {
-        Vec::new()
-    }
-
-    fn retry(&mut self, _: &TableWrite) {}
-
-    fn unreadable(&self) -> u64 {
-        self.unreadable.count
-    }
-}
-
 /// The shared list of backends, by name. An entry outlives the node through which it was written.
 ///
 /// A cheap handle; the table is detached when the last clone is dropped.
@@ -272,11 +152,11 @@ impl TableLogic for BackendList {
 /// # Ok::<(), phalanx::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Backends(Arc<AttachedTable<BackendList>>);
+pub struct Backends(Arc<AttachedTable<SharedList<Backend>>>);
 
 impl fmt::Debug for Backends {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backends").field("backends", &self.0.look(|logic| logic.stored.len())).finish()
+        f.debug_struct("Backends").field("backends", &self.0.look(SharedList::len)).finish()
     }
 }
 
@@ -286,7 +166,7 @@ impl Backends {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        Ok(Self(Arc::new(AttachedTable::attach(cluster, BackendList::new())?)))
+        Ok(Self(Arc::new(AttachedTable::attach(cluster, SharedList::new(TYPE))?)))
     }
 
     /// Adds or replaces a backend.
@@ -299,14 +179,7 @@ impl Backends {
         let name = name.as_ref();
         check::key_within(name, TARGET_LEN_MAX)?;
         backend.check()?;
-        let value = Value::encode(&backend)?;
-        let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let options = Options { ttl: None, urgent: true };
-        let written =
-            driver.command(|protocol, now| protocol.broadcast(&TYPE.into(), name, value, options, now));
-        let written = written.ok_or(Error::NotRunning)??;
-        self.0.act(|logic, _, changes| logic.put(&written, changes));
-        Ok(())
+        self.0.put(name, &backend)
     }
 
     /// Removes a backend. Returns whether it was listed.
@@ -314,13 +187,7 @@ impl Backends {
     /// # Errors
     /// [`Error::NotRunning`].
     pub fn remove(&self, name: impl AsRef<str>) -> Result<bool, Error> {
-        let driver = self.0.driver().ok_or(Error::NotRunning)?;
-        let removed = driver.command(|protocol, now| protocol.remove(&TYPE.into(), name.as_ref(), now));
-        let removed = removed.ok_or(Error::NotRunning)?;
-        if let Some(record) = &removed {
-            self.0.act(|logic, _, changes| logic.remove(record, false, changes));
-        }
-        Ok(removed.is_some())
+        self.0.remove(name.as_ref())
     }
 
     /// Returns a backend's entry.
@@ -352,7 +219,7 @@ impl Backends {
         self.0.look(TableLogic::unreadable)
     }
 
-    pub(super) fn table(&self) -> &AttachedTable<BackendList> {
+    pub(super) fn table(&self) -> &AttachedTable<SharedList<Backend>> {
         &self.0
     }
 }

@@ -4,7 +4,7 @@
 //! Each node stores its *observations* in its own register, and the view is computed from all registers and the
 //! membership ([`HealthTable`], [`CircuitBreakers`], [`Counters`]). An operator's *orders* outlive the node through
 //! which they were given ([`Drains`], [`Backends`]). A node's *connections* pass to other nodes when it dies
-//! ([`Conntrack`]).
+//! ([`Conntrack`]). [`Limits`] holds the whole fleet to one rate, and [`LimitRules`] shares which rate applies to which key.
 //!
 //! A value that a table cannot decode is skipped, counted, logged once per source node, and still replicated unchanged.
 
@@ -17,6 +17,8 @@ pub(crate) mod drain;
 mod failures;
 pub(crate) mod fleet;
 pub(crate) mod health;
+mod limits;
+mod list;
 pub(crate) mod live_nodes;
 pub(crate) mod observations;
 pub(crate) mod registers;
@@ -36,6 +38,10 @@ pub use self::{
     health::{
         CheckKind, CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthTable, HealthView,
         Opinion,
+    },
+    limits::{
+        Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, Limited, Limits,
+        Rate,
     },
     live_nodes::ONLOOKER,
     table::{Change, ChangeStream},

@@ -9,6 +9,7 @@ use super::{
     counters::CounterPart,
     drain::{Drain, Progress, parts_of},
     health::{Health, HealthStatus},
+    limits::{LimitRule, rules},
     registers::decode,
 };
 use crate::{Error, StateType, Value};
@@ -46,6 +47,9 @@ pub(crate) fn check(
         let expected =
             r#"10.0.0.4:80 or {"address":"10.0.0.4:80","weight":50}, as phalanx::lb::Backend has it"#;
         (value.decode::<Backend>().map(drop), expected)
+    } else if state_type.as_str() == rules::TYPE {
+        let expected = r#"{"keys":"ip/*","rate":"100/s burst 50"}, as phalanx::lb::LimitRule has it"#;
+        (rules::check_name(key).and_then(|()| reads::<LimitRule>(value)), expected)
     } else {
         return Ok(());
     };
@@ -137,6 +141,8 @@ mod tests {
             (StateType::COUNTER, json!(7), r#"{"value":12}"#),
             ("backend".into(), json!("10.0.0.4"), "use ip:port"),
             ("backend".into(), json!({ "address": "10.0.0.4:80", "weight": "high" }), "invalid type"),
+            (rules::TYPE.into(), json!({ "keys": "*", "rate": "100" }), "it has no period"),
+            (rules::TYPE.into(), json!({ "keys": "", "rate": "100/s" }), "1 to 256 bytes"),
             (StateType::DRAIN_PROGRESS, json!([7]), "lb::Drains"),
             (StateType::CONNTRACK, json!({}), "its key is not a flow key"),
         ] {

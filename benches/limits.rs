@@ -1,0 +1,259 @@
+//! Measures `Limits` on eight nodes over loopback: the cost of a check, memory and traffic of cold keys, and how closely
+//! a limit is used and kept through faults. `cargo bench --bench limits [-- checks|faults]`
+
+#![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
+#![expect(clippy::cast_precision_loss, reason = "counts of requests")]
+
+use std::{
+    error::Error,
+    hint::black_box,
+    net::{Ipv4Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU16, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use phalanx::{
+    Authority, Cluster, Config, NodeId,
+    lb::{Counters, Limits, Rate},
+};
+use tokio::{net::UdpSocket, runtime::Runtime};
+
+type Fallible<T> = Result<T, Box<dyn Error>>;
+
+const NODES: usize = 8;
+const LIMIT: u64 = 1_000;
+const RATE: Rate = Rate::per_second(LIMIT).burst(100);
+/// Requests a second, of which nine in ten go to one node.
+const DEMAND: f64 = 2_000.0;
+
+fn main() -> Fallible<()> {
+    let only = std::env::args().nth(1).filter(|arg| !arg.starts_with('-'));
+    let mut fleet = Fleet::start()?;
+    if only.as_deref() != Some("faults") {
+        checks(&fleet)?;
+    }
+    if only.as_deref() != Some("checks") {
+        faults(&mut fleet)?;
+    }
+    if only.as_deref() != Some("faults") {
+        let counters = Counters::attach(&fleet.nodes[0].cluster)?;
+        time("Counters add + sum, 10000 keys", 10_000, |key| {
+            black_box((counters.add(key, 1, Duration::from_secs(10)).is_ok(), counters.sum(key)));
+        });
+    }
+    Ok(())
+}
+
+fn checks(fleet: &Fleet) -> Fallible<()> {
+    let limits = &fleet.nodes[0].limits;
+    // The bucket neither runs low nor fills up, so each key stays cold and stored.
+    let cold = Rate::per_hour(1).burst(1 << 30);
+    let before = resident()?;
+    (0..1_000_000).for_each(|number| _ = limits.check(key(number), cold));
+    let (bytes, keys) = (resident()?.saturating_sub(before), limits.stats().cold_keys);
+    println!("{keys} cold keys: {} bytes each", bytes / keys);
+    time("the clock alone, which every line includes", 1, |key| _ = black_box(key));
+    for keys in [1, 10_000, 1_000_000] {
+        time(&format!("check, {keys} cold keys"), keys, |key| _ = black_box(limits.check(key, cold)));
+    }
+    println!("messages for all of these: {}", limits.stats().messages);
+    time("check, 1 key over its limit", 1, |key| _ = black_box(limits.check(key, RATE)));
+    Ok(())
+}
+
+/// Times single calls with random keys on two threads.
+fn time(what: &str, keys: u32, call: impl Fn(&str) + Sync) {
+    let run = |seed| {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let one = |_| {
+            let (key, begun) = (key(rng.u32(..keys)), Instant::now());
+            call(&key);
+            begun.elapsed()
+        };
+        (0..500_000).map(one).collect::<Vec<_>>()
+    };
+    let mut times = std::thread::scope(|scope| {
+        let other = scope.spawn(|| run(1));
+        [run(2), other.join().expect("the call does not panic")].concat()
+    });
+    times.sort_unstable();
+    println!("{what}: median {:?}, p99 {:?}", times[times.len() / 2], times[times.len() * 99 / 100]);
+}
+
+fn key(number: u32) -> String {
+    Ipv4Addr::from(0x0a00_0000 + number).to_string()
+}
+
+fn resident() -> Fallible<u64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let kilobytes = status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1);
+    Ok(kilobytes.ok_or("the system does not state the resident memory")?.parse::<u64>()? * 1_024)
+}
+
+fn faults(fleet: &mut Fleet) -> Fallible<()> {
+    println!(
+        "\n{RATE}, {DEMAND} requests a second. Excess: the most allowed above the rate in any interval."
+    );
+    println!("{:40}strict: used, excess    fair: used, excess", "");
+    let mut load = Load::new();
+    load.run(fleet, "90 % at one node", 0, 2_000);
+    load.run(fleet, "at another, the first 100 ms", 7, 100);
+    load.run(fleet, "  the next 100 ms", 7, 100);
+    load.run(fleet, "  the next second", 7, 1_000);
+    fleet.kill_last();
+    load.run(fleet, "that node is killed, the first second", 1, 1_000);
+    load.run(fleet, "  the next 8 s", 1, 8_000);
+    fleet.add()?;
+    load.run(fleet, "it restarts", 7, 3_000);
+    fleet.add()?;
+    load.run(fleet, "a ninth joins", 8, 3_000);
+    fleet.cut.store(0b1111, Relaxed);
+    load.run(fleet, "four nodes are cut off, the first 14 s", 0, 14_000);
+    load.run(fleet, "  the next 2 s", 0, 2_000);
+    fleet.cut.store(0, Relaxed);
+    load.run(fleet, "the cut ends, the first 5 s", 0, 5_000);
+    load.run(fleet, "  the next second", 0, 1_000);
+    Ok(())
+}
+
+/// The requests that one limit allowed, against an ideal bucket.
+struct Meter {
+    rate: Rate,
+    allowed: u64,
+    excess: f64,
+    peak: f64,
+    at: Instant,
+}
+
+impl Meter {
+    fn check(&mut self, limits: &Limits) {
+        let before = Instant::now();
+        if limits.check("client", self.rate).is_allowed() {
+            self.excess = (self.excess - (before - self.at).as_secs_f64() * LIMIT as f64).max(0.0) + 1.0;
+            (self.allowed, self.peak, self.at) = (self.allowed + 1, self.peak.max(self.excess), before);
+        }
+    }
+}
+
+struct Load {
+    meters: [Meter; 2],
+    rng: fastrand::Rng,
+}
+
+impl Load {
+    fn new() -> Self {
+        let meter = |rate| Meter { rate, allowed: 0, excess: 0.0, peak: 0.0, at: Instant::now() };
+        Self { meters: [RATE.strict(), RATE].map(meter), rng: fastrand::Rng::with_seed(1) }
+    }
+
+    fn run(&mut self, fleet: &Fleet, what: &str, favourite: usize, ms: u64) {
+        let (begun, nodes, mut sent) = (Instant::now(), fleet.nodes.len(), 0.0);
+        while begun.elapsed() < Duration::from_millis(ms) {
+            std::thread::sleep(Duration::from_micros(500));
+            while sent < begun.elapsed().as_secs_f64() * DEMAND {
+                let offset = if self.rng.u8(..10) > 0 { 0 } else { self.rng.usize(1..nodes) };
+                let limits = &fleet.nodes[(favourite + offset) % nodes].limits;
+                self.meters.iter_mut().for_each(|meter| meter.check(limits));
+                sent += 1.0;
+            }
+        }
+        let limit = begun.elapsed().as_secs_f64() * LIMIT as f64;
+        let [strict, fair] = self.meters.each_mut().map(|meter| {
+            let used = 100.0 * std::mem::take(&mut meter.allowed) as f64 / limit;
+            format!("{used:10.0} % {:7.0}", std::mem::take(&mut meter.peak))
+        });
+        println!("{what:40}{strict}  {fair}");
+    }
+}
+
+struct Node {
+    _runtime: Runtime,
+    limits: Limits,
+    cluster: Cluster,
+}
+
+/// Nodes that reach one another through relays, which drop the packets that would cross the cut.
+struct Fleet {
+    nodes: Vec<Node>,
+    authority: Authority,
+    relays: Arc<[Relay]>,
+    /// The nodes behind the cut, as bits.
+    cut: Arc<AtomicU16>,
+    _network: Runtime,
+}
+
+/// The address that a node advertises, and the port on which it listens.
+struct Relay {
+    socket: UdpSocket,
+    port: AtomicU16,
+}
+
+impl Fleet {
+    fn start() -> Fallible<Self> {
+        let (network, cut) = (runtime()?, Arc::<AtomicU16>::default());
+        let bind = |_| network.block_on(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)));
+        let relays = (0..=NODES).map(bind).map(|socket| Ok(Relay { socket: socket?, port: 0.into() }));
+        let relays = relays.collect::<Fallible<Arc<[_]>>>()?;
+        for to in 0..=NODES {
+            network.spawn(relay(Arc::clone(&relays), to, Arc::clone(&cut)));
+        }
+        let mut fleet = Self {
+            nodes: Vec::new(),
+            authority: Authority::generate("bench")?,
+            relays,
+            cut,
+            _network: network,
+        };
+        (0..NODES).try_for_each(|_| fleet.add())?;
+        let (waiter, limit) = (runtime()?, Duration::from_secs(30));
+        if !fleet.nodes.iter().all(|node| waiter.block_on(node.limits.wait_ready(limit))) {
+            return Err("the nodes did not agree on their shares".into());
+        }
+        Ok(fleet)
+    }
+
+    fn add(&mut self) -> Fallible<()> {
+        let (number, runtime) = (self.nodes.len(), runtime()?);
+        let port = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+        self.relays[number].port.store(port, Relaxed);
+        let mut config = Config::default();
+        config.enabled = true;
+        (config.bind_address, config.bind_port) = (Ipv4Addr::LOCALHOST.into(), port);
+        config.advertise_address = Some(self.relays[number].socket.local_addr()?.to_string());
+        config.identity = Some(self.authority.issue(&NodeId::new(format!("lb-{number}"))?)?);
+        if number > 0 {
+            config.seeds = vec![self.relays[0].socket.local_addr()?.to_string()];
+        }
+        let cluster = Cluster::new(config)?;
+        let limits = Limits::attach(&cluster)?;
+        runtime.block_on(cluster.start())?;
+        runtime.block_on(cluster.wait_synced(Duration::from_secs(30)))?;
+        self.nodes.push(Node { _runtime: runtime, limits, cluster });
+        Ok(())
+    }
+
+    fn kill_last(&mut self) {
+        self.relays[self.nodes.len() - 1].port.store(0, Relaxed);
+        self.nodes.pop();
+    }
+}
+
+/// Passes packets on to a node, from the address that their sender advertises.
+async fn relay(relays: Arc<[Relay]>, to: usize, cut: Arc<AtomicU16>) {
+    let mut packet = vec![0; 65_536];
+    while let Ok((len, sender)) = relays[to].socket.recv_from(&mut packet).await {
+        let side = |node: usize| (cut.load(Relaxed) >> node) & 1;
+        let from = relays.iter().position(|relay| relay.port.load(Relaxed) == sender.port());
+        let target = SocketAddr::from((Ipv4Addr::LOCALHOST, relays[to].port.load(Relaxed)));
+        if let Some(from) = from.filter(|from| side(*from) == side(to) && target.port() > 0) {
+            _ = relays[from].socket.send_to(&packet[..len], target).await;
+        }
+    }
+}
+
+fn runtime() -> std::io::Result<Runtime> {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()
+}

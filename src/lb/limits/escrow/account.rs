@@ -1,0 +1,231 @@
+//! A node's part of one bucket, with the loans that it has given and taken.
+//!
+//! Whatever the callers ask for, two sums over the fleet hold: the portions in use are at most the home shares, and the
+//! tokens in buckets and in messages are at most the size of those portions.
+
+use std::collections::BTreeMap;
+
+use super::{
+    message::{Award, PartyId, Portion},
+    terms::BucketTerms,
+};
+use crate::lb::live_nodes::Moment;
+
+#[derive(Clone, Copy, Debug)]
+struct Loan {
+    portion: Portion,
+    until: Moment,
+}
+
+/// The state of an account when a bid was sent, which limits what the answer may bring.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BidStub {
+    sent: Moment,
+    /// The value of `inflow` at which the room that was free then is used up.
+    inflow_max: f64,
+}
+
+#[derive(Debug)]
+pub(super) struct Account {
+    terms: BucketTerms,
+    home: f64,
+    /// The home share, less `lent`, plus `borrowed`.
+    held: Portion,
+    /// The tokens that are missing from the held part of the bucket, or the open leases.
+    used: f64,
+    /// The total of free room that was ever filled or given away.
+    inflow: f64,
+    now: Moment,
+    next_expiry: Moment,
+    lent: BTreeMap<PartyId, Loan>,
+    borrowed: BTreeMap<PartyId, Loan>,
+}
+
+impl Account {
+    pub(super) fn new(terms: BucketTerms, home: f64, used: f64, now: Moment) -> Self {
+        let (held, lent, borrowed) = (Portion::even(home), BTreeMap::new(), BTreeMap::new());
+        Self { terms, home, held, used, inflow: 0.0, now, next_expiry: Moment::MAX, lent, borrowed }
+    }
+
+    pub(super) const fn terms(&self) -> &BucketTerms {
+        &self.terms
+    }
+
+    pub(super) const fn now(&self) -> Moment {
+        self.now
+    }
+
+    pub(super) const fn home(&self) -> f64 {
+        self.home
+    }
+
+    pub(super) const fn held(&self) -> Portion {
+        self.held
+    }
+
+    pub(super) const fn used(&self) -> f64 {
+        self.used
+    }
+
+    pub(super) fn capacity(&self) -> f64 {
+        self.held.size * self.terms.size
+    }
+
+    pub(super) fn level(&self) -> f64 {
+        self.capacity() - self.used
+    }
+
+    pub(super) fn borrowed_from(&self, lender: PartyId) -> Portion {
+        self.borrowed.get(&lender).map_or(Portion::NONE, |loan| loan.portion)
+    }
+
+    pub(super) fn is_borrowing(&self) -> bool {
+        !self.borrowed.is_empty()
+    }
+
+    pub(super) fn has_loans(&self) -> bool {
+        self.is_borrowing() || !self.lent.is_empty()
+    }
+
+    /// The borrowers whose term is over. A loan for leases outlasts its term, since the leases may still be open.
+    pub(super) fn overdue(&self) -> impl Iterator<Item = PartyId> {
+        self.lent.iter().filter(|(_, loan)| loan.until <= self.now).map(|(borrower, _)| *borrower)
+    }
+
+    /// Refills the bucket and ends loans up to `now`. No timer is involved, so a paused process wakes up without loans.
+    pub(super) fn advance(&mut self, now: Moment) {
+        while self.next_expiry <= now {
+            let expiry = self.next_expiry;
+            self.refill(expiry);
+            self.borrowed.retain(|_, loan| loan.until > expiry);
+            self.lent.retain(|_, loan| loan.until > expiry || !self.terms.is_rate());
+            self.rebalance();
+        }
+        self.refill(now);
+    }
+
+    pub(super) fn spend(&mut self, tokens: f64) {
+        self.used += tokens;
+    }
+
+    /// Adds tokens as far as they fit, or ends leases.
+    pub(super) fn credit(&mut self, tokens: f64) {
+        let tokens = tokens.min(self.used);
+        self.used -= tokens;
+        self.inflow += tokens;
+    }
+
+    /// Takes up to `tokens` out for a peer.
+    pub(super) fn withdraw(&mut self, tokens: f64) -> f64 {
+        let tokens = if self.terms.is_rate() { tokens.min(self.level()).max(0.0) } else { 0.0 };
+        self.used += tokens;
+        tokens
+    }
+
+    /// Changes the home share. A gain comes as full as the bucket is, as it does for a cold key.
+    pub(super) fn set_home(&mut self, home: f64) {
+        let (capacity, is_first) = (self.capacity(), self.home <= 0.0 && !self.has_loans());
+        let fill = if is_first { 1.0 } else { self.fill() };
+        self.home = home;
+        self.rebalance();
+        self.deposit((self.capacity() - capacity) * fill);
+    }
+
+    /// Cuts a borrowed loan down to `wanted`, as far as open leases allow. Returns the tokens that go back with it,
+    /// of which `reserve` stay if they fit.
+    pub(super) fn give_back(&mut self, lender: PartyId, wanted: Portion, reserve: f64) -> f64 {
+        let excess = self.borrowed_from(lender).above(wanted).min(self.unoccupied());
+        let tokens = excess.size * self.terms.size * self.fill();
+        let Some(loan) = self.borrowed.get_mut(&lender) else { return 0.0 };
+        loan.portion = loan.portion.above(excess);
+        self.withdraw(tokens.min(self.level() - reserve)) + self.rebalance()
+    }
+
+    /// Takes back all of a loan but `kept` and the cover for the borrower's `debt` in leases.
+    pub(super) fn take_back(&mut self, borrower: PartyId, kept: Portion, debt: f64, tokens: f64) {
+        let capacity = self.capacity();
+        let Some(loan) = self.lent.get_mut(&borrower) else { return };
+        let cover = if self.terms.is_rate() { 0.0 } else { debt / self.terms.size };
+        loan.portion = loan.portion.min(Portion { size: kept.size + cover, ..kept });
+        self.rebalance();
+        self.deposit(tokens.min(self.capacity() - capacity));
+    }
+
+    /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`. Returns the loan, and the
+    /// tokens for which no room is left here.
+    pub(super) fn lend(&mut self, borrower: PartyId, wanted: Portion, keep: Portion) -> (Portion, f64) {
+        let (home, lent) = (Portion::even(self.home), total(&self.lent));
+        let old = self.lent.get(&borrower).map_or(Portion::NONE, |loan| loan.portion);
+        let spare = home.above(lent).min(self.held.above(keep)).min(self.unoccupied());
+        let portion = old + wanted.above(old).min(spare);
+        self.lent.insert(borrower, Loan { portion, until: self.now + self.terms.term() });
+        // After the home share has shrunk, less is renewed. All stays booked until the borrower confirms that.
+        (portion.above(lent.above(home)), self.rebalance())
+    }
+
+    pub(super) fn stub(&self) -> BidStub {
+        BidStub { sent: self.now, inflow_max: self.inflow + self.used }
+    }
+
+    /// Books a lender's answer.
+    pub(super) fn borrow(&mut self, lender: PartyId, award: &Award, stub: BidStub) {
+        if self.lent.get(&lender).is_some_and(|loan| loan.until <= stub.sent) {
+            self.take_back(lender, Portion::NONE, award.position.debt(), 0.0);
+        }
+        // The lender's term began later than this one, and its clock may run 1 % faster.
+        let until = stub.sent + self.terms.term() * 99 / 100;
+        let capacity = self.capacity();
+        if until > self.now {
+            self.borrowed.insert(lender, Loan { portion: award.loan, until });
+            self.rebalance();
+        }
+        if self.terms.is_rate() {
+            let in_loan = award.tokens.min(self.capacity() - capacity).max(0.0);
+            self.used = (self.used - in_loan).max(0.0);
+            // The lender's bucket refilled while the others travelled, so they need room that was free all that time.
+            self.deposit((award.tokens - in_loan).min(stub.inflow_max - self.inflow));
+        }
+    }
+
+    fn refill(&mut self, now: Moment) {
+        self.credit(now.saturating_sub(self.now).as_secs_f64() * self.terms.rate * self.held.rate);
+        self.now = self.now.max(now);
+    }
+
+    fn deposit(&mut self, tokens: f64) {
+        if self.terms.is_rate() {
+            self.credit(tokens.max(0.0));
+        }
+    }
+
+    fn fill(&self) -> f64 {
+        if self.level() > 0.0 { self.level() / self.capacity() } else { 0.0 }
+    }
+
+    /// The most that can be given away without leaving an open lease uncovered.
+    fn unoccupied(&self) -> Portion {
+        Portion::even(if self.terms.is_rate() { 1.0 } else { self.level().max(0.0) / self.terms.size })
+    }
+
+    /// Recomputes the held portion. Room that is gained is empty; tokens that lose their room are returned.
+    fn rebalance(&mut self) -> f64 {
+        let capacity = self.capacity();
+        self.lent.retain(|_, loan| !loan.portion.is_none());
+        self.borrowed.retain(|_, loan| !loan.portion.is_none());
+        let expiring = self.borrowed.values().chain(self.lent.values().filter(|_| self.terms.is_rate()));
+        self.next_expiry = expiring.map(|loan| loan.until).min().unwrap_or(Moment::MAX);
+        self.held = Portion::even(self.home) - total(&self.lent) + total(&self.borrowed);
+        if !self.terms.is_rate() {
+            return 0.0;
+        }
+        self.held = self.held.above(Portion::NONE);
+        let used = self.used + (self.capacity() - capacity);
+        self.inflow += (self.used - used.max(0.0)).max(0.0);
+        self.used = used.max(0.0);
+        (-used).max(0.0)
+    }
+}
+
+fn total(loans: &BTreeMap<PartyId, Loan>) -> Portion {
+    loans.values().fold(Portion::NONE, |sum, loan| sum + loan.portion)
+}

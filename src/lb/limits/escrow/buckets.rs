@@ -1,0 +1,380 @@
+//! A node's buckets, cold and hot, in shards that the threads of requests lock briefly.
+//!
+//! A shard is locked before the timers, and never with another shard.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::Hasher as _,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use serde::Serialize;
+use siphasher::sip::SipHasher13;
+
+use super::{
+    account::Account,
+    cold::ColdKeys,
+    hot::HotKey,
+    message::{Award, Bid, PartyId},
+    seats::Division,
+    terms::{BucketTerms, TERM_MIN, allowed, covers, denied, is_low},
+};
+use crate::{
+    lb::{
+        limits::rate::{Allowance, Decision, PERIOD_MAX},
+        live_nodes::Moment,
+    },
+    sync::lock,
+};
+
+/// The most hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores every peer's position.
+pub(super) const HOT_MAX: usize = 16_384;
+
+/// The counts of one node's [`Limits`](crate::lb::Limits).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct LimitStats {
+    /// Requests and leases that were allowed.
+    pub allowed: u64,
+    /// Requests and leases that were denied.
+    pub denied: u64,
+    /// Keys that get by on this node's share.
+    pub cold_keys: u64,
+    /// Keys that are shared with peers, are being denied, or have open leases.
+    pub hot_keys: u64,
+    /// Times that a key was evicted, refused, or kept from borrowing because there were too many.
+    pub overflows: u64,
+    /// Messages sent to ask peers for shares.
+    pub messages: u64,
+    /// Live nodes that share the limits, including this one.
+    pub nodes: u64,
+}
+
+struct Slot {
+    key: HotKey,
+    /// The key's timer. Leases that concern no peer have none.
+    due: Option<Moment>,
+}
+
+#[derive(Default)]
+struct Shard {
+    /// The latest time seen: threads read the clock before they get the lock.
+    now: Moment,
+    division: Arc<Division>,
+    /// One table for each mode, since they overflow differently.
+    cold: [ColdKeys; 2],
+    hot: BTreeMap<u64, Box<Slot>>,
+    allowed: u64,
+    denied: u64,
+    overflows: u64,
+}
+
+pub(crate) struct Buckets {
+    shards: Box<[Mutex<Shard>]>,
+    /// Keyed with a secret, so that no client can choose a key that collides with another's.
+    hasher: SipHasher13,
+    timers: Mutex<BTreeSet<(Moment, u64)>>,
+    timer_count: AtomicUsize,
+    /// Called when the earliest timer becomes earlier.
+    wake: Box<dyn Fn() + Send + Sync>,
+}
+
+/// The path of requests.
+impl Buckets {
+    /// Creates the buckets of a node that owns nothing yet. `shards` is a power of two.
+    pub(crate) fn new(shards: usize, secret: [u64; 2], wake: Box<dyn Fn() + Send + Sync>) -> Self {
+        Self {
+            shards: std::iter::repeat_with(Mutex::default).take(shards).collect(),
+            hasher: SipHasher13::new_with_keys(secret[0], secret[1]),
+            timers: Mutex::default(),
+            timer_count: AtomicUsize::new(0),
+            wake,
+        }
+    }
+
+    /// The local name of the bucket of a key and a limit.
+    pub(crate) fn fingerprint(&self, key: &str, limit: Allowance) -> u64 {
+        let mut hasher = self.hasher;
+        hasher.write_u64(limit.count);
+        hasher.write_u64(limit.burst);
+        hasher.write_u64(limit.period_ms << 1 | limit.mode as u64);
+        hasher.write(key.as_bytes());
+        hasher.finish()
+    }
+
+    /// Decides a request. Returns `None` if it `may_wait` and should: the caller then resumes or abandons it.
+    pub(crate) fn request(
+        &self,
+        key: &str,
+        limit: Allowance,
+        cost: u64,
+        may_wait: bool,
+        now: Moment,
+    ) -> Option<Decision> {
+        let (fingerprint, terms) = (self.fingerprint(key, limit), BucketTerms::of(limit));
+        let shard = &mut *self.shard(fingerprint, now);
+        let has_room = self.has_room(&shard.division);
+        if !shard.hot.contains_key(&fingerprint) {
+            if let Some(decision) = shard.decide_cold(fingerprint, &terms, cost as f64, has_room) {
+                return Some(shard.count(decision, cost));
+            }
+            let account = shard.open_account(fingerprint, terms);
+            let own_use = account.used();
+            shard.insert(fingerprint, key, account, own_use);
+        }
+        let decide = |slot: &mut Slot| slot.key.request(cost, may_wait && (has_room || slot.due.is_some()));
+        self.change(shard, fingerprint, decide)?.map(|decision| shard.count(decision, cost))
+    }
+
+    /// Decides a request that has waited, or lets it wait on.
+    pub(crate) fn resume(
+        &self,
+        fingerprint: u64,
+        cost: u64,
+        may_wait: bool,
+        now: Moment,
+    ) -> Option<Decision> {
+        let shard = &mut *self.shard(fingerprint, now);
+        let decision = self.change(shard, fingerprint, |slot| slot.key.resume(cost, may_wait))?;
+        decision.map(|decision| shard.count(decision, cost))
+    }
+
+    pub(crate) fn abandon(&self, fingerprint: u64, cost: u64, now: Moment) {
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| slot.key.abandon(cost));
+    }
+
+    /// Puts tokens back, or ends leases.
+    pub(crate) fn refund(&self, fingerprint: u64, limit: Allowance, cost: u64, now: Moment) {
+        let shard = &mut *self.shard(fingerprint, now);
+        let home = shard.division.home(limit.mode);
+        if self.change(shard, fingerprint, |slot| slot.key.refund(cost)).is_none() && home > 0.0 {
+            let (terms, now) = (BucketTerms::of(limit), shard.now.as_secs_f64());
+            let cold = &mut shard.cold[limit.mode as usize];
+            cold.store(fingerprint, &terms, cold.used(fingerprint, &terms, now) - cost as f64 / home, now);
+        }
+    }
+
+    /// The keys that are being limited, with their denials.
+    pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
+        let mut limited = Vec::new();
+        for shard in self.shards.iter().take_while(|_| self.timer_count.load(Relaxed) > 0).map(lock) {
+            let keys = shard.hot.values().map(|slot| &slot.key).filter(|key| key.denials(now) > 0);
+            limited.extend(
+                keys.map(|key| (key.denials(now), Arc::clone(key.key()), key.account().terms().limit)),
+            );
+        }
+        limited
+    }
+
+    pub(crate) fn stats(&self) -> LimitStats {
+        self.shards.iter().map(lock).fold(LimitStats::default(), |sum, shard| LimitStats {
+            allowed: sum.allowed + shard.allowed,
+            denied: sum.denied + shard.denied,
+            cold_keys: sum.cold_keys + shard.cold.iter().map(ColdKeys::len).sum::<usize>() as u64,
+            hot_keys: sum.hot_keys + shard.hot.len() as u64,
+            overflows: sum.overflows
+                + shard.overflows
+                + shard.cold.iter().map(ColdKeys::overflows).sum::<u64>(),
+            nodes: shard.division.live.len() as u64 + 1,
+            ..sum
+        })
+    }
+
+    fn shard(&self, fingerprint: u64, now: Moment) -> MutexGuard<'_, Shard> {
+        // The cold tables use the lowest and the highest bits.
+        let mut shard = lock(&self.shards[(fingerprint >> 32) as usize & (self.shards.len() - 1)]);
+        shard.now = shard.now.max(now);
+        shard
+    }
+
+    fn has_room(&self, division: &Division) -> bool {
+        self.timer_count.load(Relaxed) * (division.live.len() + 1).max(8) < HOT_MAX * 8
+    }
+
+    /// Changes a hot key and sets its timer. Returns `None` if the key is not hot.
+    fn change<R>(
+        &self,
+        shard: &mut Shard,
+        fingerprint: u64,
+        change: impl FnOnce(&mut Slot) -> R,
+    ) -> Option<R> {
+        let (slot, now) = (shard.hot.get_mut(&fingerprint)?, shard.now);
+        slot.key.advance(now);
+        let result = change(slot);
+        let (round, is_rate) = (slot.key.round_due(), slot.key.account().terms().is_rate());
+        let is_wanted = || (round.is_some() || slot.key.denials(now) > 0) && self.has_room(&shard.division);
+        if slot.due.is_some() || is_rate || is_wanted() {
+            let due = round.map(|due| due.max(now)).or(slot.due).unwrap_or(now + TERM_MIN);
+            self.set_timer(slot, fingerprint, due);
+        } else if slot.key.account().used() <= 0.0 {
+            shard.hot.remove(&fingerprint);
+        }
+        Some(result)
+    }
+
+    /// Sets a key's timer, unless it has an earlier one.
+    fn set_timer(&self, slot: &mut Slot, fingerprint: u64, due: Moment) {
+        if slot.due.is_some_and(|old| old <= due) {
+            return;
+        }
+        let mut timers = lock(&self.timers);
+        let is_first = timers.first().is_none_or(|(first, _)| due < *first);
+        if let Some(old) = slot.due.replace(due) {
+            timers.remove(&(old, fingerprint));
+        }
+        timers.insert((due, fingerprint));
+        self.timer_count.store(timers.len(), Relaxed);
+        drop(timers);
+        if is_first {
+            (self.wake)();
+        }
+    }
+
+    fn clear_timer(&self, slot: &mut Slot, fingerprint: u64) {
+        if let Some(due) = slot.due.take() {
+            let mut timers = lock(&self.timers);
+            timers.remove(&(due, fingerprint));
+            self.timer_count.store(timers.len(), Relaxed);
+        }
+    }
+}
+
+/// The broker's side.
+impl Buckets {
+    pub(super) fn set_division(&self, division: &Arc<Division>, now: Moment) {
+        for mut shard in self.shards.iter().map(lock) {
+            (shard.division, shard.now) = (Arc::clone(division), shard.now.max(now));
+            for fingerprint in shard.hot.keys().copied().collect::<Vec<_>>() {
+                self.change(&mut shard, fingerprint, |slot| slot.key.set_division(division));
+            }
+        }
+    }
+
+    pub(super) fn next_timer(&self) -> Option<(Moment, u64)> {
+        lock(&self.timers).first().copied()
+    }
+
+    /// Runs a key's timer, and returns the peers for which it has a bid.
+    pub(super) fn tick(&self, fingerprint: u64, now: Moment) -> Vec<PartyId> {
+        let shard = &mut *self.shard(fingerprint, now);
+        let Some(slot) = shard.hot.get_mut(&fingerprint) else { return Vec::new() };
+        self.clear_timer(slot, fingerprint);
+        slot.key.advance(shard.now);
+        let (lenders, next) = slot.key.tick(&shard.division);
+        let account = slot.key.account();
+        let (terms, used) = (account.terms(), account.used());
+        let cold = &mut shard.cold[terms.limit.mode as usize];
+        if let Some(next) = next {
+            self.set_timer(slot, fingerprint, next);
+        } else if !terms.is_rate() && used > 0.0 {
+            // The last lease removes the key.
+        } else if account.home() <= 0.0
+            || cold.store(fingerprint, terms, used / account.home(), shard.now.as_secs_f64())
+        {
+            shard.hot.remove(&fingerprint);
+        } else {
+            self.set_timer(slot, fingerprint, shard.now + TERM_MIN);
+        }
+        lenders
+    }
+
+    pub(super) fn bid(&self, fingerprint: u64, lender: PartyId, now: Moment) -> Option<Bid> {
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| slot.key.bid(lender))?
+    }
+
+    pub(super) fn award(&self, borrower: PartyId, bid: &Bid, now: Moment) -> Option<Award> {
+        let fingerprint = self.fingerprint(&bid.key, bid.limit);
+        let shard = &mut *self.shard(fingerprint, now);
+        if !shard.hot.contains_key(&fingerprint) {
+            if !self.has_room(&shard.division) {
+                shard.overflows += 1;
+                return None;
+            }
+            let account = shard.open_account(fingerprint, BucketTerms::of(bid.limit));
+            shard.insert(fingerprint, &bid.key, account, 0.0);
+        }
+        let me = shard.division.me;
+        self.change(shard, fingerprint, |slot| {
+            self.set_timer(slot, fingerprint, now);
+            slot.key.award(borrower, bid, me)
+        })
+    }
+
+    pub(super) fn settle(&self, fingerprint: u64, lender: PartyId, award: Option<Award>, now: Moment) {
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
+            if slot.key.settle(lender, award) {
+                self.set_timer(slot, fingerprint, now);
+            }
+        });
+    }
+
+    /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
+    pub(crate) fn sweep(&self, now: Moment) {
+        for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
+            shard.cold.iter_mut().for_each(|cold| cold.sweep(now.as_secs_f64()));
+        }
+    }
+}
+
+impl Shard {
+    /// Decides from the home share alone. Returns `None` and changes nothing if the key should become hot.
+    fn decide_cold(
+        &mut self,
+        fingerprint: u64,
+        terms: &BucketTerms,
+        cost: f64,
+        has_room: bool,
+    ) -> Option<Decision> {
+        if !terms.is_rate() {
+            return None;
+        }
+        let (home, now) = (self.division.home(terms.limit.mode), self.now.as_secs_f64());
+        let cold = &mut self.cold[terms.limit.mode as usize];
+        let used = cold.used(fingerprint, terms, now);
+        let level = (terms.size - used) * home;
+        let remaining =
+            terms.size - cost - if terms.is_pooled(home, cost.max(1.0)) { used } else { used * home };
+        if cost <= 0.0 {
+            return Some(allowed(remaining));
+        }
+        let has_lenders = !self.division.live.is_empty();
+        if !covers(level, cost) || (has_lenders && is_low(level - cost, terms.size * home, cost)) {
+            if has_room {
+                return None;
+            }
+            self.overflows += 1;
+        }
+        let needed = if terms.may_overdraw(home, cost) { cost * home } else { cost };
+        Some(if cost > terms.size {
+            Decision::Denied { retry_after: PERIOD_MAX }
+        } else if !covers(level, needed) {
+            denied(needed - level, terms.rate * home)
+        } else if cold.store(fingerprint, terms, used + cost / home, now) {
+            allowed(remaining)
+        } else {
+            Decision::Denied { retry_after: TERM_MIN }
+        })
+    }
+
+    /// Takes a bucket out of its cold table.
+    fn open_account(&mut self, fingerprint: u64, terms: BucketTerms) -> Account {
+        let (home, cold) = (self.division.home(terms.limit.mode), &mut self.cold[terms.limit.mode as usize]);
+        let used = cold.used(fingerprint, &terms, self.now.as_secs_f64()) * home;
+        cold.remove(fingerprint);
+        Account::new(terms, home, used, self.now)
+    }
+
+    fn insert(&mut self, fingerprint: u64, key: &str, account: Account, own_use: f64) {
+        let key = HotKey::new(key, account, own_use, &self.division);
+        self.hot.insert(fingerprint, Box::new(Slot { key, due: None }));
+    }
+
+    fn count(&mut self, decision: Decision, cost: u64) -> Decision {
+        let counter = if decision.is_allowed() { &mut self.allowed } else { &mut self.denied };
+        *counter += u64::from(cost > 0);
+        decision
+    }
+}

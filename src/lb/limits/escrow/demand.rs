@@ -1,0 +1,94 @@
+//! Estimates a node's demand for a key. The figure for the peers follows a real change at once, and ignores chance.
+
+use std::time::Duration;
+
+use super::terms::BucketTerms;
+use crate::lb::live_nodes::Moment;
+
+/// The shortest time constant of the moving count, in seconds.
+const WINDOW_MIN: f64 = 0.02;
+/// The time constant is also long enough for so many requests at the limit's rate.
+const WINDOW_REQUESTS: f64 = 16.0;
+/// Time constants over which a steady demand is averaged.
+const STEADY_WINDOWS: f64 = 16.0;
+/// The range of the time after its last request for which a node expects another.
+const LINGER: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+
+#[derive(Debug, Default)]
+pub(super) struct Demand {
+    /// The highest recent cost of a request; 0 while none is expected.
+    cost: f64,
+    cost_at: Moment,
+    linger: Duration,
+    /// The time constant, in seconds.
+    window: f64,
+    /// Tokens asked for, decaying exponentially.
+    count: f64,
+    counted_at: Moment,
+    /// The value of `count` that the peers plan with.
+    stated: f64,
+    stated_at: Moment,
+    since_stated: f64,
+}
+
+impl Demand {
+    /// Starts with the tokens that the key used while it was cold.
+    pub(super) fn new(terms: &BucketTerms, used: f64, now: Moment) -> Self {
+        let linger = terms.fill_time().clamp(LINGER.0, LINGER.1);
+        Self { count: used, counted_at: now, linger, ..Self::default() }
+    }
+
+    pub(super) const fn cost(&self) -> f64 {
+        self.cost
+    }
+
+    /// The demand in tokens a second.
+    pub(super) fn rate(&self) -> f64 {
+        if self.cost > 0.0 { self.stated / self.window } else { 0.0 }
+    }
+
+    /// Counts a request. Returns whether the demand changed by more than chance.
+    pub(super) fn note(&mut self, terms: &BucketTerms, cost: f64, now: Moment) -> bool {
+        let has_changed = self.update(now);
+        let is_higher = cost > self.cost;
+        self.count += cost;
+        self.since_stated += cost;
+        if is_higher {
+            self.cost = cost;
+            self.window = ((terms.size / 4.0).max(WINDOW_REQUESTS * cost) / terms.rate).max(WINDOW_MIN);
+            self.state(self.count, now);
+        }
+        if cost >= self.cost {
+            self.cost_at = now;
+        }
+        has_changed || is_higher
+    }
+
+    /// Lets time pass. Returns whether the demand changed by more than chance.
+    pub(super) fn update(&mut self, now: Moment) -> bool {
+        if self.window <= 0.0 {
+            return false;
+        }
+        let x = now.saturating_sub(self.counted_at).as_secs_f64() / self.window;
+        self.count /= 1.0 + x * (1.0 + x * (0.5 + x / 6.0)); // `exp` differs between machines
+        self.counted_at = now;
+        if now >= self.cost_at + self.linger {
+            return std::mem::take(&mut self.cost) > 0.0;
+        }
+        let (change, greater) = ((self.count - self.stated).abs(), self.count.max(self.stated));
+        // The variance of the count is half its mean, so this is about four standard deviations.
+        if change * change > 8.0 * self.cost * greater && change > greater / 3.0 {
+            self.state(self.count, now);
+            return true;
+        }
+        let elapsed = now.saturating_sub(self.stated_at).as_secs_f64();
+        if elapsed >= STEADY_WINDOWS * self.window {
+            self.state(self.since_stated * self.window / elapsed, now);
+        }
+        false
+    }
+
+    const fn state(&mut self, count: f64, now: Moment) {
+        (self.stated, self.stated_at, self.since_stated) = (count, now, 0.0);
+    }
+}

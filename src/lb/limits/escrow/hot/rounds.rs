@@ -1,0 +1,198 @@
+//! The rounds of a hot key: when to start one, what to bid, and what to award.
+
+use std::{sync::Arc, time::Duration};
+
+use super::HotKey;
+use crate::lb::{
+    limits::escrow::{
+        message::{Award, Bid, Draw, PartyId, Portion, Position, Urgency},
+        peers::{OpenBid, PAUSE_MIN, free_tokens},
+        plan::LoanPlan,
+        seats::Division,
+        terms::{SLACK, TERM_MIN, covers},
+    },
+    live_nodes::Moment,
+};
+
+/// The time after a denial for which a node keeps its fraction of a token from requests that wait elsewhere.
+const SAVING_FOR: Duration = Duration::from_millis(100);
+/// The pause before a round on which a request depends.
+const PAUSE_URGENT: Duration = Duration::from_micros(500);
+/// A round was worth its messages if it brought this fraction of the tokens that the limit gained in the pause.
+const WORTHWHILE: f64 = 0.02;
+/// The seconds of its own demand for which a node keeps tokens. Without this, busy nodes pass the same tokens around.
+const RESERVE: f64 = 0.04;
+
+impl HotKey {
+    /// The time of the next round that requests have called for.
+    pub(crate) fn round_due(&self) -> Option<Moment> {
+        let is_urgent = || self.wants_tokens && (self.waiting > 0 || self.is_pooled());
+        let pause = || if is_urgent() { PAUSE_URGENT } else { self.pause };
+        (self.wants_tokens || self.has_news).then(|| self.peers.next_round(pause()))
+    }
+
+    pub(crate) fn set_division(&mut self, division: &Division) {
+        self.account.set_home(division.home(self.account.terms().limit.mode));
+        self.peers.refresh(self.account.terms(), division, self.account.now());
+        self.revise();
+        self.has_news |= self.has_uncovered_leases();
+    }
+
+    /// Starts a round if one is due. Returns the peers that get a bid, and when to call again; never if the key has no
+    /// more business with them.
+    pub(crate) fn tick(&mut self, division: &Division) -> (Vec<PartyId>, Option<Moment>) {
+        let (terms, now) = (*self.account.terms(), self.account.now());
+        self.peers.refresh(&terms, division, now);
+        let is_gone = |party: &PartyId| !division.counts(*party, terms.limit.mode);
+        for borrower in self.account.overdue().filter(is_gone).collect::<Vec<_>>() {
+            self.account.take_back(borrower, Portion::NONE, 0.0, 0.0);
+        }
+        let loans: Vec<_> = self.plan(division.me).loans_to(division.me).collect();
+        let is_off_plan =
+            loans.iter().any(|(from, loan)| !(*loan - self.account.borrowed_from(*from)).is_none());
+        let must_renew = self.account.is_borrowing()
+            || self.has_uncovered_leases()
+            || self.account.overdue().any(|party| division.live.contains(&party));
+        let replan = is_off_plan.then(|| self.peers.next_round(self.pause));
+        let renewal = must_renew.then(|| self.peers.next_round(self.pause_max()));
+        match [self.round_due(), replan, renewal].into_iter().flatten().min() {
+            Some(due) if due <= now => (self.begin_round(&loans), Some(self.peers.next_round(self.pause))),
+            Some(due) => (Vec::new(), Some(due)),
+            None => (Vec::new(), self.is_in_use().then(|| now + TERM_MIN / 2)),
+        }
+    }
+
+    /// Writes the queued bid to a lender, and stops using the part of its loan that goes back.
+    pub(crate) fn bid(&mut self, lender: PartyId) -> Option<Bid> {
+        let open = self.peers.bid_to(lender)?;
+        let returned = self.account.give_back(lender, open.wanted, self.demand.cost());
+        open.stub = Some(self.account.stub());
+        let OpenBid { wanted, tokens, draw, .. } = *open;
+        let (key, limit) = (Arc::clone(&self.key), self.account.terms().limit);
+        let (position, kept) = (self.position(), self.account.borrowed_from(lender));
+        Some(Bid { key, limit, position, kept, returned, wanted, tokens, draw })
+    }
+
+    /// Answers a peer's bid.
+    pub(crate) fn award(&mut self, borrower: PartyId, bid: &Bid, me: PartyId) -> Award {
+        self.hear(borrower, bid.position);
+        self.account.take_back(borrower, bid.kept, bid.position.debt(), bid.returned);
+        let (keep, capacity) = (self.plan(me).need_of(me), self.account.capacity());
+        let (loan, displaced) = self.account.lend(borrower, bid.wanted, keep);
+        let room = bid.tokens + (capacity - self.account.capacity()) - displaced;
+        let tokens = displaced + self.account.withdraw(self.tokens_for(bid, borrower < me).min(room));
+        Award { position: self.position(), loan, tokens }
+    }
+
+    /// Books a lender's answer, or that none came. Returns whether the plan should be looked at again.
+    pub(crate) fn settle(&mut self, lender: PartyId, award: Option<Award>) -> bool {
+        let stub = self.peers.close_bid(lender, self.account.now()).and_then(|bid| bid.stub);
+        if let Some((award, stub)) = award.zip(stub) {
+            self.account.borrow(lender, &award, stub);
+            let enough = WORTHWHILE * self.account.terms().rate * self.pause.as_secs_f64() / 2.0;
+            let enough = enough.max(self.demand.cost());
+            if self.gained <= enough && self.gained + award.tokens > enough {
+                self.pause = (self.pause / 4).max(PAUSE_MIN);
+            }
+            self.gained += award.tokens;
+        }
+        self.hear(lender, award.map(|award| award.position).unwrap_or_default());
+        !self.peers.is_in_round(self.account.now())
+    }
+
+    fn begin_round(&mut self, loans: &[(PartyId, Portion)]) -> Vec<PartyId> {
+        let (room, missing) = (self.account.used(), self.waiting as f64 - self.account.level());
+        let spare = |of: &Position| (of.level - of.floor).max(0.0) + SLACK;
+        let all_spare: f64 = self.peers.positions().map(|(_, position)| spare(&position)).sum();
+        let all_free = self.peers.sums().free.max(SLACK);
+        let bid = |((_, position), &(_, wanted)): ((_, Position), &(_, Portion))| {
+            let (draw, tokens) = if self.is_pooled() {
+                (Draw::Even, room)
+            } else if self.waiting > 0 && all_spare < 2.0 * missing {
+                (Draw::Any, missing.min(room) * free_tokens(&position) / all_free)
+            } else if self.wants_tokens {
+                (Draw::Spare, room * spare(&position) / all_spare)
+            } else {
+                (Draw::Spare, 0.0)
+            };
+            OpenBid { wanted, tokens, draw, stub: None }
+        };
+        let bids = self.peers.positions().zip(loans).map(bid).collect();
+        (self.wants_tokens, self.has_news, self.gained) = (false, false, 0.0);
+        self.searches = self.searches.saturating_sub(1);
+        self.pause = (self.pause * 2).min(self.pause_max());
+        self.peers.begin_round(bids, self.account.now())
+    }
+
+    /// The tokens that this node is willing to give. Of two nodes with waiting requests, one has `precedence`.
+    fn tokens_for(&self, bid: &Bid, precedence: bool) -> f64 {
+        let (own, theirs) = (self.position(), &bid.position);
+        let own_rate = self.demand.rate().min(own.home * self.account.terms().rate);
+        let reserve = (own_rate * RESERVE).min(self.account.capacity() / 2.0).max(own.floor);
+        match bid.draw {
+            Draw::Even => (own.level - theirs.level) * own.home,
+            _ if own.urgency == Urgency::Waiting && !precedence => own.level - self.waiting as f64,
+            Draw::Any => free_tokens(&own),
+            Draw::Spare if !covers(self.account.capacity(), theirs.floor) && !own.is_active() => own.level,
+            Draw::Spare if theirs.urgency == Urgency::Served => {
+                own.level - theirs.level.max(theirs.floor).max(reserve)
+            }
+            Draw::Spare if own.is_active() => own.level - reserve.max(own.level / 2.0),
+            Draw::Spare => own.level,
+        }
+    }
+
+    fn plan(&mut self, me: PartyId) -> LoanPlan {
+        if self.demand.update(self.account.now()) {
+            self.revise();
+        }
+        LoanPlan::new(self.account.terms(), self.peers.positions().chain([(me, self.position())]))
+    }
+
+    fn position(&self) -> Position {
+        let (terms, home, cost) = (self.account.terms(), self.account.home(), self.demand.cost());
+        let (floor, demand) = if !terms.is_rate() {
+            let open = self.account.used();
+            (open, (cost * (open / 2.0 + 1.0).floor()).max(self.waiting as f64))
+        } else if cost <= 0.0 || self.is_pooled() {
+            (0.0, 0.0)
+        } else if terms.may_overdraw(home, cost) {
+            (home * terms.size / 4.0, self.demand.rate() / terms.rate)
+        } else {
+            (cost, self.demand.rate() / terms.rate)
+        };
+        let level = self.account.level();
+        Position { home, level, floor, demand, urgency: self.urgency(), revision: self.revision }
+    }
+
+    fn urgency(&self) -> Urgency {
+        // A free lease has to stay here until the client tries again.
+        let lasts = if self.account.terms().is_rate() { SAVING_FOR } else { 2 * TERM_MIN };
+        match self.denied_at {
+            _ if self.waiting > 0 => Urgency::Waiting,
+            Some(at) if self.account.now() < at + lasts => Urgency::Denying,
+            _ => Urgency::Served,
+        }
+    }
+
+    fn hear(&mut self, party: PartyId, position: Position) {
+        if self.peers.hear(party, position, self.account.now()) {
+            self.pause = PAUSE_MIN;
+        }
+    }
+
+    /// The longest pause, which leaves time to repeat a renewal that is lost.
+    fn pause_max(&self) -> Duration {
+        self.account.terms().term() * 2 / 5
+    }
+
+    fn has_uncovered_leases(&self) -> bool {
+        !self.account.terms().is_rate() && !covers(self.account.level(), 0.0)
+    }
+
+    fn is_in_use(&self) -> bool {
+        let now = self.account.now();
+        let has_business = self.account.has_loans() || self.peers.has_bids() || self.peers.sums().is_active;
+        has_business || self.waiting > 0 || self.denials(now) > 0 || self.peers.age(now) < TERM_MIN
+    }
+}

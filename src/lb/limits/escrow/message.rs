@@ -1,0 +1,183 @@
+//! The messages of a round: a batch of bids, and an answer to each.
+
+use std::{
+    ops::{Add, Sub},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::lb::limits::rate::Allowance;
+
+/// The most bids in one message.
+pub(super) const BIDS_MAX: usize = 512;
+/// The longest key, in bytes.
+pub(crate) const KEY_LEN_MAX: usize = 512;
+
+/// A random number that names one attached `Limits`, so that a restarted process is another party to every loan.
+pub(crate) type PartyId = u64;
+
+/// Fractions of a bucket's rate and of its size. They differ, since a node with little demand needs room for a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Portion {
+    pub(super) rate: f64,
+    pub(super) size: f64,
+}
+
+impl Portion {
+    pub(super) const NONE: Self = Self::even(0.0);
+
+    pub(super) const fn even(fraction: f64) -> Self {
+        Self { rate: fraction, size: fraction }
+    }
+
+    pub(super) fn zip(self, other: Self, combine: impl Fn(f64, f64) -> f64) -> Self {
+        Self { rate: combine(self.rate, other.rate), size: combine(self.size, other.size) }
+    }
+
+    pub(super) fn min(self, other: Self) -> Self {
+        self.zip(other, f64::min)
+    }
+
+    /// The part that exceeds `other`.
+    pub(super) fn above(self, other: Self) -> Self {
+        (self - other).zip(Self::NONE, f64::max)
+    }
+
+    /// Whether nothing but rounding errors is left.
+    pub(super) fn is_none(self) -> bool {
+        self.rate.abs() + self.size.abs() < 1e-12
+    }
+
+    fn is_valid(self) -> bool {
+        is_amount(self.rate) && is_amount(self.size)
+    }
+}
+
+impl Add for Portion {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        self.zip(other, f64::add)
+    }
+}
+
+impl Sub for Portion {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        self.zip(other, f64::sub)
+    }
+}
+
+/// A node's demand for a key, and its means. The default stands for a node that does not answer.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub(super) home: f64,
+    /// The tokens in its bucket; negative for a debt.
+    pub(super) level: f64,
+    /// The least size that is of use to it: the cost of a request, or its open leases.
+    pub(super) floor: f64,
+    /// Its demand as a fraction of the rate, or the further leases that it would like.
+    pub(super) demand: f64,
+    pub(super) urgency: Urgency,
+    /// A number that changes whenever the demand changes by more than chance.
+    pub(super) revision: u8,
+}
+
+impl Position {
+    pub(super) fn is_active(&self) -> bool {
+        self.floor > 0.0 || self.demand > 0.0
+    }
+
+    pub(super) fn debt(&self) -> f64 {
+        (-self.level).max(0.0)
+    }
+
+    fn is_valid(&self) -> bool {
+        self.home <= 1.0 && [self.home, self.level.abs(), self.floor, self.demand].into_iter().all(is_amount)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Urgency {
+    #[default]
+    Served,
+    /// The node has just denied a request.
+    Denying,
+    /// A request waits for this round.
+    Waiting,
+}
+
+/// The tokens that a lender is asked to give up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Draw {
+    /// Tokens that the lender does not need for its own next request.
+    Spare,
+    /// Any tokens.
+    Any,
+    /// The lender's part of bringing the borrower to the average level.
+    Even,
+}
+
+/// A borrower's message about one key. Loans are stated as totals, so the next bid makes up for a lost one.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Bid {
+    pub(super) key: Arc<str>,
+    pub(super) limit: Allowance,
+    pub(super) position: Position,
+    /// The part of the loan that the borrower keeps. It has stopped using the rest.
+    pub(super) kept: Portion,
+    /// The tokens that were in the rest.
+    pub(super) returned: f64,
+    pub(super) wanted: Portion,
+    /// The most tokens that the borrower takes, besides those that fit in a greater loan.
+    pub(super) tokens: f64,
+    pub(super) draw: Draw,
+}
+
+impl Bid {
+    pub(super) fn is_valid(&self) -> bool {
+        let has_bucket = self.key.len() <= KEY_LEN_MAX && self.limit.count > 0 && self.limit.burst > 0;
+        let has_amounts = is_amount(self.returned) && is_amount(self.tokens);
+        has_bucket
+            && has_amounts
+            && self.position.is_valid()
+            && self.kept.is_valid()
+            && self.wanted.is_valid()
+    }
+}
+
+/// A lender's answer to a bid.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Award {
+    pub(super) position: Position,
+    /// The whole loan, for one term from when the bid was sent.
+    pub(super) loan: Portion,
+    pub(super) tokens: f64,
+}
+
+impl Award {
+    pub(super) fn is_valid(&self) -> bool {
+        let is_own = self.loan.above(Portion::even(self.position.home)).is_none();
+        self.position.is_valid() && self.loan.is_valid() && is_own && is_amount(self.tokens)
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Bids {
+    pub(crate) from: PartyId,
+    pub(crate) to: PartyId,
+    /// Grows with each message. An overtaken bid would give back a loan that was granted after it.
+    pub(crate) sequence: u64,
+    pub(super) items: Vec<Bid>,
+}
+
+/// The answers in the order of the bids; `None` where the lender takes no part. The default stands for no answer.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Awards(pub(super) Vec<Option<Award>>);
+
+/// Whether a peer's number is safe to compute with: not negative, not NaN, and far from overflow.
+fn is_amount(amount: f64) -> bool {
+    (0.0..1e40).contains(&amount)
+}

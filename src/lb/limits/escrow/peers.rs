@@ -1,0 +1,178 @@
+//! A hot key's knowledge of the peers: their positions, and the bids that they have not answered.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{
+    account::BidStub,
+    message::{Draw, PartyId, Portion, Position, Urgency},
+    seats::Division,
+    terms::{BucketTerms, TERM_MIN, covers},
+};
+use crate::lb::live_nodes::Moment;
+
+/// The shortest pause between rounds, unless a request depends on the next.
+pub(super) const PAUSE_MIN: Duration = Duration::from_millis(4);
+/// The longest time for which a round holds up the next.
+const ROUND_MAX: Duration = Duration::from_millis(20);
+
+/// A bid that is queued or on its way.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OpenBid {
+    pub(super) wanted: Portion,
+    pub(super) tokens: f64,
+    pub(super) draw: Draw,
+    pub(super) stub: Option<BidStub>,
+}
+
+#[derive(Debug)]
+struct Known {
+    party: PartyId,
+    position: Position,
+    /// `None` while the position is assumed: no demand, and a full home share.
+    heard: Option<Moment>,
+    is_awaited: bool,
+}
+
+/// Sums over the peers, kept ready for the path of requests.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Elsewhere {
+    pub(super) home: f64,
+    pub(super) level: f64,
+    /// The tokens that peers would give up for a request that waits.
+    pub(super) free: f64,
+    pub(super) debt: f64,
+    /// The open leases, for a concurrency limit.
+    pub(super) open: f64,
+    pub(super) is_active: bool,
+    /// Whether a peer denies or delays requests.
+    pub(super) is_short: bool,
+    is_awaited: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct KeyPeers {
+    known: Vec<Known>,
+    bids: BTreeMap<PartyId, OpenBid>,
+    sums: Elsewhere,
+    round_began: Option<Moment>,
+    round_ended: Moment,
+}
+
+impl KeyPeers {
+    pub(super) const fn sums(&self) -> &Elsewhere {
+        &self.sums
+    }
+
+    pub(super) fn positions(&self) -> impl Iterator<Item = (PartyId, Position)> {
+        self.known.iter().map(|peer| (peer.party, peer.position))
+    }
+
+    /// Follows the membership, and forgets positions that are older than a term.
+    pub(super) fn refresh(&mut self, terms: &BucketTerms, division: &Division, now: Moment) {
+        let (home, term) = (1.0 / (division.live.len() + 1) as f64, terms.term());
+        let position = Position { home, level: home * terms.size, ..Position::default() };
+        let lasts = |position: &Position| if position.home > 0.0 { term } else { TERM_MIN };
+        self.known.retain(|peer| division.live.contains(&peer.party));
+        self.known.reserve_exact(division.live.len() - self.known.len());
+        for (index, &party) in division.live.iter().enumerate() {
+            let assumed = Known { party, position, heard: None, is_awaited: false };
+            match self.known.get_mut(index).filter(|peer| peer.party == party) {
+                Some(peer) if peer.heard.is_some_and(|at| now < at + lasts(&peer.position)) => {}
+                Some(_) if self.bids.contains_key(&party) => {}
+                Some(peer) => *peer = assumed,
+                None => self.known.insert(index, assumed),
+            }
+        }
+        self.add_up();
+    }
+
+    /// Stores a peer's position. Returns whether it differs enough to change the plan.
+    pub(super) fn hear(&mut self, party: PartyId, position: Position, now: Moment) -> bool {
+        let Some(peer) = self.find(party) else { return false };
+        let gist = |of: &Position| (of.revision, of.home > 0.0);
+        let has_changed = gist(&peer.position) != gist(&position) || position.urgency == Urgency::Waiting;
+        (peer.position, peer.heard) = (position, Some(now));
+        self.add_up();
+        has_changed
+    }
+
+    /// Starts a round, and returns the peers that get a bid: all that have answered their last.
+    pub(super) fn begin_round(&mut self, bids: Vec<OpenBid>, now: Moment) -> Vec<PartyId> {
+        let mut asked = Vec::new();
+        for (peer, bid) in self.known.iter_mut().zip(bids) {
+            let is_free = !self.bids.contains_key(&peer.party);
+            peer.is_awaited = is_free && peer.position.home > 0.0;
+            if is_free {
+                self.bids.insert(peer.party, bid);
+                asked.push(peer.party);
+            }
+        }
+        self.round_began = Some(now);
+        self.add_up();
+        asked
+    }
+
+    pub(super) fn bid_to(&mut self, party: PartyId) -> Option<&mut OpenBid> {
+        self.bids.get_mut(&party)
+    }
+
+    pub(super) fn close_bid(&mut self, party: PartyId, now: Moment) -> Option<OpenBid> {
+        let was_awaited = self.find(party).is_some_and(|peer| std::mem::take(&mut peer.is_awaited));
+        self.add_up();
+        if was_awaited && !self.sums.is_awaited {
+            self.round_ended = now;
+        }
+        let bid = self.bids.remove(&party);
+        if self.bids.is_empty() {
+            self.bids = BTreeMap::new(); // an emptied map keeps a node of 800 bytes
+        }
+        bid
+    }
+
+    pub(super) fn has_bids(&self) -> bool {
+        !self.bids.is_empty()
+    }
+
+    pub(super) fn is_in_round(&self, now: Moment) -> bool {
+        self.sums.is_awaited && self.round_began.is_some_and(|began| now < began + ROUND_MAX)
+    }
+
+    /// The time since the last complete round.
+    pub(super) const fn age(&self, now: Moment) -> Duration {
+        now.saturating_sub(self.round_ended)
+    }
+
+    /// The time at which the next round may begin, `pause` after the last.
+    pub(super) fn next_round(&self, pause: Duration) -> Moment {
+        match self.round_began {
+            None => Moment::ZERO,
+            Some(began) if self.sums.is_awaited => began + pause.max(ROUND_MAX),
+            Some(began) if began > self.round_ended => began + pause.max(PAUSE_MIN),
+            Some(began) => (began + pause).max(self.round_ended + pause.min(PAUSE_MIN)),
+        }
+    }
+
+    fn find(&mut self, party: PartyId) -> Option<&mut Known> {
+        let index = self.known.binary_search_by_key(&party, |peer| peer.party).ok()?;
+        self.known.get_mut(index)
+    }
+
+    fn add_up(&mut self) {
+        self.sums = self.known.iter().fold(Elsewhere::default(), |sum, peer| Elsewhere {
+            home: sum.home + peer.position.home,
+            level: sum.level + peer.position.level,
+            free: sum.free + free_tokens(&peer.position),
+            debt: sum.debt + peer.position.debt(),
+            open: sum.open + peer.position.floor,
+            is_active: sum.is_active || peer.position.is_active(),
+            is_short: sum.is_short || peer.position.urgency != Urgency::Served,
+            is_awaited: sum.is_awaited || peer.is_awaited,
+        });
+    }
+}
+
+/// The tokens that a node would give up. One that denies requests is saving up for the next.
+pub(super) fn free_tokens(position: &Position) -> f64 {
+    let is_saving = position.urgency == Urgency::Denying && !covers(position.level, position.floor);
+    if is_saving { 0.0 } else { position.level.max(0.0) }
+}

@@ -1,0 +1,150 @@
+//! Divides every limit into home shares.
+//!
+//! A node with `Limits` publishes a *seat*; members without one own nothing. The fair share is one over the live seats.
+//!
+//! Strict shares must add up while views of the membership differ, so a seat states a *claim*, and a digest of the live
+//! claims that its node has seen. A node lowers its share at once. It raises it to its claim only if all claims fit in the
+//! limit and all live seats show its own digest, and then only after a delay in which the last owner's loans end. The claim
+//! of a dead node stays reserved, since it may be alive behind a partition.
+
+use std::{collections::BTreeSet, hash::Hasher as _, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use super::{message::PartyId, terms::TERM_MIN};
+use crate::lb::{limits::rate::LimitMode, live_nodes::Moment};
+
+/// The claim to a whole limit. Claims are integers so that their sum is exact.
+const WHOLE: u64 = 1 << 52;
+/// The delay of a raise: a term for old loans to end, and a second in which the share's bucket would have filled.
+const RAISE_DELAY: Duration = TERM_MIN.saturating_add(Duration::from_secs(1));
+/// The time for which a new node assumes that live members have seats that it has not seen yet.
+const DISCOVERY: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Seat {
+    pub(crate) party: PartyId,
+    claim: u64,
+    /// The digest of the live claims; `None` while the claims exceed the limit.
+    seen: Option<u64>,
+}
+
+/// The other members as one node sees them, without those that have left.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Roster {
+    pub(crate) live: Vec<Seat>,
+    /// The seats of members that are dead or unreachable.
+    pub(crate) silent: Vec<Seat>,
+    /// The number of all members, including this node.
+    pub(crate) members: usize,
+    /// The number of live members that have no seat and are no onlookers.
+    pub(crate) unseated: usize,
+    /// Whether the node runs and has its peers' records.
+    pub(crate) is_synced: bool,
+}
+
+/// A node's home shares and its peers.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Division {
+    pub(super) me: PartyId,
+    pub(super) live: BTreeSet<PartyId>,
+    pub(super) silent: BTreeSet<PartyId>,
+    fair: f64,
+    strict: f64,
+}
+
+impl Division {
+    pub(super) const fn home(&self, mode: LimitMode) -> f64 {
+        match mode {
+            LimitMode::Fair => self.fair,
+            LimitMode::Strict => self.strict,
+        }
+    }
+
+    /// Whether a peer's open leases count against a limit.
+    pub(super) fn counts(&self, party: PartyId, mode: LimitMode) -> bool {
+        self.live.contains(&party) || (mode == LimitMode::Strict && self.silent.contains(&party))
+    }
+}
+
+/// This node's seat and strict share.
+#[derive(Debug, Default)]
+pub(crate) struct Seating {
+    seat: Seat,
+    held: u64,
+    /// An agreed share, and the time from which it may be used.
+    raise: Option<(u64, Moment)>,
+    synced_at: Option<Moment>,
+    discovery_ends: Option<Moment>,
+    has_had_company: bool,
+}
+
+impl Seating {
+    pub(crate) fn new(party: PartyId) -> Self {
+        Self { seat: Seat { party, ..Seat::default() }, ..Self::default() }
+    }
+
+    /// The seat to publish, once the latest division is in force.
+    pub(crate) const fn seat(&self) -> Seat {
+        self.seat
+    }
+
+    /// Whether the node has all of the share that it claims.
+    pub(crate) const fn is_ready(&self) -> bool {
+        self.held > 0 && self.held == self.seat.claim && self.discovery_ends.is_none()
+    }
+
+    pub(crate) fn next_timeout(&self) -> Option<Moment> {
+        self.raise.map(|(_, at)| at).into_iter().chain(self.discovery_ends).min()
+    }
+
+    pub(crate) fn update(&mut self, roster: &Roster, now: Moment) -> Division {
+        self.synced_at = roster.is_synced.then(|| self.synced_at.unwrap_or(now));
+        self.discovery_ends =
+            self.synced_at.map(|at| at + DISCOVERY).filter(|end| now < *end && roster.unseated > 0);
+        self.has_had_company |= roster.members > 1;
+        let assumed = if self.discovery_ends.is_some() || !roster.is_synced { roster.unseated } else { 0 };
+        let live = (1 + roster.live.len() + assumed) as u64;
+
+        let unreserved = WHOLE.saturating_sub(claims(&roster.silent));
+        let equal = WHOLE / (live + roster.silent.len() as u64);
+        self.seat.claim = if roster.is_synced { equal.min(unreserved / live) } else { 0 };
+        let fits = claims(&roster.live).saturating_add(self.seat.claim) <= unreserved;
+        self.seat.seen = fits.then(|| digest(roster.live.iter().chain([&self.seat])));
+        let is_agreed = fits && assumed == 0 && roster.live.iter().all(|seat| seat.seen == self.seat.seen);
+        self.follow_claim(is_agreed, now);
+
+        let parties = |seats: &[Seat]| seats.iter().map(|seat| seat.party).collect();
+        Division {
+            me: self.seat.party,
+            live: parties(&roster.live),
+            silent: parties(&roster.silent),
+            fair: 1.0 / live as f64,
+            strict: self.held as f64 / WHOLE as f64,
+        }
+    }
+
+    fn follow_claim(&mut self, is_agreed: bool, now: Moment) {
+        let claim = self.seat.claim;
+        let raised = self.raise.take_if(|(_, at)| *at <= now).map(|(share, _)| share);
+        self.held = if self.has_had_company { raised.unwrap_or(self.held).min(claim) } else { claim };
+        let pending =
+            self.raise.map(|(share, at)| (share.min(claim), at)).filter(|(share, _)| *share > self.held);
+        self.raise = pending.or_else(|| (is_agreed && claim > self.held).then(|| (claim, now + RAISE_DELAY)));
+    }
+}
+
+fn claims(seats: &[Seat]) -> u64 {
+    seats.iter().fold(0, |sum, seat| sum.saturating_add(seat.claim))
+}
+
+/// A hash of claims that does not depend on their order.
+fn digest<'a>(seats: impl Iterator<Item = &'a Seat>) -> u64 {
+    seats.fold(0, |sum, seat| {
+        let mut hasher = SipHasher13::new();
+        hasher.write(&seat.party.to_le_bytes());
+        hasher.write(&seat.claim.to_le_bytes());
+        sum.wrapping_add(hasher.finish())
+    })
+}

@@ -1,0 +1,81 @@
+//! A limit in the units of the escrow, and the thresholds that follow from it.
+
+use std::time::Duration;
+
+use crate::lb::limits::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
+
+/// The term of loans of a bucket that fills within two seconds, and of concurrency limits.
+pub(super) const TERM_MIN: Duration = Duration::from_secs(1);
+const TERM_MAX: Duration = Duration::from_secs(10);
+/// Tokens that rounding may lose: three thirds of a token must buy a request.
+pub(super) const SLACK: f64 = 1e-6;
+/// The most requests a second for which a round after each request is affordable.
+const POOLED_RATE_MAX: f64 = 25.0;
+/// A home share of fewer requests than this would strand much of the bucket as fractions of tokens.
+const POOLED_SHARE_MAX: f64 = 4.0;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BucketTerms {
+    pub(super) limit: Allowance,
+    /// Tokens a second; 0 for a concurrency limit.
+    pub(super) rate: f64,
+    pub(super) size: f64,
+}
+
+impl BucketTerms {
+    pub(super) fn of(limit: Allowance) -> Self {
+        let rate = if limit.is_rate() { limit.count as f64 * 1e3 / limit.period_ms as f64 } else { 0.0 };
+        Self { limit, rate, size: if limit.count == 0 { 0.0 } else { limit.burst as f64 } }
+    }
+
+    pub(super) const fn is_rate(&self) -> bool {
+        self.limit.is_rate()
+    }
+
+    /// The time in which an empty bucket fills; zero for a concurrency limit.
+    pub(super) fn fill_time(&self) -> Duration {
+        if self.is_rate() { seconds(self.size / self.rate) } else { Duration::ZERO }
+    }
+
+    /// The time for which a loan, and a peer's position, is valid.
+    pub(super) fn term(&self) -> Duration {
+        (self.fill_time() / 2).clamp(TERM_MIN, TERM_MAX)
+    }
+
+    /// Whether a node may go into debt for a request, because its home share could never hold it.
+    pub(super) fn may_overdraw(&self, home: f64, cost: f64) -> bool {
+        self.limit.mode == LimitMode::Fair && !covers(home * self.size, cost)
+    }
+
+    /// Whether the nodes keep their buckets equally full instead of lending. Each bucket then shows the fleet's level,
+    /// so any node can allow the next request of a limit as small as 5 a minute.
+    pub(super) fn is_pooled(&self, home: f64, cost: f64) -> bool {
+        let is_slow = self.is_rate() && self.rate <= POOLED_RATE_MAX * cost;
+        is_slow && self.may_overdraw(home, POOLED_SHARE_MAX * cost)
+    }
+}
+
+pub(super) fn covers(level: f64, cost: f64) -> bool {
+    level + SLACK >= cost
+}
+
+/// Whether a node should ask for more now, so that the answer comes before it has to deny.
+pub(super) fn is_low(level: f64, capacity: f64, cost: f64) -> bool {
+    !covers(level, cost.max(capacity / 4.0))
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+pub(super) fn allowed(remaining: f64) -> Decision {
+    Decision::Allowed { remaining: (remaining + SLACK) as u64 }
+}
+
+/// A denial that lasts until `missing` tokens have come at `rate`.
+pub(super) fn denied(missing: f64, rate: f64) -> Decision {
+    let retry_after = if rate > 0.0 { seconds(missing / rate) } else { TERM_MIN };
+    Decision::Denied { retry_after: retry_after.max(Duration::from_millis(1)) }
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+fn seconds(seconds: f64) -> Duration {
+    Duration::from_nanos((seconds * 1e9 + 0.999) as u64).min(PERIOD_MAX)
+}

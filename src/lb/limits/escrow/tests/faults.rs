@@ -1,0 +1,167 @@
+//! The bounds hold through deaths, pauses, joins, restarts, loss and partitions.
+
+use super::{
+    traffic::SkewedLoad,
+    world::{DETECTION, EscrowWorld},
+};
+use crate::lb::limits::rate::{Concurrency, Rate};
+
+const RATE: Rate = Rate::per_second(1_000).burst(100);
+
+/// Half of the nodes are cut off, and demand is even.
+fn halved(rate: Rate) -> SkewedLoad {
+    let mut load = SkewedLoad::new(rate, 4_000, 1);
+    load.run(300);
+    (load.favourite, load.world.cut) = (None, 0b1111);
+    load
+}
+
+#[test]
+#[should_panic(expected = "over the bound")]
+fn the_checker_fires_when_both_sides_of_a_partition_use_the_whole_limit() {
+    halved(RATE).run(2 * DETECTION);
+}
+
+#[test]
+fn each_side_of_a_partition_gets_a_fair_limit_once() {
+    let mut load = halved(RATE);
+    load.run(DETECTION - 300);
+    (load.bound.rate, load.bound.burst) = (2_000.0, 200.0);
+    load.run(1_000);
+    assert!(load.run(500) >= 950);
+    load.world.cut = 0;
+    load.run(1_000);
+    assert!((475..=600).contains(&load.run(500)));
+}
+
+#[test]
+fn the_sides_of_a_partition_share_a_strict_limit_even_if_nodes_join_both() {
+    let mut load = halved(RATE.strict());
+    load.run(DETECTION + 500);
+    (load.nodes, load.world.cut) = (10, 0b1_0000_1111);
+    load.world.start(8);
+    load.world.start(9);
+    load.run(2_600);
+    assert!(load.run(500) >= 475);
+}
+
+#[test]
+fn a_dead_node_keeps_its_strict_home_share_until_it_is_forgotten_but_not_its_loans() {
+    let mut load = SkewedLoad::new(RATE.strict(), 2_000, 1);
+    load.run(300);
+    load.world.kill(0);
+    load.favourite = Some(1);
+    load.run(1_500);
+    assert!((830..=900).contains(&load.run(1_000)));
+    load.world.forget(0);
+    load.run(2_600);
+    assert!(load.run(500) >= 475);
+}
+
+#[test]
+fn open_leases_count_after_a_join_and_after_their_lender_restarts() {
+    let (mut world, limit) = (EscrowWorld::new(4, 1), Concurrency::new(40).strict().0);
+    assert!((0..40).all(|_| world.wait(0, limit, 1).is_allowed()));
+    world.start(1);
+    world.start(4);
+    for _ in 0..3_500 {
+        world.step();
+        assert!((0..5).all(|node| !world.check(node, limit, 1)));
+    }
+}
+
+#[test]
+fn the_leases_of_a_dead_node_end_at_its_death_if_fair_and_when_it_is_forgotten_if_strict() {
+    let mut world = EscrowWorld::new(4, 1);
+    let limits = [Concurrency::new(20).0, Concurrency::new(20).strict().0];
+    let take_all = |world: &mut EscrowWorld, node| {
+        limits.map(|limit| (0..25).filter(|_| world.wait(node, limit, 1).is_allowed()).count())
+    };
+    assert_eq!(take_all(&mut world, 0), [20, 20]);
+    world.kill(0);
+    world.idle(5_000);
+    assert_eq!(take_all(&mut world, 1), [20, 0]);
+    world.forget(0);
+    world.idle(5_000);
+    assert_eq!(take_all(&mut world, 1), [0, 20]);
+}
+
+fn disturb_network(world: &mut EscrowWorld) {
+    match world.rng.u8(..5) {
+        0 => world.cut = world.rng.u64(..),
+        1 => (world.loss, world.delay_max) = (world.rng.f64() * 0.3, world.rng.u64(1..40)),
+        2 => {
+            let (node, span) = (world.rng.usize(..8), world.rng.u64(..3_000));
+            world.pause(node, span);
+        }
+        _ => (world.cut, world.loss, world.delay_max) = (0, 0.0, 1),
+    }
+}
+
+fn rate_under_random_faults(seed: u64) {
+    let burst = [100, 3, 20, 1_000][(seed % 4) as usize];
+    let mut load = SkewedLoad::new(RATE.burst(burst).strict(), 2_000, seed);
+    (load.nodes, load.cost_max) = (10, 1 + seed % 3);
+    for _ in 0..16 {
+        let world = &mut load.world;
+        let node = world.rng.usize(1..10);
+        match world.rng.u8(..7) {
+            0 => world.kill(node),
+            1 | 2 if world.has_neighbour(node) => world.start(node),
+            _ => disturb_network(world),
+        }
+        load.favourite = Some(world.rng.usize(..13)).filter(|node| *node < 10);
+        load.demand = [0, 500, 2_000, 8_000][world.rng.usize(..4)];
+        let span = world.rng.u64(..1_000);
+        load.run(span);
+    }
+    (load.world.cut, load.world.loss, load.world.delay_max) = (0, 0.0, 1);
+    load.world.idle(3_000);
+    for node in 0..10 {
+        if !load.world.runs(node) {
+            load.world.start(node);
+        }
+    }
+    load.world.idle(6_000);
+    (load.favourite, load.demand, load.cost_max) = (Some(0), 4_000, 1);
+    load.run(200);
+    let used = load.run(500);
+    assert!(used >= if burst < 50 { 300 } else { 475 }, "seed {seed}: {used} of 500 after the faults");
+}
+
+fn leases_under_random_faults(seed: u64) {
+    let max = [40, 1, 5][(seed % 3) as usize];
+    let (mut world, limit) = (EscrowWorld::new(8, seed), Concurrency::new(max).strict().0);
+    let (mut open, mut most) = (Vec::new(), 0);
+    for _ in 0..10 {
+        let (favourite, lasts) = (world.rng.usize(..8), world.rng.u64(100..4_000));
+        for _ in 0..world.rng.u64(300..900) {
+            world.step();
+            let node = if world.rng.u8(..10) > 0 { favourite } else { world.rng.usize(..8) };
+            if world.check(node, limit, 1) {
+                open.push((node, world.now + world.rng.u64(..lasts)));
+            }
+            most = most.max(open.len() as u64);
+            let ended = open.extract_if(.., |(node, end)| *end <= world.now && world.runs(*node));
+            ended.for_each(|(node, _)| world.release(node, limit));
+        }
+        disturb_network(&mut world);
+    }
+    assert!((max * 9 / 10..=max).contains(&most) && most > 0, "seed {seed}: {most} of {max} were open");
+}
+
+#[test]
+fn strict_limits_hold_under_random_faults() {
+    rate_under_random_faults(0);
+    leases_under_random_faults(0);
+}
+
+#[test]
+#[ignore = "simulates minutes of traffic; LIMIT_SEEDS sets the number of seeds"]
+fn strict_limits_hold_under_many_random_faults() {
+    for seed in 1..=std::env::var("LIMIT_SEEDS").map_or(12, |seeds| seeds.parse().unwrap()) {
+        println!("seed {seed}");
+        rate_under_random_faults(seed);
+        leases_under_random_faults(seed);
+    }
+}

@@ -1,0 +1,79 @@
+//! The bounds of memory, and messages that must not be believed.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::lb::limits::{
+    escrow::{
+        broker::Broker,
+        buckets::{Buckets, HOT_MAX},
+        cold::{ColdKeys, ENTRIES_MAX},
+        message::{Bids, PartyId},
+        seats::{Roster, Seating},
+        terms::BucketTerms,
+    },
+    rate::Rate,
+};
+
+const NOW: Duration = Duration::from_secs(10);
+
+/// One of two nodes.
+fn node(me: PartyId, peer: PartyId) -> (Arc<Buckets>, Broker) {
+    let buckets = Arc::new(Buckets::new(16, [1, 2], Box::new(|| ())));
+    let mut broker = Broker::new(Arc::clone(&buckets));
+    let roster = Roster { live: vec![Seating::new(peer).seat()], is_synced: true, ..Roster::default() };
+    broker.set_division(&Seating::new(me).update(&roster, NOW), NOW);
+    (buckets, broker)
+}
+
+#[test]
+fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
+    for (rate, admitted) in [(Rate::per_hour(100), 20_000), (Rate::per_hour(100).strict(), ENTRIES_MAX - 1)] {
+        let (mut cold, terms, mut rng) =
+            (ColdKeys::default(), BucketTerms::of(rate.0), fastrand::Rng::with_seed(1));
+        cold.store(7, &terms, 100.0, 0.0);
+        let mut stored = 0;
+        for _ in 0..20_000 {
+            stored += usize::from(cold.store(rng.u64(..), &terms, 1.0, 0.0));
+            assert!(cold.len() <= ENTRIES_MAX && cold.bytes() <= 60 * cold.len().max(14));
+        }
+        assert_eq!(stored, admitted);
+        assert!(cold.used(7, &terms, 0.0) > 99.9 && cold.overflows() > 18_000);
+        assert!(cold.store(8, &terms, 1.0, 60.0), "full buckets make room");
+        cold.sweep(3_601.0);
+        assert_eq!(cold.bytes(), 0);
+    }
+}
+
+#[test]
+fn a_key_beyond_the_most_hot_keys_is_held_to_the_home_share() {
+    let (buckets, _) = node(1, 2);
+    let check =
+        |key: &str, cost| buckets.request(key, Rate::per_hour(10).0, cost, true, NOW).unwrap().is_allowed();
+    assert!((0..HOT_MAX).all(|key| check(&key.to_string(), 5)));
+    assert_eq!((0..10).filter(|_| check("late", 1)).count(), 5);
+    assert_eq!(buckets.stats().hot_keys, HOT_MAX as u64);
+}
+
+#[test]
+fn a_repeated_misdirected_or_invalid_bid_gets_nothing() {
+    let (buckets, mut borrower) = node(1, 2);
+    buckets.request("client", Rate::per_second(100).0, 40, false, NOW);
+    let bids = borrower.poll(NOW).remove(0);
+    let is_awarded =
+        |lender: &mut Broker, bids: &Bids| lender.answer(bids, NOW).0.iter().any(Option::is_some);
+    let (_, mut lender) = node(2, 1);
+    assert!(is_awarded(&mut lender, &bids) && !is_awarded(&mut lender, &bids));
+    let faults: [fn(&mut Bids); 6] = [
+        |bids| bids.to = 3,
+        |bids| bids.from = 3,
+        |bids| bids.items[0].returned = f64::NAN,
+        |bids| bids.items[0].kept.size = -1.0,
+        |bids| bids.items[0].limit.burst = 0,
+        |bids| bids.items[0].key = "k".repeat(513).into(),
+    ];
+    for spoil in faults {
+        let mut bids = bids.clone();
+        spoil(&mut bids);
+        assert!(!is_awarded(&mut node(2, 1).1, &bids), "{bids:?}");
+    }
+}

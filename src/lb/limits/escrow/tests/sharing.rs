@@ -1,0 +1,113 @@
+//! Shares follow demand in a fleet without faults.
+
+use super::{traffic::SkewedLoad, world::EscrowWorld};
+use crate::lb::limits::rate::{Concurrency, Decision, LimitMode, Rate};
+
+const MODES: [LimitMode; 2] = [LimitMode::Fair, LimitMode::Strict];
+
+#[test]
+fn the_limit_is_used_100_ms_after_demand_moves_to_another_node() {
+    for (seed, (burst, demand)) in (0..).zip([(50, 1_100), (50, 2_000), (100, 10_000), (1_000, 3_000)]) {
+        let mut load = SkewedLoad::new(Rate::per_second(1_000).burst(burst).strict(), demand, seed);
+        load.run(1_000);
+        load.favourite = Some(5);
+        load.run(100);
+        let used = load.run(500);
+        assert!(used >= 475, "burst {burst}, demand {demand}: {used} of 500");
+    }
+}
+
+#[test]
+fn a_steady_demand_needs_few_messages_and_none_once_it_ends() {
+    let mut load = SkewedLoad::new(Rate::per_second(1_000).burst(100), 2_000, 1);
+    load.run(1_000);
+    let before = load.world.messages;
+    load.run(1_000);
+    assert!(load.world.messages - before < 400, "{}", load.world.messages - before);
+    load.world.idle(8_000);
+    assert!((0..8).all(|node| load.world.stats(node).hot_keys == 0));
+}
+
+#[test]
+fn a_key_within_the_home_shares_causes_no_message() {
+    let mut load = SkewedLoad::new(Rate::per_second(1_000), 800, 1);
+    load.favourite = None;
+    load.run(2_000);
+    assert_eq!(load.world.messages, 0);
+    assert!((0..8).all(|node| load.world.stats(node).denied == 0));
+}
+
+#[test]
+fn a_small_fair_limit_allows_its_count_at_any_nodes_without_waiting() {
+    for (count, stride) in [(1, 1), (5, 0), (5, 1), (8, 0), (10, 3), (20, 0), (20, 1)] {
+        let mut world = EscrowWorld::new(8, 1);
+        for request in 0..count + 10 {
+            let is_allowed = world.check(request * stride % 8, Rate::per_hour(count as u64).0, 1);
+            assert_eq!(is_allowed, request < count, "request {request} of {count}, stride {stride}");
+            world.idle(10);
+        }
+    }
+}
+
+#[test]
+fn a_fair_node_overdraws_by_one_request_at_most_and_repays_it() {
+    let (mut world, limit) = (EscrowWorld::new(8, 1), Rate::per_second(5).0);
+    assert_eq!((0..80).filter(|request| world.check(request % 8, limit, 1)).count(), 8);
+    world.idle(750);
+    assert!(!world.check(0, limit, 1));
+    world.idle(60);
+    assert!(world.check(0, limit, 1));
+}
+
+#[test]
+fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
+    for mode in MODES {
+        for (count, cost, stride) in [(1, 1, 1), (5, 1, 0), (5, 1, 3), (50, 1, 0), (50, 1, 1), (3, 40, 1)] {
+            let mut world = EscrowWorld::new(7, 1);
+            let limit = Rate::per_hour(count as u64 * cost).with_mode(mode).0;
+            for request in 0..count + 8 {
+                let is_allowed = world.wait(request * stride % 7, limit, cost).is_allowed();
+                assert_eq!(is_allowed, request < count, "{limit}: request {request}, stride {stride}");
+                world.idle(5);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_request_passes_after_the_wait_that_its_denial_names() {
+    for mode in MODES {
+        let (mut world, limit) = (EscrowWorld::new(8, 1), Rate::per_minute(5).with_mode(mode).0);
+        assert!((0..5).all(|_| world.wait(0, limit, 1).is_allowed()));
+        let Decision::Denied { retry_after } = world.wait(0, limit, 1) else { panic!("a sixth passed") };
+        assert_eq!(retry_after.as_secs(), 11, "{mode}");
+        world.idle(u64::try_from(retry_after.as_millis()).unwrap() + 10);
+        assert!(world.wait(0, limit, 1).is_allowed(), "{mode}");
+    }
+}
+
+#[test]
+fn unspent_tokens_go_home_with_their_loans() {
+    let (mut world, limit) = (EscrowWorld::new(4, 1), Rate::per_day(100).strict().0);
+    assert!((0..60).all(|_| world.wait(0, limit, 1).is_allowed()));
+    world.idle(90_000);
+    assert!((0..4).all(|node| world.stats(node).hot_keys == 0));
+    assert_eq!((0..60).filter(|_| world.wait(1, limit, 1).is_allowed()).count(), 40);
+}
+
+#[test]
+fn one_node_can_take_all_leases_and_another_gets_those_that_end() {
+    for (mode, max) in MODES.into_iter().flat_map(|mode| [(mode, 1), (mode, 5), (mode, 100)]) {
+        let (mut world, limit) = (EscrowWorld::new(8, 1), Concurrency::new(max).with_mode(mode).0);
+        assert!((0..max).all(|_| world.wait(0, limit, 1).is_allowed()), "{limit}");
+        world.idle(3_000);
+        assert!((0..8).all(|node| !world.wait(node, limit, 1).is_allowed()), "{limit}");
+        world.release(0, limit);
+        world.idle(20);
+        assert!(world.wait(3, limit, 1).is_allowed(), "{limit}");
+        world.release(3, limit);
+        (1..max).for_each(|_| world.release(0, limit));
+        world.idle(8_000);
+        assert!((0..8).all(|node| world.stats(node).hot_keys == 0), "{limit}");
+    }
+}

@@ -1,0 +1,72 @@
+//! The keys that are being limited. Each node publishes its most denied keys in one record, and readers add them up.
+
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::rate::Allowance;
+use crate::{Cluster, NodeId, Options, StateType, Value, driver::Driver, lb::registers::decode};
+
+const TYPE: &str = "lb-limited";
+const KEY: &str = "keys";
+const PER_NODE_MAX: usize = 32;
+const LISTED_MAX: usize = 100;
+/// The time between a node's records.
+pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A key whose requests are being denied: see [`Limits::limited`](super::Limits::limited).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Limited {
+    /// The key. It may be a client's text, so escape it for display.
+    pub key: String,
+    /// The limit, such as `100/s` or `20 at once`.
+    pub limit: String,
+    /// The requests that were denied since the key began to be limited.
+    pub denied: u64,
+    /// The nodes that deny them.
+    pub nodes: Vec<NodeId>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Report {
+    /// Key, limit and denials.
+    keys: Vec<(String, String, u64)>,
+}
+
+/// Publishes this node's most denied keys, if it has any. The record expires by itself.
+pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>) {
+    if keys.is_empty() {
+        return;
+    }
+    keys.sort_unstable_by(|a, b| b.cmp(a));
+    let keys = keys
+        .iter()
+        .take(PER_NODE_MAX)
+        .map(|(denied, key, limit)| (key.to_string(), limit.to_string(), *denied));
+    let options = Options { ttl: Some(2 * INTERVAL), urgent: false };
+    if let Ok(value) = Value::encode(&Report { keys: keys.collect() }) {
+        // If the core refuses the record, the next one makes up for it.
+        driver.command(|core, now| core.broadcast(&StateType::per_node(TYPE), KEY, value, options, now));
+    }
+}
+
+pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
+    let mut all = BTreeMap::<_, (u64, Vec<_>)>::new();
+    cluster.for_each(&StateType::per_node(TYPE), |record| {
+        let report = decode::<Report>(&record.value).ok().filter(|_| record.key == KEY);
+        for (key, limit, denied) in report.into_iter().flat_map(|report| report.keys).take(PER_NODE_MAX) {
+            let (sum, nodes) = all.entry((key, limit)).or_default();
+            *sum = sum.saturating_add(denied);
+            nodes.push(record.source_node.clone());
+            nodes.sort();
+        }
+    });
+    let mut all: Vec<_> = all
+        .into_iter()
+        .map(|((key, limit), (denied, nodes))| Limited { key, limit, denied, nodes })
+        .collect();
+    all.sort_by_key(|limited| Reverse(limited.denied));
+    all.truncate(LISTED_MAX);
+    all
+}

@@ -1,0 +1,317 @@
+//! The vocabulary of limits: rates and their text, concurrency, modes and decisions.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use crate::{Error, shown};
+
+const SECOND: u64 = 1_000;
+const MINUTE: u64 = 60 * SECOND;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
+/// The longest period, and the longest wait that a denial names.
+pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY);
+
+/// Units of periods in milliseconds, the longest first. The first name is the one that is displayed.
+const UNITS: [(u64, &[&str]); 5] = [
+    (DAY, &["d", "day", "days"]),
+    (HOUR, &["h", "hour", "hours"]),
+    (MINUTE, &["min", "m", "minute", "minutes"]),
+    (SECOND, &["s", "sec", "second", "seconds"]),
+    (1, &["ms"]),
+];
+
+/// The side on which a limit errs. [`Limits`](super::Limits#bounds) states the bounds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum LimitMode {
+    /// The live nodes divide the limit, so each side of a partition allows all of it.
+    #[default]
+    Fair,
+    /// A silent node keeps its share, so all sides of a partition together stay within the limit.
+    Strict,
+}
+
+impl fmt::Display for LimitMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Fair => "fair",
+            Self::Strict => "strict",
+        })
+    }
+}
+
+/// The answer to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use = "a request that is denied should not be served"]
+#[expect(clippy::exhaustive_enums, reason = "a caller could not act on a third answer")]
+pub enum Decision {
+    /// The request is within the limit, and was counted.
+    Allowed {
+        /// This node's estimate of the tokens that the fleet has left.
+        remaining: u64,
+    },
+    /// The request is over the limit or over this node's present share, and was not counted.
+    Denied {
+        /// The estimated wait until it would be allowed; 366 days if it costs more than the burst.
+        retry_after: Duration,
+    },
+}
+
+impl Decision {
+    /// Whether the request may be served.
+    #[must_use]
+    pub const fn is_allowed(&self) -> bool {
+        matches!(self, Self::Allowed { .. })
+    }
+}
+
+/// A rate limit: a token bucket that gains `count` tokens in each period and holds `burst` at most.
+///
+/// # Examples
+/// ```
+/// use phalanx::lb::Rate;
+/// let rate = Rate::per_second(100).burst(50).strict();
+/// assert_eq!(rate.to_string(), "100/s burst 50 strict");
+/// assert_eq!("5/min".parse::<Rate>()?, Rate::per_minute(5));
+/// # Ok::<(), phalanx::Error>(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[must_use]
+pub struct Rate(pub(super) Allowance);
+
+impl Rate {
+    /// A fair limit of `count` in each `period`, with a burst of `count`. A count of 0 denies everything.
+    ///
+    /// The period is rounded up to whole milliseconds, and kept between 1 ms and 366 days.
+    pub const fn new(count: u64, period: Duration) -> Self {
+        #[expect(clippy::cast_possible_truncation, reason = "at most 366 days")]
+        let period_ms = match period.as_nanos().div_ceil(1_000_000) {
+            0 => 1,
+            ms if ms > PERIOD_MAX.as_millis() => PERIOD_MAX.as_millis(),
+            ms => ms,
+        } as u64;
+        Self::per(count, period_ms)
+    }
+
+    /// A limit of `count` a second.
+    pub const fn per_second(count: u64) -> Self {
+        Self::per(count, SECOND)
+    }
+
+    /// A limit of `count` a minute.
+    pub const fn per_minute(count: u64) -> Self {
+        Self::per(count, MINUTE)
+    }
+
+    /// A limit of `count` an hour.
+    pub const fn per_hour(count: u64) -> Self {
+        Self::per(count, HOUR)
+    }
+
+    /// A limit of `count` a day.
+    pub const fn per_day(count: u64) -> Self {
+        Self::per(count, DAY)
+    }
+
+    /// Sets the size of the bucket: the most that passes at once, over all nodes.
+    pub const fn burst(self, burst: u64) -> Self {
+        Self(Allowance { burst, ..self.0 })
+    }
+
+    /// Makes the limit [strict](LimitMode::Strict).
+    pub const fn strict(self) -> Self {
+        self.with_mode(LimitMode::Strict)
+    }
+
+    /// Makes the limit [fair](LimitMode::Fair), which is the default.
+    pub const fn fair(self) -> Self {
+        self.with_mode(LimitMode::Fair)
+    }
+
+    /// Sets the mode.
+    pub const fn with_mode(self, mode: LimitMode) -> Self {
+        Self(Allowance { mode, ..self.0 })
+    }
+
+    /// The tokens gained in each period.
+    #[must_use]
+    pub const fn count(&self) -> u64 {
+        self.0.count
+    }
+
+    /// The period.
+    #[must_use]
+    pub const fn period(&self) -> Duration {
+        Duration::from_millis(self.0.period_ms)
+    }
+
+    /// The size of the bucket.
+    #[must_use]
+    pub const fn burst_size(&self) -> u64 {
+        self.0.burst
+    }
+
+    /// The mode.
+    #[must_use]
+    pub const fn mode(&self) -> LimitMode {
+        self.0.mode
+    }
+
+    const fn per(count: u64, period_ms: u64) -> Self {
+        Self(Allowance { count, period_ms, burst: count, mode: LimitMode::Fair })
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0.to_string())
+    }
+}
+
+impl FromStr for Rate {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        parse_rate(text).map_err(|fault| Error::InvalidReport {
+            what: "a rate".into(),
+            value: shown::quoted(text),
+            fault: format!("{fault}; write it like 100/s, 5/min, 20/10s or \"1000/h burst 50 strict\""),
+        })
+    }
+}
+
+fn parse_rate(text: &str) -> Result<Rate, &'static str> {
+    let mut words = text.split_whitespace();
+    let (count, period) = words.next().and_then(|word| word.split_once('/')).ok_or("it has no period")?;
+    let count = count.parse().map_err(|_| "the count is not a whole number")?;
+    let (period, mut burst, mut mode) = (parse_period(period)?, None, None);
+    while let Some(word) = words.next() {
+        match word {
+            "burst" if burst.is_none() => {
+                let size = words.next().and_then(|size| size.parse().ok());
+                burst = Some(size.ok_or("the burst is not a whole number")?);
+            }
+            "strict" if mode.is_none() => mode = Some(LimitMode::Strict),
+            "fair" if mode.is_none() => mode = Some(LimitMode::Fair),
+            _ => return Err("only one burst, and strict or fair, may follow the period"),
+        }
+    }
+    Ok(Rate::new(count, period).burst(burst.unwrap_or(count)).with_mode(mode.unwrap_or_default()))
+}
+
+fn parse_period(text: &str) -> Result<Duration, &'static str> {
+    let (number, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+    let unit = UNITS.iter().find(|(_, names)| names.contains(&unit));
+    let (unit, _) = unit.ok_or("the period is not a whole number of ms, s, min, h or d")?;
+    let number = if number.is_empty() { 1 } else { number.parse().unwrap_or(u64::MAX) };
+    let period = Duration::from_millis(number.saturating_mul(*unit));
+    if period.is_zero() || period > PERIOD_MAX {
+        return Err("a period has 1 ms to 366 days");
+    }
+    Ok(period)
+}
+
+impl Serialize for Rate {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Rate {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+    }
+}
+
+/// A limit on the leases that are open at once, for [`Limits::acquire`](super::Limits::acquire).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[must_use]
+pub struct Concurrency(pub(super) Allowance);
+
+impl Concurrency {
+    /// A fair limit of `max` open leases.
+    pub const fn new(max: u64) -> Self {
+        Self(Allowance { count: max, period_ms: 0, burst: max, mode: LimitMode::Fair })
+    }
+
+    /// Makes the limit [strict](LimitMode::Strict).
+    pub const fn strict(self) -> Self {
+        self.with_mode(LimitMode::Strict)
+    }
+
+    /// Sets the mode.
+    pub const fn with_mode(self, mode: LimitMode) -> Self {
+        Self(Allowance { mode, ..self.0 })
+    }
+}
+
+/// A limit of either kind. A concurrency limit is a bucket without a period, whose tokens come back with the leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct Allowance {
+    pub(super) count: u64,
+    pub(super) period_ms: u64,
+    pub(super) burst: u64,
+    pub(super) mode: LimitMode,
+}
+
+impl Allowance {
+    pub(super) const fn is_rate(&self) -> bool {
+        self.period_ms > 0
+    }
+}
+
+impl fmt::Display for Allowance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { count, period_ms, burst, mode } = *self;
+        match UNITS.iter().find(|(unit, _)| self.is_rate() && period_ms.is_multiple_of(*unit)) {
+            Some((unit, names)) if period_ms == *unit => write!(f, "{count}/{}", names[0])?,
+            Some((unit, names)) => write!(f, "{count}/{}{}", period_ms / unit, names[0])?,
+            None => write!(f, "{count} at once")?,
+        }
+        if burst != count {
+            write!(f, " burst {burst}")?;
+        }
+        if mode != LimitMode::default() {
+            write!(f, " {mode}")?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_parsed_from_the_text_that_it_displays() {
+        for (rate, text, also) in [
+            (Rate::per_second(100), "100/s", " 100/1000ms  fair"),
+            (Rate::per_minute(5).strict(), "5/min strict", "5/m strict burst 5"),
+            (Rate::per_hour(0).burst(7), "0/h burst 7", "0/60minutes burst 7"),
+            (Rate::new(1, Duration::ZERO), "1/ms", "1/1ms"),
+            (Rate::new(1, Duration::MAX), "1/366d", "1/8784h"),
+        ] {
+            assert_eq!(rate.to_string(), text);
+            assert_eq!([text, also].map(|text| text.parse::<Rate>().unwrap()), [rate; 2]);
+        }
+    }
+
+    #[test]
+    fn an_invalid_rate_is_refused_with_the_reason_and_an_example() {
+        for (text, reason) in [
+            ("100", "no period"),
+            ("-1/s", "the count"),
+            ("1/é", "ms, s, min"),
+            ("1/0s", "366 days"),
+            ("1/99999999999999999999d", "366 days"),
+            ("1/s burst", "the burst"),
+            ("1/s strict fair", "only one"),
+        ] {
+            let error = text.parse::<Rate>().unwrap_err().to_string();
+            assert!(error.contains(reason) && error.contains("100/s"), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Connects the escrow to a cluster: seats travel as records, and bids as direct messages on a channel of their own.
+//!
+//! The service has a thread, so that a busy runtime does not delay its timers. On paused time it is a task.
+
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    task::Poll,
+    time::Duration,
+};
+
+use futures_core::Stream as _;
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::{Notify, watch},
+    task::JoinSet,
+    time::{Instant, sleep_until},
+};
+
+use super::{
+    escrow::{
+        broker::{ANSWER_TIMEOUT, Broker},
+        buckets::Buckets,
+        message::{Awards, Bids, PartyId},
+        seats::Seating,
+    },
+    limited,
+    registrar::{self, Registrar, seat_type},
+};
+use crate::{
+    DirectMessage, DirectMessages, Error, StateStream, clock,
+    driver::{Driver, core_clock},
+    error::OneLine,
+    lb::live_nodes::Moment,
+    sync::lock,
+};
+
+/// The channel of bids. Their fields go by position, so another format takes another number.
+pub(super) const CHANNEL: &str = "phalanx.limits.1";
+/// With so many shards, rebuilding one cold table holds up few requests, and briefly.
+const SHARDS: usize = 1_024;
+/// The pause between readings of the seats, for each node: a change makes every node write its seat.
+const READING_PAUSE: Duration = Duration::from_millis(1);
+
+/// The state that requests and the service share.
+pub(super) struct LimitState {
+    pub(super) buckets: Arc<Buckets>,
+    /// Notified when a peer's message may have decided requests that wait.
+    pub(super) progress: Notify,
+    pub(super) is_ready: watch::Sender<bool>,
+    pub(super) messages: AtomicU64,
+    driver: Weak<Driver>,
+    begun: Instant,
+    /// The runtime whose paused time is the cluster's, in a test.
+    paused: Option<Handle>,
+    wake: Arc<Notify>,
+    /// `None` once detached. Locked while the seat is written, so that no write follows its withdrawal.
+    inbox: Mutex<Option<DirectMessages>>,
+}
+
+impl LimitState {
+    pub(super) fn now(&self) -> Moment {
+        let _clock = self.paused.as_ref().map(Handle::enter);
+        clock::monotonic().saturating_duration_since(self.begun)
+    }
+}
+
+/// The service's owner. Dropping it ends the service and gives up the node's share.
+pub(super) struct LimitService {
+    pub(super) state: Arc<LimitState>,
+    /// The service's number while it waits for its thread.
+    job: Option<u64>,
+}
+
+impl LimitService {
+    pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
+        driver.attach(&[seat_type()])?;
+        let inbox = driver.read_channel(CHANNEL).inspect_err(|_| driver.detach(&[seat_type()]))?;
+        let wake = Arc::new(Notify::new());
+        let (secret, waker) = ([clock::entropy(), clock::entropy()], Arc::clone(&wake));
+        let state = Arc::new(LimitState {
+            buckets: Arc::new(Buckets::new(SHARDS, secret, Box::new(move || waker.notify_one()))),
+            progress: Notify::new(),
+            is_ready: watch::Sender::new(false),
+            messages: AtomicU64::new(0),
+            driver: Arc::downgrade(driver),
+            begun: clock::monotonic(),
+            paused: core_clock::paused(),
+            wake,
+            inbox: Mutex::new(Some(inbox)),
+        });
+        let worker = Worker::new(Arc::clone(&state), driver);
+        let mut service = Self { state, job: None }; // detaches on an early return
+        if let Some(runtime) = &service.state.paused {
+            drop(runtime.spawn(worker.run())); // it ends with the service
+            return Ok(service);
+        }
+        let work = move || match Builder::new_current_thread().enable_time().build() {
+            Ok(runtime) => runtime.block_on(worker.run()),
+            Err(error) => {
+                tracing::warn!(error = %OneLine(&error), "no runtime for a message handler; it is not called");
+            }
+        };
+        service.job =
+            driver.threads().run("phalanx-limits", work).map_err(|source| Error::NoThread { source })?;
+        Ok(service)
+    }
+}
+
+impl Drop for LimitService {
+    fn drop(&mut self) {
+        drop(lock(&self.state.inbox).take());
+        self.state.wake.notify_one();
+        if let Some(driver) = self.state.driver.upgrade() {
+            driver.threads().forget(self.job);
+            registrar::withdraw(&driver);
+            driver.detach(&[seat_type()]);
+        }
+    }
+}
+
+struct Worker {
+    state: Arc<LimitState>,
+    /// Changes of seats and members. They only prompt a reading, so it does not matter if some are dropped.
+    news: StateStream,
+    has_news: bool,
+    next_reading: Moment,
+    next_report: Moment,
+    registrar: Registrar,
+    seating: Seating,
+    broker: Broker,
+    /// Each message's lender, sequence number and answer.
+    answers: JoinSet<(PartyId, u64, Awards)>,
+}
+
+impl Worker {
+    fn new(state: Arc<LimitState>, driver: &Arc<Driver>) -> Self {
+        let mut worker = Self {
+            news: driver.watch_for_table(&seat_type(), 1_024),
+            has_news: false,
+            next_reading: Moment::ZERO,
+            next_report: limited::INTERVAL,
+            registrar: Registrar::default(),
+            seating: Seating::new(clock::entropy()),
+            broker: Broker::new(Arc::clone(&state.buckets)),
+            answers: JoinSet::new(),
+            state,
+        };
+        worker.read_seats(driver);
+        worker
+    }
+
+    /// Works until the service or the cluster is dropped.
+    async fn run(mut self) {
+        let state = Arc::clone(&self.state);
+        while let Some(next) = state.driver.upgrade().map(|driver| self.work(&driver)) {
+            let message = poll_fn(|cx| {
+                lock(&state.inbox).as_mut().map_or(Poll::Ready(None), |inbox| Pin::new(inbox).poll_next(cx))
+            });
+            tokio::select! {
+                message = message => match message {
+                    Some(message) => self.answer(message),
+                    None => return,
+                },
+                news = poll_fn(|cx| self.news.poll_news(cx)) => match news {
+                    Some(_) => self.has_news = true,
+                    None => return,
+                },
+                Some(Ok((lender, sequence, awards))) = self.answers.join_next() => {
+                    self.broker.settle(lender, sequence, awards, state.now());
+                    state.progress.notify_waiters();
+                }
+                () = state.wake.notified() => {}
+                () = sleep_until(state.begun + next) => {}
+            }
+        }
+    }
+
+    /// Does the work that is due, and returns the time of the next.
+    fn work(&mut self, driver: &Arc<Driver>) -> Moment {
+        let now = self.state.now();
+        if self.reading_due().is_some_and(|due| due <= now) {
+            self.read_seats(driver);
+        }
+        if self.next_report <= now {
+            self.next_report = now + limited::INTERVAL;
+            self.state.buckets.sweep(now);
+            limited::publish(driver, self.state.buckets.limited(now));
+        }
+        for bids in self.broker.poll(now) {
+            self.send(Arc::clone(driver), bids);
+        }
+        self.reading_due().into_iter().chain(self.broker.next_timeout()).fold(self.next_report, Moment::min)
+    }
+
+    fn reading_due(&self) -> Option<Moment> {
+        let news = self.has_news.then_some(self.next_reading);
+        [news, self.seating.next_timeout(), self.registrar.next_timeout()].into_iter().flatten().min()
+    }
+
+    fn read_seats(&mut self, driver: &Driver) {
+        let (roster, now) = (self.registrar.read(driver), self.state.now());
+        self.has_news = false;
+        self.next_reading = now + READING_PAUSE * u32::try_from(roster.members).unwrap_or(u32::MAX);
+        self.broker.set_division(&self.seating.update(roster, now), now);
+        if let Some(_attached) = &*lock(&self.state.inbox) {
+            self.registrar.publish(driver, self.seating.seat(), now);
+        }
+        self.state.is_ready.send_replace(self.seating.is_ready());
+        self.state.progress.notify_waiters();
+    }
+
+    fn send(&mut self, driver: Arc<Driver>, bids: Bids) {
+        self.state.messages.fetch_add(1, Relaxed);
+        let node = self.registrar.node_of(bids.to).cloned();
+        self.answers.spawn(async move {
+            let exchange = async {
+                let message = rmp_serde::to_vec(&bids).ok()?.into();
+                let answer = driver.request(&node?, CHANNEL, message, ANSWER_TIMEOUT).await.ok()?;
+                rmp_serde::from_slice(&answer).ok()
+            };
+            (bids.to, bids.sequence, exchange.await.unwrap_or_default())
+        });
+    }
+
+    fn answer(&mut self, message: DirectMessage) {
+        if !message.wants_answer() {
+            return; // tokens in an answer that nobody reads would be lost
+        }
+        let bids = rmp_serde::from_slice::<Bids>(message.bytes()).ok();
+        let bids = bids.filter(|bids| self.registrar.node_of(bids.from) == Some(message.from()));
+        let awards = bids.map(|bids| self.broker.answer(&bids, self.state.now()));
+        match awards.and_then(|awards| rmp_serde::to_vec(&awards).ok()) {
+            Some(answer) => message.answer(answer),
+            None => message.refuse("the message is not a bid of a node that shares the limits"),
+        }
+        self.state.progress.notify_waiters();
+    }
+}
