@@ -128,7 +128,7 @@ impl Account {
         let fill = if is_first { 1.0 } else { self.fill() };
         self.home = home;
         self.rebalance();
-        self.deposit((self.capacity() - capacity) * fill);
+        self.fill_gain(capacity, (self.capacity() - capacity) * fill);
     }
 
     /// Cuts a borrowed loan down to `wanted`, as far as open leases allow. Returns the tokens that go back with it,
@@ -138,7 +138,9 @@ impl Account {
         let tokens = excess.size * self.terms.size * self.fill();
         let Some(loan) = self.borrowed.get_mut(&lender) else { return 0.0 };
         loan.portion = loan.portion.above(excess);
-        self.withdraw(tokens.min(self.level() - reserve)) + self.rebalance()
+        let tokens = self.withdraw(tokens.min(self.level() - reserve));
+        self.inflow -= tokens; // their room was never free
+        tokens + self.rebalance()
     }
 
     /// Takes back all of a loan but `kept` and the cover for the borrower's `debt` in leases.
@@ -148,7 +150,7 @@ impl Account {
         let cover = if self.terms.is_rate() { 0.0 } else { debt / self.terms.size };
         loan.portion = loan.portion.min(Portion { size: kept.size + cover, ..kept });
         self.rebalance();
-        self.deposit(tokens.min(self.capacity() - capacity));
+        self.fill_gain(capacity, tokens);
     }
 
     /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`. Returns the loan, and the
@@ -179,11 +181,10 @@ impl Account {
             self.borrowed.insert(lender, Loan { portion: award.loan, until });
             self.rebalance();
         }
+        let others = self.fill_gain(capacity, award.tokens);
         if self.terms.is_rate() {
-            let in_loan = award.tokens.min(self.capacity() - capacity).max(0.0);
-            self.used = (self.used - in_loan).max(0.0);
             // The lender's bucket refilled while the others travelled, so they need room that was free all that time.
-            self.deposit((award.tokens - in_loan).min(stub.inflow_max - self.inflow));
+            self.credit(others.min(stub.inflow_max - self.inflow).max(0.0));
         }
     }
 
@@ -192,10 +193,12 @@ impl Account {
         self.now = self.now.max(now);
     }
 
-    fn deposit(&mut self, tokens: f64) {
-        if self.terms.is_rate() {
-            self.credit(tokens.max(0.0));
-        }
+    /// Puts tokens into the room that was gained since the bucket had `capacity`. Returns those that do not fit.
+    fn fill_gain(&mut self, capacity: f64, tokens: f64) -> f64 {
+        let gain = if self.terms.is_rate() { (self.capacity() - capacity).min(self.used) } else { 0.0 };
+        let fitting = tokens.min(gain).max(0.0);
+        self.used -= fitting;
+        tokens - fitting
     }
 
     fn fill(&self) -> f64 {

@@ -129,6 +129,12 @@ impl KeyPeers {
         bid
     }
 
+    /// The tokens that the present round may still bring.
+    pub(super) fn expected(&self) -> f64 {
+        let awaited = self.known.iter().filter(|peer| peer.is_awaited);
+        awaited.filter_map(|peer| self.bids.get(&peer.party)).map(|bid| bid.tokens).sum()
+    }
+
     pub(super) fn has_bids(&self) -> bool {
         !self.bids.is_empty()
     }

@@ -77,7 +77,10 @@ impl HotKey {
     pub(crate) fn award(&mut self, borrower: PartyId, bid: &Bid, me: PartyId) -> Award {
         self.hear(borrower, bid.position);
         self.account.take_back(borrower, bid.kept, bid.position.debt(), bid.returned);
-        let (keep, capacity) = (self.plan(me).need_of(me), self.account.capacity());
+        let (mut keep, capacity) = (self.plan(me).need_of(me), self.account.capacity());
+        if self.peers.is_in_round(self.account.now()) && self.peers.expected() > 0.0 {
+            keep.size = self.account.held().size; // tokens that find no room would be lost
+        }
         let (loan, displaced) = self.account.lend(borrower, bid.wanted, keep);
         let room = bid.tokens + (capacity - self.account.capacity()) - displaced;
         let tokens = displaced + self.account.withdraw(self.tokens_for(bid, borrower < me).min(room));
@@ -101,7 +104,10 @@ impl HotKey {
     }
 
     fn begin_round(&mut self, loans: &[(PartyId, Portion)]) -> Vec<PartyId> {
-        let (room, missing) = (self.account.used(), self.waiting as f64 - self.account.level());
+        let (terms, missing) = (self.account.terms(), self.waiting as f64 - self.account.level());
+        let going: f64 =
+            loans.iter().map(|(from, loan)| self.account.borrowed_from(*from).above(*loan).size).sum();
+        let room = if terms.is_rate() { (self.account.used() - going * terms.size).max(0.0) } else { 0.0 };
         let spare = |of: &Position| (of.level - of.floor).max(0.0) + SLACK;
         let all_spare: f64 = self.peers.positions().map(|(_, position)| spare(&position)).sum();
         let all_free = self.peers.sums().free.max(SLACK);
