@@ -207,5 +207,20 @@ async fn play() -> Outcome {
     let _new = start("lb-2", 1, "-u")?;
     kill(lb_2.0, Signal::SIGQUIT)?;
     sleep(8 * SECOND).await; // the old process goes on for 5 s, and then for its grace period
-    show("lb-2 is replaced: a new process has its sockets, and its place in the cluster.", "lb-2").await
+    show("lb-2 is replaced: a new process has its sockets, and its place in the cluster.", "lb-2").await?;
+
+    visitors.shutdown().await;
+    show_limit(&cluster, visitor(""), &balancers).await
+}
+
+/// Sets a limit for each client, and has one visitor exceed it over both balancers.
+async fn show_limit(cluster: &Cluster, mut visitor: Visitor, balancers: &[String; 2]) -> Outcome {
+    LimitRules::attach(cluster)?.set("per-client", LimitRule::new("*", Rate::per_hour(20)))?;
+    sleep(SECOND).await;
+    let mut served = 0;
+    for request in 0..60 {
+        served += u32::from(visitor.ask(&balancers[request % 2], "/").await.is_ok());
+    }
+    println!("Each client is limited to 20 an hour: {served} of 60 requests to both balancers are served.");
+    (18..=20).contains(&served).then_some(()).ok_or("the balancers do not share the limit".into())
 }

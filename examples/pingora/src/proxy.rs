@@ -1,4 +1,4 @@
-//! The proxy. Its processes share the list of backends, health checks, circuit breakers and drains.
+//! The proxy. Its processes share the list of backends, health checks, circuit breakers, drains and rate limits.
 
 use std::{collections::BTreeSet, collections::HashMap, sync::Arc, time::Duration};
 
@@ -52,7 +52,7 @@ pub fn balancer(fleet: &Fleet) -> LoadBalancer<RoundRobin> {
     balancer
 }
 
-struct Proxy(Arc<LoadBalancer<RoundRobin>>, Fleet);
+struct Proxy(Arc<LoadBalancer<RoundRobin>>, Fleet, lb::LimitRules, lb::Limits);
 
 /// A request's current backend, whose drain waits for it, and the backends that have failed it.
 #[derive(Default)]
@@ -69,12 +69,24 @@ impl ProxyHttp for Proxy {
         Ctx::default()
     }
 
+    async fn request_filter(&self, session: &mut Session, _: &mut Ctx) -> Result<bool> {
+        let Self(.., rules, limits) = self;
+        let client = session.client_addr().and_then(|at| at.as_inet()).map(|at| at.ip().to_canonical());
+        let Some(ip) = client.map(|ip| ip.to_string()) else { return Ok(false) };
+        for (name, rule) in rules.matching(&ip) {
+            if let lb::Decision::Denied { retry_after } = limits.check(rule.bucket(&name, &ip), rule.rate) {
+                return refuse(session, retry_after).await.map(|()| true);
+            }
+        }
+        Ok(false)
+    }
+
     async fn upstream_peer(&self, session: &mut Session, request: &mut Ctx) -> Result<Box<HttpPeer>> {
         if let Some((backend, open)) = request.at.take() {
             open.failed(); // repeated failures open the circuit for all processes
             request.tried.push(backend);
         }
-        let Self(balancer, fleet) = self;
+        let Self(balancer, fleet, ..) = self;
         let may = |backend: &Backend| !request.tried.contains(backend) && fleet.takes_requests(name(backend));
         let all = balancer.backends().get_backend();
         let (backend, open) = loop {
@@ -114,6 +126,14 @@ impl ProxyHttp for Proxy {
     }
 }
 
+/// Answers a client that is over its limit.
+async fn refuse(session: &mut Session, retry_after: Duration) -> Result<()> {
+    let mut head = ResponseHeader::build(429, None)?;
+    head.insert_header("Retry-After", retry_after.as_secs() + 1)?;
+    head.insert_header("Content-Length", 0)?;
+    session.write_response_header(Box::new(head), true).await
+}
+
 /// The backend that has the client's session. The client remembers it, so every process knows.
 fn home(session: &Session) -> Option<&str> {
     let cookies = session.req_header().headers.get_all("Cookie").iter().filter_map(|all| all.to_str().ok());
@@ -151,7 +171,9 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach(&cluster)?;
     let balancer = background_service("balancer", balancer(&fleet));
-    let mut proxy = http_proxy_service(&server.configuration, Proxy(balancer.task(), fleet.clone()));
+    let (rules, limits) = (lb::LimitRules::attach(&cluster)?, lb::Limits::attach(&cluster)?);
+    let proxy = Proxy(balancer.task(), fleet.clone(), rules, limits);
+    let mut proxy = http_proxy_service(&server.configuration, proxy);
     if options.contains(&"--no-tls") {
         proxy.add_tcp(listen);
     } else {
