@@ -1,0 +1,390 @@
+//! Shared counters: each node writes its own part, and readers see the sum and the maximum.
+
+mod windows;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use self::windows::Windows;
+use super::{
+    Change, ChangeStream, check,
+    live_nodes::{Live, Moment},
+    observations::{Observations, ViewRule},
+    registers::{Register, TableWrite},
+    table::{AttachedTable, Changes, TableLogic},
+    views::Views,
+};
+use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, sync::DeferredLogs};
+
+/// One node's part of a counter.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CounterPart {
+    /// The node's value.
+    pub value: u64,
+    /// The length of the sliding window; `None` for a level, such as a number of open connections.
+    #[serde(default, rename = "window_ms", with = "super::ms_option")]
+    pub window: Option<Duration>,
+}
+
+/// A counter, combined from the live nodes' parts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CounterView {
+    /// The sum of all parts, saturating at `u64::MAX`.
+    pub sum: u64,
+    /// The greatest part.
+    pub max: u64,
+    /// The part of each live node that has one.
+    pub parts: BTreeMap<NodeId, CounterPart>,
+}
+
+impl CounterView {
+    fn of(parts: BTreeMap<NodeId, CounterPart>) -> Self {
+        let values = || parts.values().map(|part| part.value);
+        Self { sum: values().fold(0, u64::saturating_add), max: values().fold(0, u64::max), parts }
+    }
+
+    fn insert(&mut self, node: &NodeId, part: CounterPart) {
+        self.parts.insert(node.clone(), part);
+        *self = Self::of(std::mem::take(&mut self.parts));
+    }
+}
+
+pub(crate) struct SumRule;
+
+impl ViewRule for SumRule {
+    type Value = CounterPart;
+    type View = CounterView;
+
+    const TYPE: StateType = StateType::COUNTER;
+    const URGENT: bool = false;
+
+    fn view(
+        &self,
+        _: &str,
+        reports: &BTreeMap<NodeId, Register<CounterPart>>,
+        live: &Live,
+        _: &mut DeferredLogs<'_>,
+    ) -> Option<CounterView> {
+        let counts = |node: &NodeId, register: &Register<CounterPart>| {
+            live.get(node).is_some_and(|peer| peer.may_live() && register.is_of(peer))
+        };
+        let parts: BTreeMap<_, _> = reports
+            .iter()
+            .filter(|(node, register)| counts(node, register))
+            .map(|(node, register)| (node.clone(), register.value))
+            .collect();
+        (!parts.is_empty()).then(|| CounterView::of(parts))
+    }
+
+    fn lasts(part: &CounterPart) -> Option<Duration> {
+        part.window
+    }
+}
+
+/// Sums of parts, and the schedule on which this node's windows are shared.
+pub(crate) struct Counted {
+    sums: Observations<SumRule>,
+    windows: Arc<Windows>,
+    due: BTreeSet<(Moment, Arc<str>)>,
+}
+
+impl Counted {
+    pub(crate) fn new(me: NodeId) -> Self {
+        Self { sums: Observations::new(SumRule, me), windows: Arc::default(), due: BTreeSet::new() }
+    }
+
+    pub(crate) fn set(&mut self, key: &str, value: u64, changes: &mut Changes<CounterView>) {
+        let part = CounterPart { value, window: None };
+        if self.sums.own(key) != Some(&part) {
+            self.sums.report(key, part, None, changes);
+        }
+        self.forget_window(key);
+    }
+
+    /// Counts, and shares a new window at once.
+    #[cfg(test)]
+    pub(crate) fn add(
+        &mut self,
+        key: &str,
+        by: u64,
+        span: Duration,
+        now: Moment,
+        changes: &mut Changes<CounterView>,
+    ) {
+        self.windows.add(key, by, span, now);
+        self.share_new(now, changes);
+    }
+
+    pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<CounterView>) -> bool {
+        self.sums.withdraw(key, changes) | self.forget_window(key)
+    }
+
+    fn share_new(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
+        for key in self.windows.take_new() {
+            self.share(key, now, changes);
+        }
+    }
+
+    /// Shares a window's sum and schedules its next update, or withdraws a window that has emptied.
+    fn share(&mut self, key: Arc<str>, now: Moment, changes: &mut Changes<CounterView>) {
+        let Some(update) = self.windows.slide(&key, self.sums.own(&key), now) else { return };
+        self.due.remove(&(update.was_due, Arc::clone(&key)));
+        if let Some(part) = update.report {
+            self.sums.report(&key, part, part.window.map(|span| now + span), changes);
+        }
+        match update.due {
+            Some(due) => self.due.insert((due, key)),
+            None => self.sums.withdraw(&key, changes),
+        };
+    }
+
+    fn forget_window(&mut self, key: &str) -> bool {
+        self.windows.remove(key).inspect(|timer| _ = self.due.remove(timer)).is_some()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn view(&self, key: &str) -> Option<Arc<CounterView>> {
+        self.sums.view(key)
+    }
+}
+
+impl TableLogic for Counted {
+    type View = CounterView;
+
+    fn types(&self) -> Vec<StateType> {
+        self.sums.types()
+    }
+
+    fn views(&self) -> Arc<Views<CounterView>> {
+        self.sums.views()
+    }
+
+    fn tell(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<CounterView>) {
+        self.sums.tell(change, epoch, now, changes);
+    }
+
+    fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<CounterView>) {
+        self.sums.set_live(live, now, changes);
+    }
+
+    fn begin_reading(&mut self, is_new: bool, now: Moment) {
+        self.sums.begin_reading(is_new, now);
+    }
+
+    fn end_reading(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
+        self.sums.end_reading(now, changes);
+    }
+
+    fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
+        while let Some((_, key)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
+            self.due.pop_first();
+            self.share(key, now, changes);
+        }
+        if self.windows.batch_due().is_some_and(|due| due <= now) {
+            self.share_new(now, changes);
+        }
+        self.sums.handle_timeout(now, changes);
+    }
+
+    fn next_timeout(&self) -> Option<Moment> {
+        let due = self.due.first().map(|(at, _)| *at);
+        [due, self.windows.batch_due(), self.sums.next_timeout()].into_iter().flatten().min()
+    }
+
+    fn has_writes(&self) -> bool {
+        self.sums.has_writes()
+    }
+
+    fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
+        self.sums.take_writes(now)
+    }
+
+    fn retry(&mut self, write: &TableWrite) {
+        self.sums.retry(write);
+    }
+
+    fn unreadable(&self) -> u64 {
+        self.sums.unreadable()
+    }
+}
+
+/// Approximate shared counters for fleet-wide limits, such as a backend's `maxconn` or a client's rate. Each node
+/// writes its own part, and all nodes see the sum and the maximum.
+///
+/// [`set`](Self::set) stores a level, such as open connections; [`add`](Self::add) counts over a sliding window. A part
+/// stops counting when its node dies or leaves, or when its window passes without a write. `add` counts in memory, where
+/// this node reads it at once. Subscribers and other nodes lag by up to a tenth of the window plus the network delay, so
+/// a limit that must hold needs [`Limits`](super::Limits).
+///
+/// A cheap handle; the table is detached when the last clone is dropped.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+/// use phalanx::lb::Counters;
+/// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
+/// let counters = Counters::attach(cluster)?;
+/// counters.set("backend-7/connections", 40)?;
+/// counters.add("client/198.51.100.9", 1, Duration::from_secs(10))?;
+/// assert_eq!((counters.sum("backend-7/connections"), counters.max("backend-7/connections")), (40, 40));
+/// assert_eq!(counters.sum("client/198.51.100.9"), 1);
+/// # Ok(())
+/// # }
+/// # example(&phalanx::Cluster::new(phalanx::Config::default())?)?;
+/// # Ok::<(), phalanx::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Counters(Arc<Attached>);
+
+struct Attached {
+    table: AttachedTable<Counted>,
+    windows: Arc<Windows>,
+}
+
+impl Drop for Attached {
+    fn drop(&mut self) {
+        self.table.act(Counted::share_new);
+        self.table.flush();
+    }
+}
+
+impl fmt::Debug for Counters {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Counters").field("parts", &self.0.table.look(|logic| logic.sums.len())).finish()
+    }
+}
+
+impl Counters {
+    /// Attaches a table of counters.
+    ///
+    /// # Errors
+    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
+        let logic = Counted::new(cluster.node_id());
+        let windows = Arc::clone(&logic.windows);
+        Ok(Self(Arc::new(Attached { table: AttachedTable::attach(cluster, logic)?, windows })))
+    }
+
+    /// Sets this node's part of a level.
+    ///
+    /// # Errors
+    /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes.
+    pub fn set(&self, name: impl AsRef<str>, value: u64) -> Result<(), Error> {
+        check::key(name.as_ref())?;
+        self.0.table.act(|logic, _, changes| logic.set(name.as_ref(), value, changes));
+        Ok(())
+    }
+
+    /// Adds `by` to this node's count over a sliding `window`. Changing the window resets the count.
+    ///
+    /// # Errors
+    /// [`Error::InvalidKey`] unless the name has 1 to 512 bytes; [`Error::InvalidReport`] unless the window
+    /// has 1 ms to 366 days.
+    pub fn add(&self, name: impl AsRef<str>, by: u64, window: Duration) -> Result<(), Error> {
+        check::key(name.as_ref())?;
+        check::period("the window", window)?;
+        if self.0.windows.add(name.as_ref(), by, window, self.0.table.now()) {
+            self.0.table.wake();
+        }
+        Ok(())
+    }
+
+    /// Withdraws this node's part of a counter. Returns whether there was one.
+    pub fn withdraw(&self, name: impl AsRef<str>) -> bool {
+        self.0.table.act(|logic, _, changes| logic.withdraw(name.as_ref(), changes))
+    }
+
+    /// The sum of the live nodes' parts.
+    #[must_use]
+    pub fn sum(&self, name: impl AsRef<str>) -> u64 {
+        self.fold(name.as_ref(), u64::saturating_add)
+    }
+
+    /// The greatest of the live nodes' parts.
+    #[must_use]
+    pub fn max(&self, name: impl AsRef<str>) -> u64 {
+        self.fold(name.as_ref(), u64::max)
+    }
+
+    /// Returns a counter with each node's part.
+    #[must_use]
+    pub fn view(&self, name: impl AsRef<str>) -> CounterView {
+        let mut view = self.0.table.views().look(name.as_ref(), |view| view.cloned().unwrap_or_default());
+        if let Some(own) = self.0.windows.part(name.as_ref()) {
+            view.insert(self.0.table.node(), own);
+        }
+        view
+    }
+
+    /// Every counter of which a live node has a part.
+    #[must_use]
+    pub fn all(&self) -> BTreeMap<String, CounterView> {
+        let views = self.0.table.views().all().into_iter();
+        let mut all: BTreeMap<_, _> = views.map(|(name, view)| (name, Arc::unwrap_or_clone(view))).collect();
+        for (name, own) in self.0.windows.parts() {
+            all.entry(name).or_default().insert(self.0.table.node(), own);
+        }
+        all
+    }
+
+    /// Calls `callback` with every change of a counter, in order, on a dedicated thread.
+    pub fn on_change(&self, callback: impl Fn(&Change<CounterView>) + Send + Sync + 'static) -> Subscription {
+        self.0.table.subscribe(callback)
+    }
+
+    /// Returns a stream of all future changes.
+    pub fn changes(&self) -> ChangeStream<CounterView> {
+        self.0.table.changes()
+    }
+
+    /// The number of other nodes' values that were skipped as unreadable.
+    #[must_use]
+    pub fn unreadable(&self) -> u64 {
+        self.0.table.look(TableLogic::unreadable)
+    }
+
+    /// Combines a counter's parts, with this node's window in place of the part that it shared last.
+    fn fold(&self, name: &str, combine: fn(u64, u64) -> u64) -> u64 {
+        let (views, me) = (self.0.table.views(), self.0.table.node());
+        let own = self.0.windows.part(name).map(|part| part.value);
+        views.look(name, |view| {
+            let parts = view.into_iter().flat_map(|view| &view.parts);
+            let shared = parts.filter(|(node, _)| own.is_none() || *node != me);
+            shared.map(|(_, part)| part.value).fold(own.unwrap_or(0), combine)
+        })
+    }
+}
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use super::*;
+    use crate::testing::TestCluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_count_is_read_here_at_once_and_shared_in_a_batch_or_when_the_table_is_dropped() {
+        let fleet = TestCluster::start(2).await.unwrap();
+        let [here, there] = [0, 1].map(|node| Counters::attach(&fleet[node]).unwrap());
+        let window = Duration::from_secs(10);
+        (0..100).for_each(|_| here.add("a", 1, window).unwrap());
+        assert_eq!([here.sum("a"), here.max("a"), here.view("a").sum, here.all()["a"].max], [100; 4]);
+        assert!(fleet[0].states(&StateType::COUNTER).is_empty(), "a request writes no record");
+        there.add("a", 5, window).unwrap();
+        let lag = fleet.until("both have the sum", |_| here.sum("a") == 105 && there.sum("a") == 105).await;
+        assert!(lag < window / 10);
+
+        here.add("b", 1, window).unwrap();
+        assert!(here.withdraw("b") && here.sum("b") == 0);
+        here.add("c", 7, window).unwrap();
+        drop(here);
+        fleet.until("the last count arrives", |_| there.sum("c") == 7).await;
+        assert_eq!(there.sum("b"), 0);
+    }
+}
