@@ -9,6 +9,7 @@ use super::{
     Reloaded, Service, backends,
     client::{ControlClient, failure, next},
     json::{millis, moment, of_change, of_event, of_record, plain},
+    limits,
     protocol::Request,
 };
 use crate::{
@@ -75,6 +76,11 @@ pub(super) async fn answer(
         Request::Watch { state_type, nodes, backends: false } => {
             return watch(service, state_type, nodes, client).await;
         }
+        Request::Limits {} => service.limit_rules().map(|rules| limits::all(cluster, rules)),
+        Request::SetLimit { name, keys, rate, shared } => {
+            service.limit_rules().and_then(|rules| limits::set(rules, &name, &keys, rate, shared))
+        }
+        Request::RemoveLimit { name } => service.limit_rules().and_then(|rules| limits::remove(rules, &name)),
         of_backends => {
             let answer = match backends::answer(of_backends, service, client).await? {
                 Some(Ok(answer)) => good(answer),

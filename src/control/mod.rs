@@ -24,6 +24,7 @@ mod history;
 #[doc(hidden)]
 pub mod json;
 mod latency;
+mod limits;
 mod open;
 #[doc(hidden)]
 pub mod protocol;
@@ -50,7 +51,10 @@ use tokio::{
 #[doc(hidden)]
 pub use self::socket::ControlSocket;
 use self::{history::History, latency::Latencies, open::OpenCache};
-use crate::{Cluster, Error, lb::Fleet};
+use crate::{
+    Cluster, Error,
+    lb::{Fleet, LimitRules},
+};
 
 /// Time allowed for a process that hands its node over to close its socket.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);
@@ -98,6 +102,7 @@ type Callback<T> = Box<dyn Fn() -> Pin<Box<dyn Future<Output = T> + Send>> + Sen
 pub struct Control {
     cluster: Cluster,
     fleet: Option<Fleet>,
+    limit_rules: Option<LimitRules>,
     config_file: Option<PathBuf>,
     reload: Option<Callback<Result<Reloaded, String>>>,
     leave: Option<Callback<Result<(), String>>>,
@@ -119,6 +124,7 @@ impl Control {
         Self {
             cluster: cluster.clone(),
             fleet: None,
+            limit_rules: None,
             config_file: None,
             reload: None,
             leave: None,
@@ -132,6 +138,13 @@ impl Control {
     pub fn with_fleet(mut self, fleet: &Fleet) -> Self {
         self.history.follow(fleet);
         self.fleet = Some(fleet.clone());
+        self
+    }
+
+    /// Enables the requests of `phalanx limits`.
+    #[must_use]
+    pub fn with_limit_rules(mut self, rules: &LimitRules) -> Self {
+        self.limit_rules = Some(rules.clone());
         self
     }
 
@@ -290,6 +303,13 @@ impl Service {
         })
     }
 
+    fn limit_rules(&self) -> Result<&LimitRules, String> {
+        self.shared.control.limit_rules.as_ref().ok_or_else(|| {
+            "this program shares no limits on its socket; ask an agent, or use Control::with_limit_rules"
+                .into()
+        })
+    }
+
     /// The cluster's name, from the certificate.
     #[must_use]
     pub fn cluster_name(&self) -> Option<String> {
@@ -312,6 +332,12 @@ impl Service {
     #[must_use]
     pub fn summary(&self) -> Value {
         summary::of(self.cluster(), self.shared.control.fleet.as_ref())
+    }
+
+    /// The rules of rate limits, and the keys that are being denied.
+    #[must_use]
+    pub fn limits(&self) -> Value {
+        self.limit_rules().map(|rules| limits::all(self.cluster(), rules)).unwrap_or_default()
     }
 
     /// All backends, with the open connections at each balancer.

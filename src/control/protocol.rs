@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::lb::Rate;
+
 /// The longest request in bytes, including the newline. Fits a 256 KiB value as JSON.
 pub const REQUEST_LEN_MAX: usize = 1 << 20;
 /// The default `limit` of a request.
@@ -134,6 +136,18 @@ pub enum Request {
         weight: Option<u32>,
         #[serde(default)]
         force: bool,
+    },
+    Limits {},
+    /// Adds or replaces the rule of a rate limit.
+    SetLimit {
+        name: String,
+        keys: String,
+        rate: Rate,
+        #[serde(default)]
+        shared: bool,
+    },
+    RemoveLimit {
+        name: String,
     },
 }
 

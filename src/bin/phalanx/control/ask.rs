@@ -12,6 +12,7 @@ use crate::{
     control::{
         backends,
         client::Agent,
+        limits,
         options::{Ask, BackendsCommand, Weight},
         protocol::{LIMIT, REQUEST_LEN_MAX, Request},
         show::{
@@ -73,6 +74,7 @@ pub(super) fn name(ask: &Ask) -> &'static str {
         Ask::Enable { .. } => "enable",
         Ask::Disable { .. } => "disable",
         Ask::Weight { .. } => "weight",
+        Ask::Limits { about, .. } => limits::name(about.as_ref()),
     }
 }
 
@@ -118,6 +120,7 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
             Request::Disable { backend, why, who: backends::who(), force }
         }
         Ask::Weight { backend, weight: Weight(weight), force } => Request::Weight { backend, weight, force },
+        Ask::Limits { about, .. } => limits::request(about),
     })
 }
 
@@ -197,6 +200,7 @@ pub(super) fn report(
         | Ask::Weight { .. } => backends::changed(name, end),
         Ask::Drain { backend, wait, .. } => backends::drained(backend, *wait, end),
         Ask::Undrain { .. } => backends::undrained(end),
+        Ask::Limits { about, .. } => limits::report(about.as_ref(), end),
     }
 }
 

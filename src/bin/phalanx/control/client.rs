@@ -150,6 +150,11 @@ impl Agent {
         match answer.get("error").and_then(Value::as_str) {
             // An unknown backend has exit code 1, like an unknown node or record.
             Some(error) if answer.get("unknown").is_some() => Err(Failure::no(self.command, error)),
+            // Older agents have no code for this, but their text cannot change any more.
+            Some(error) if error.starts_with("no request: unknown ") => Err(Failure::new(
+                self.command,
+                "the agent is older than this command and does not know it; upgrade the agent, or ask another",
+            )),
             Some(error) => Err(Failure::new(self.command, error)),
             None => Ok(AnswerLine::End(answer)),
         }

@@ -3,6 +3,7 @@
 mod ask;
 mod backends;
 mod client;
+mod limits;
 pub(crate) mod options;
 mod screen;
 mod show;
@@ -43,7 +44,10 @@ pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
 
 async fn asked(ask: Ask, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
     let again = match &ask {
-        Ask::Members { every } | Ask::Stats { every } | Ask::Backends { every, .. } => every.watch,
+        Ask::Members { every }
+        | Ask::Stats { every }
+        | Ask::Backends { every, .. }
+        | Ask::Limits { every, .. } => every.watch,
         _ => None,
     };
     match (ask, again) {

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use clap::{Args, Subcommand};
+use phalanx::lb::Rate;
 
 use crate::control::protocol::LIMIT;
 
@@ -23,6 +24,12 @@ pub(crate) struct AgentOptions {
     /// Serve the live view; a bare port listens on localhost. May be the same as --metrics
     #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
     pub(crate) ui: Option<SocketAddr>,
+    /// Answer the rate limit checks of nginx, Traefik and Caddy; a bare port listens on localhost
+    #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
+    pub(crate) limits_http: Option<SocketAddr>,
+    /// Serve Envoy's rate limit service; a bare port listens on localhost
+    #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
+    pub(crate) limits_envoy: Option<SocketAddr>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -133,6 +140,14 @@ pub(crate) enum Ask {
         #[arg(long)]
         force: bool,
     },
+    /// List the rules of the fleet's rate limits, and the keys that are being denied
+    #[command(args_conflicts_with_subcommands = true)]
+    Limits {
+        #[command(flatten)]
+        every: Every,
+        #[command(subcommand)]
+        about: Option<LimitsCommand>,
+    },
     /// Show one record, or all records of a type
     Get {
         /// The type of state
@@ -241,6 +256,37 @@ pub(crate) enum BackendsCommand {
     Remove {
         /// The backend's name
         backend: String,
+    },
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum LimitsCommand {
+    /// List the rules, and the 100 keys most denied in the last seconds (the default)
+    List,
+    /// Add or replace a rule at every node
+    ///
+    /// A request must pass the rules with the most specific pattern that matches its key, and all shared rules that match.
+    Set {
+        /// The rule's name
+        name: String,
+        /// A pattern in which * stands for any text, such as `edge/remote_address=*`; quote it for the shell
+        keys: String,
+        /// The rate over all balancers: 100/s, 5/min, 20/10s, 1000/h, 9/d; 0/s denies everything
+        rate: Rate,
+        /// Requests allowed at once after a pause; by default those of one period
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+        burst: Option<u64>,
+        /// Keep the limit in a network partition, at the price of denying more
+        #[arg(long)]
+        strict: bool,
+        /// Limit the sum of all matching keys instead of each one
+        #[arg(long)]
+        shared: bool,
+    },
+    /// Remove a rule at every node
+    Remove {
+        /// The rule's name
+        name: String,
     },
 }
 
