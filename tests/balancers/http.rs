@@ -25,7 +25,7 @@ const REST: Duration = Duration::from_millis(4);
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Reads a message's header lines and body; `None` if the peer has closed the connection.
-async fn message(stream: &mut BufReader<TcpStream>) -> io::Result<Option<(Vec<String>, String)>> {
+pub(crate) async fn message(stream: &mut BufReader<TcpStream>) -> io::Result<Option<(Vec<String>, String)>> {
     let mut head = Vec::new();
     loop {
         let mut line = String::new();

@@ -1,7 +1,7 @@
-//! Real HAProxy, Envoy, nginx and Pingora processes obey the fleet under load. Behaviour is asserted; times are printed.
+//! Real balancers obey the fleet under load. Behaviour is asserted; times are printed.
 //!
-//! The variables `HAPROXY`, `ENVOY`, `NGINX` and `PINGORA` (the binary of `examples/pingora`) give the paths of
-//! programs that are not on the `PATH`. A missing program is reported and skipped.
+//! The variables `HAPROXY`, `ENVOY`, `NGINX`, `TRAEFIK`, `CADDY` and `PINGORA` (the binary of `examples/pingora`) give
+//! the paths of programs that are not on the `PATH`. A missing program is reported and skipped.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
@@ -13,6 +13,7 @@ mod changes;
 mod common;
 mod fleet;
 mod http;
+mod limits;
 mod network;
 mod programs;
 mod settings;

@@ -24,8 +24,8 @@ pub(crate) struct Program {
     pub(crate) table: String,
     /// The agent's file, without which the balancer does not start.
     pub(crate) generated: Option<PathBuf>,
+    pub(crate) arguments: String,
     binary: PathBuf,
-    arguments: String,
     dir: PathBuf,
     child: Option<Child>,
 }
@@ -44,7 +44,7 @@ fn find(program: &str) -> Option<PathBuf> {
 }
 
 impl Program {
-    fn new(name: &'static str, kind: &str, dir: &Path) -> Option<Self> {
+    pub(crate) fn new(name: &'static str, kind: &str, dir: &Path) -> Option<Self> {
         let (binary, front, table, arguments) = (find(kind)?, reserved_port(), String::new(), String::new());
         Some(Self { name, front, table, generated: None, binary, arguments, dir: dir.into(), child: None })
     }
@@ -114,6 +114,7 @@ impl Program {
         command
             .args(self.arguments.split(' '))
             .current_dir(&self.dir)
+            .envs(["XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, &self.dir))) // Caddy writes there
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         self.child = Some(command.stderr(log.unwrap()).spawn().unwrap());
@@ -156,7 +157,8 @@ impl Program {
     fn kill(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         // SIGKILL would orphan a master's workers. SIGTERM is repeated because a reloading master may miss it.
-        let name = if matches!(self.name, "envoy" | "pingora") { "-KILL" } else { "-TERM" };
+        let name =
+            if matches!(self.name, "envoy" | "pingora" | "traefik" | "caddy") { "-KILL" } else { "-TERM" };
         while matches!(child.try_wait(), Ok(None)) {
             signal(&child, name);
         }

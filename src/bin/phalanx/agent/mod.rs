@@ -1,8 +1,9 @@
-//! `phalanx agent`: starts and stops a standalone node with its control socket, web server, checks and balancers.
+//! `phalanx agent`: starts and stops a standalone node with its control socket, web server, checks, balancers and limits.
 
 mod balancers;
 mod checks;
 mod clock;
+mod limits;
 mod log;
 mod notify;
 mod reload;
@@ -17,7 +18,7 @@ use std::{
 use phalanx::{
     Cluster, Config, Started,
     control::{self as library, Control, ControlSocket, Reloaded},
-    lb::Fleet,
+    lb::{Fleet, LimitRules},
 };
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -28,6 +29,7 @@ use tokio::{
 
 use self::{
     balancers::Balancers,
+    limits::LimitPorts,
     log::Log,
     notify::ReadyFile,
     settings::{AgentSettings, Start},
@@ -90,11 +92,10 @@ pub(crate) fn faults_in(config: &Path) -> (Vec<String>, Option<String>) {
     // Opening the socket creates its directory.
     let ready_file = settings.ready_file().filter(|path| path.parent() != socket.parent());
     let ready_file = ready_file.and_then(|path| ReadyFile::check(path).err());
-    let of_socket = ControlSocket::check(&socket)
-        .map_err(|error| error.to_string())
-        .err()
-        .filter(|_| !control::runs_by(config, &socket));
-    (of_socket.into_iter().chain(ready_file).collect(), None)
+    let of_socket = ControlSocket::check(&socket).map_err(|error| error.to_string()).err();
+    let of_ports = settings.limit_ports().filter_map(|(dialect, address)| dialect.bind(address).err());
+    let taken = of_socket.into_iter().chain(of_ports).filter(|_| !control::runs_by(config, &socket));
+    (taken.chain(ready_file).collect(), None)
 }
 
 /// Runs the agent until a signal or `phalanx leave` stops it.
@@ -117,13 +118,15 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
     let host = config.bind_address;
     let cluster = Cluster::new(config).map_err(|error| error.to_string())?;
     let fleet = Fleet::attach(&cluster).map_err(|error| error.to_string())?;
+    let rules = LimitRules::attach(&cluster).map_err(|error| error.to_string())?;
     let (orders, mut ordered) = mpsc::channel(1);
     let (end, ended) = watch::channel(false);
     // Created before the start, so that the history has every event.
-    let control = commands(&cluster, &fleet, &options.config, &orders, &ended);
+    let control = commands(&cluster, &fleet, &options.config, &orders, &ended).with_limit_rules(&rules);
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
     let socket = ControlSocket::open(&settings.socket()).map_err(|error| error.to_string())?;
     settings.ready_file().map_or(Ok(()), |path| ReadyFile::make_room(path, host))?;
+    let limit_ports = LimitPorts::bind(&cluster, &rules, settings.limit_ports())?;
     let sites = web::sites(settings.metrics, settings.ui)?;
     let balancers = Balancers::new(&cluster, &fleet, &settings.balancers, &ended);
     let started = tokio::select! {
@@ -143,7 +146,8 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
         services.spawn(site.serve(service.clone()));
     }
 
-    let ready = ready(settings, &started);
+    let limiting = limit_ports.map(LimitPorts::listen).transpose();
+    let ready = limiting.as_ref().map_err(String::clone).and_then(|_| ready(settings, &started));
     let reload = || reload::reload(&cluster, start, log);
     let outcome = match &ready {
         Ok(_) => supervise(&cluster, &mut signals, &mut ordered, reload).await,
@@ -152,6 +156,9 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
 
     notify::systemd("STOPPING=1");
     drop(ready);
+    if let Ok(Some(mut tasks)) = limiting {
+        tasks.shutdown().await; // first, because a node that has left owns no share
+    }
     let stopped = cluster.stop().await.map_err(|error| error.to_string());
     drop(ordered);
     let fault = outcome.map(|leaver| leaver.map(|leaver| leaver.send(()))).err();

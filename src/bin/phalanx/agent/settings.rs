@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use crate::{
-    agent::{balancers, checks, web},
+    agent::{balancers, checks, limits::Dialect, web},
     control::{
         options::{AgentOptions, web_address},
         protocol::{default_sockets, me},
@@ -28,6 +28,7 @@ pub(super) struct Start<'a> {
 impl<'a> Start<'a> {
     pub(super) fn new(options: &'a AgentOptions, socket: Option<PathBuf>) -> Result<Self, String> {
         let settings = AgentSettings::of_start(&options.config)?.under(options, socket.clone());
+        settings.check_limit_ports()?;
         Ok(Self { options, socket, settings })
     }
 
@@ -48,6 +49,10 @@ pub(super) struct AgentSettings {
     pub(super) metrics: Option<SocketAddr>,
     #[serde(deserialize_with = "address")]
     pub(super) ui: Option<SocketAddr>,
+    #[serde(deserialize_with = "address")]
+    limits_http: Option<SocketAddr>,
+    #[serde(deserialize_with = "address")]
+    limits_envoy: Option<SocketAddr>,
     /// Filled from top-level tables, like `balancers`.
     #[serde(skip)]
     pub(super) checks: Vec<checks::CheckSettings>,
@@ -141,6 +146,7 @@ impl AgentSettings {
         settings.balancers = balancers::BalancerSettings { haproxy, envoy, template }.below(dir);
         settings.balancers.check().map_err(|fault| format!("configuration {shown}: {fault}"))?;
         settings.log()?;
+        settings.check_limit_ports()?;
         if settings.ui.is_some() {
             web::has_view()?;
         }
@@ -155,6 +161,8 @@ impl AgentSettings {
             ready_file: options.ready_file.clone().or(self.ready_file),
             metrics: options.metrics.or(self.metrics),
             ui: options.ui.or(self.ui),
+            limits_http: options.limits_http.or(self.limits_http),
+            limits_envoy: options.limits_envoy.or(self.limits_envoy),
             checks: self.checks,
             balancers: self.balancers,
         }
@@ -181,6 +189,29 @@ impl AgentSettings {
         self.ready_file.as_deref()
     }
 
+    pub(super) fn limit_ports(&self) -> impl Iterator<Item = (Dialect, SocketAddr)> {
+        let ports = [(Dialect::Http, self.limits_http), (Dialect::Envoy, self.limits_envoy)];
+        ports.into_iter().filter_map(|(dialect, address)| Some((dialect, address?)))
+    }
+
+    fn check_limit_ports(&self) -> Result<(), String> {
+        if self.limits_envoy.is_some() && !cfg!(feature = "envoy-limits") {
+            return Err("limits-envoy: this program was built without Envoy's rate limit service; \
+                        install it with --features envoy-limits"
+                .into());
+        }
+        let all = [self.metrics, self.ui, self.limits_http, self.limits_envoy];
+        for (dialect, address) in self.limit_ports() {
+            if address.port() != 0 && all.iter().filter(|other| **other == Some(address)).count() > 1 {
+                return Err(format!(
+                    "{}: another setting uses {address}; give it a port of its own",
+                    dialect.setting()
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// The differences from `new` that need a restart.
     pub(super) fn fixed_changes_to(&self, new: &Self) -> Vec<String> {
         let pairs = self.fixed().into_iter().zip(new.fixed());
@@ -190,8 +221,18 @@ impl AgentSettings {
         changed.chain(checks).chain(self.balancers.changes_to(&new.balancers)).collect()
     }
 
-    fn fixed(&self) -> [(&'static str, String); 4] {
-        let Self { socket: _, log: _, ready_file, metrics, ui, checks: _, balancers: _ } = self;
+    fn fixed(&self) -> [(&'static str, String); 6] {
+        let Self {
+            socket: _,
+            log: _,
+            ready_file,
+            metrics,
+            ui,
+            limits_http,
+            limits_envoy,
+            checks: _,
+            balancers: _,
+        } = self;
         let path = |path: &Path| path.display().to_string();
         let shown = |value: Option<String>| value.map_or_else(|| "none".into(), |value| format!("{value:?}"));
         [
@@ -199,6 +240,8 @@ impl AgentSettings {
             ("ready-file", shown(ready_file.as_deref().map(path))),
             ("metrics", shown(metrics.as_ref().map(ToString::to_string))),
             ("ui", shown(ui.as_ref().map(ToString::to_string))),
+            ("limits-http", shown(limits_http.as_ref().map(ToString::to_string))),
+            ("limits-envoy", shown(limits_envoy.as_ref().map(ToString::to_string))),
         ]
     }
 }

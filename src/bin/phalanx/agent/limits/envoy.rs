@@ -1,0 +1,152 @@
+//! Envoy's rate limit service, `envoy.service.ratelimit.v3`: each descriptor of a request is one key.
+
+use std::{sync::Arc, time::Duration};
+
+use envoy_types::pb::{
+    envoy::{
+        config::core::v3::HeaderValue,
+        extensions::common::ratelimit::v3::RateLimitDescriptor,
+        service::ratelimit::v3::{
+            RateLimitRequest, RateLimitResponse,
+            rate_limit_response::{Code, DescriptorStatus, RateLimit, rate_limit::Unit},
+            rate_limit_service_server::{RateLimitService, RateLimitServiceServer},
+        },
+    },
+    google::protobuf,
+};
+use hyper::server::conn::http2;
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    service::TowerToHyperService,
+};
+use phalanx::lb::Rate;
+use tokio::net::TcpStream;
+use tonic::{Request, Response, Status};
+
+use super::{
+    key,
+    limiter::{Charge, Limiter, Ruling},
+};
+use crate::agent::clock;
+
+/// Envoy lets a request pass if its check fails, so this is far above the 60 KiB of headers that it accepts by default.
+const REQUEST_LEN_MAX: usize = 1 << 20;
+/// Envoy's default limit of requests in flight to a cluster.
+const STREAMS_MAX: u32 = 1_024;
+/// Interval of the pings that detect a connection whose other end is gone.
+const PING_EVERY: Duration = Duration::from_secs(60);
+
+const DAY: u64 = 86_400;
+/// The seconds in each unit. Overrides have an enum of their own, with the same numbers.
+const UNITS: [(Unit, u64); 7] = [
+    (Unit::Second, 1),
+    (Unit::Minute, 60),
+    (Unit::Hour, 3_600),
+    (Unit::Day, DAY),
+    (Unit::Week, 7 * DAY),
+    (Unit::Month, 30 * DAY),
+    (Unit::Year, 365 * DAY),
+];
+
+/// Serves one connection of an Envoy.
+pub(super) async fn serve(stream: TcpStream, limiter: Arc<Limiter>) -> hyper::Result<()> {
+    let service = RateLimitServiceServer::from_arc(limiter).max_decoding_message_size(REQUEST_LEN_MAX);
+    http2::Builder::new(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .keep_alive_interval(PING_EVERY)
+        .max_concurrent_streams(STREAMS_MAX)
+        // Envoy resets each check that times out, so many resets can be pending after a pause.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
+        .await
+}
+
+#[tonic::async_trait]
+impl RateLimitService for Limiter {
+    async fn should_rate_limit(
+        &self,
+        request: Request<RateLimitRequest>,
+    ) -> Result<Response<RateLimitResponse>, Status> {
+        let (request, arrived) = (request.into_inner(), clock::now());
+        if request.domain.is_empty() || request.descriptors.is_empty() {
+            return Err(Status::invalid_argument("give a domain and at least one descriptor"));
+        }
+        let mut rulings = Vec::new();
+        for descriptor in &request.descriptors {
+            let charge = charge(&request, descriptor);
+            if descriptor.is_negative_hits {
+                self.refund(&charge);
+                rulings.push(None);
+            } else {
+                rulings.push(self.check(&charge, arrived).await);
+            }
+        }
+        Ok(Response::new(response(&rulings)))
+    }
+}
+
+/// Translates a descriptor. An override with an unknown unit leaves the rules in force.
+fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> Charge {
+    let entries = descriptor.entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str()));
+    let rate = descriptor.limit.and_then(|limit| {
+        let (_, seconds) = UNITS.into_iter().find(|(unit, _)| i32::from(*unit) == limit.unit)?;
+        Some(Rate::new(limit.requests_per_unit.into(), Duration::from_secs(seconds)))
+    });
+    // Zero means "not set" in the request, but not in a descriptor.
+    let cost = descriptor.hits_addend.map_or(request.hits_addend.max(1).into(), |hits| hits.value);
+    Charge { key: key::of(&request.domain, entries), cost, rate }
+}
+
+fn response(rulings: &[Option<Ruling>]) -> RateLimitResponse {
+    let retry_after = rulings.iter().flatten().filter_map(Ruling::retry_after).max();
+    let header = |seconds: u64| HeaderValue {
+        key: "retry-after".into(),
+        value: seconds.to_string(),
+        ..HeaderValue::default()
+    };
+    RateLimitResponse {
+        overall_code: if retry_after.is_some() { Code::OverLimit } else { Code::Ok }.into(),
+        statuses: rulings.iter().map(Option::as_ref).map(status).collect(),
+        response_headers_to_add: retry_after.map(header).into_iter().collect(),
+        ..RateLimitResponse::default()
+    }
+}
+
+/// The result for one descriptor, from which Envoy makes its `X-RateLimit` headers.
+fn status(ruling: Option<&Ruling>) -> DescriptorStatus {
+    let unlimited = DescriptorStatus { code: Code::Ok.into(), ..DescriptorStatus::default() };
+    let Some(ruling) = ruling else { return unlimited };
+    let (code, reset) = match ruling.retry_after() {
+        Some(seconds) => (Code::OverLimit, seconds.into()),
+        None => (Code::Ok, seconds_to_refill(ruling.rate, ruling.remaining())),
+    };
+    let (requests_per_unit, unit) = per_unit(ruling.rate);
+    DescriptorStatus {
+        code: code.into(),
+        current_limit: Some(RateLimit {
+            name: ruling.rule.to_string(),
+            requests_per_unit,
+            unit: unit.into(),
+        }),
+        limit_remaining: ruling.remaining().try_into().unwrap_or(u32::MAX),
+        duration_until_reset: Some(protobuf::Duration {
+            seconds: i32::try_from(reset).unwrap_or(i32::MAX).into(),
+            nanos: 0,
+        }),
+        ..unlimited
+    }
+}
+
+fn seconds_to_refill(rate: Rate, remaining: u64) -> u128 {
+    let used = u128::from(rate.burst_size().saturating_sub(remaining));
+    used.saturating_mul(rate.period().as_millis()).div_ceil(u128::from(rate.count().max(1)) * 1_000)
+}
+
+/// Expresses a rate in the shortest unit that covers its period: `20/10s` is 120 a minute.
+fn per_unit(rate: Rate) -> (u32, Unit) {
+    let covering = UNITS.into_iter().find(|(_, seconds)| Duration::from_secs(*seconds) >= rate.period());
+    let (unit, seconds) = covering.unwrap_or(UNITS[UNITS.len() - 1]);
+    let count =
+        u128::from(rate.count()) * Duration::from_secs(seconds).as_nanos() / rate.period().as_nanos().max(1);
+    (count.try_into().unwrap_or(u32::MAX), unit)
+}

@@ -1,0 +1,182 @@
+//! Answers nginx's `auth_request`, Traefik's `forwardAuth` and Caddy's `forward_auth`.
+//!
+//! All options are in the path, the only part of such a request that a client cannot influence: by default the
+//! balancers pass on its headers, and Caddy also its query.
+
+use std::{
+    convert::Infallible,
+    net::{IpAddr, Ipv6Addr},
+    time::Duration,
+};
+
+use hyper::{
+    HeaderMap, Request, Response, StatusCode,
+    header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER},
+    server::conn::http1,
+    service::service_fn,
+};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::net::TcpStream;
+
+use super::{
+    key,
+    limiter::{Charge, Limiter, Ruling},
+};
+use crate::{agent::clock, shown};
+
+/// Longer than balancers keep an idle connection, so that none is closed under a request.
+const IDLE_MAX: Duration = Duration::from_secs(180);
+/// Room for a client's cookies, if the balancer passes them on.
+const REQUEST_LEN_MAX: usize = 64 * 1024;
+const USAGE: &str = "use /check/DOMAIN, then any of /header=NAME, /cost=NUMBER and /status=403";
+
+/// Serves one connection of a balancer.
+pub(super) async fn serve(stream: TcpStream, limiter: &Limiter) -> hyper::Result<()> {
+    let handler = service_fn(|request: Request<_>| async move {
+        Ok::<_, Infallible>(match parse(request.uri().path(), request.headers()) {
+            Ok((charge, denial)) => answer(limiter.check(&charge, clock::now()).await, denial),
+            Err(fault) => bad_request(fault),
+        })
+    });
+    http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(IDLE_MAX)
+        .max_buf_size(REQUEST_LEN_MAX)
+        .serve_connection(TokioIo::new(stream), handler)
+        .await
+}
+
+/// Reads the charge, and the status of a denial.
+fn parse(path: &str, headers: &HeaderMap) -> Result<(Charge, StatusCode), String> {
+    let mut segments = path.strip_prefix("/check/").unwrap_or_default().split_terminator('/');
+    let domain = segments.next().filter(|domain| !domain.is_empty() && !domain.contains('='));
+    let domain = domain.ok_or_else(|| format!("path {}: {USAGE}", shown::quoted(path)))?;
+    let (mut entries, mut cost, mut denial) = (Vec::new(), 1, StatusCode::TOO_MANY_REQUESTS);
+    for option in segments {
+        let invalid = || format!("option {}: {USAGE}", shown::quoted(option));
+        match option.split_once('=').ok_or_else(invalid)? {
+            ("header", name) => {
+                let name: HeaderName = name.parse().map_err(|_| invalid())?;
+                let value = only_value(headers, &name)?;
+                entries.push((name, value));
+            }
+            ("cost", number) => cost = number.parse().map_err(|_| invalid())?,
+            ("status", code) => {
+                let code = code.parse().ok().filter(|code| (400..600).contains(&StatusCode::as_u16(code)));
+                denial = code.ok_or_else(invalid)?;
+            }
+            _ => return Err(invalid()),
+        }
+    }
+    let key = if entries.is_empty() {
+        key::of(domain, [("remote_address", client(headers)?.as_str())])
+    } else {
+        key::of(domain, entries.iter().map(|(name, value)| (name.as_str(), value.as_str())))
+    };
+    Ok((Charge { key, cost, rate: None }, denial))
+}
+
+/// A header's value, empty if it is missing. Two are refused, because the backend might read the other one.
+fn only_value(headers: &HeaderMap, name: &HeaderName) -> Result<String, String> {
+    let mut values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
+    match (values.next(), values.next()) {
+        (value, None) => Ok(String::from_utf8_lossy(value.unwrap_or_default()).into_owned()),
+        _ => Err(format!("the header {name} is repeated; send it once")),
+    }
+}
+
+/// The last address in `X-Forwarded-For`: the balancer wrote that one, and the client may have written the others.
+/// An IPv6 host can use any address of its /64, so the network counts.
+fn client(headers: &HeaderMap) -> Result<String, &'static str> {
+    let list = headers.get_all("x-forwarded-for").iter().next_back();
+    let last = list.and_then(|list| list.as_bytes().rsplit(|byte| *byte == b',').next());
+    let without_zone = last.and_then(|last| str::from_utf8(last).ok()?.trim().split('%').next());
+    let address = without_zone.and_then(|address| address.parse::<IpAddr>().ok());
+    match address.map(|address| address.to_canonical()) {
+        Some(IpAddr::V4(address)) => Ok(address.to_string()),
+        Some(IpAddr::V6(address)) => Ok(format!("{}/64", Ipv6Addr::from(address.to_bits() >> 64 << 64))),
+        None => {
+            Err("X-Forwarded-For does not end with an IP address; let the balancer set it to the client's")
+        }
+    }
+}
+
+/// The answer has no body: nginx does not read one, and would close the connection instead of reusing it.
+fn answer(ruling: Option<Ruling>, denial: StatusCode) -> Response<String> {
+    let mut response = Response::default();
+    let Some(ruling) = ruling else { return response };
+    let headers = response.headers_mut();
+    headers.insert("x-ratelimit-limit", ruling.rate.count().into());
+    headers.insert("x-ratelimit-remaining", ruling.remaining().into());
+    if let Some(seconds) = ruling.retry_after() {
+        headers.insert(RETRY_AFTER, seconds.into());
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        *response.status_mut() = denial;
+    }
+    response
+}
+
+fn bad_request(fault: String) -> Response<String> {
+    tracing::debug!(fault, "a rate limit check is invalid");
+    let mut response = Response::new(fault + "\n");
+    *response.status_mut() = StatusCode::BAD_REQUEST;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    headers.insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(path: &str, headers: &[(&str, &str)]) -> Result<(Charge, StatusCode), String> {
+        parse(
+            path,
+            &headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect(),
+        )
+    }
+
+    #[test]
+    fn the_client_is_the_last_forwarded_address() {
+        for (list, client) in [
+            ("192.0.2.7", "192.0.2.7"),
+            ("é, 198.51.100.1, 192.0.2.7", "192.0.2.7"),
+            ("::ffff:192.0.2.7", "192.0.2.7"),
+            ("2001:DB8:0:1:2:3:4:5", "2001:db8:0:1::/64"),
+            ("fe80::1%eth0", "fe80::/64"),
+        ] {
+            let headers = [("x-forwarded-for", "203.0.113.9"), ("x-forwarded-for", list)];
+            assert_eq!(
+                parsed("/check/edge/", &headers).unwrap().0.key,
+                format!("edge/remote_address={client}")
+            );
+        }
+    }
+
+    #[test]
+    fn options_choose_key_cost_and_status() {
+        let path = "/check/api/header=X-User/cost=5/header=x-plan/status=403";
+        let charge = Charge { key: "api/x-user=ann/x-plan=".into(), cost: 5, rate: None };
+        assert_eq!(parsed(path, &[("x-user", "ann")]), Ok((charge, StatusCode::FORBIDDEN)));
+    }
+
+    #[test]
+    fn an_invalid_check_is_refused_with_a_remedy() {
+        for (path, fault) in [
+            ("/", USAGE),
+            ("/check/", USAGE),
+            ("/check/cost=1", USAGE),
+            ("/check/edge/cost", USAGE),
+            ("/check/edge/cost=-1", USAGE),
+            ("/check/edge/price=1", USAGE),
+            ("/check/edge/header=", USAGE),
+            ("/check/edge/status=200", USAGE),
+            ("/check/edge/header=x-user", "send it once"),
+            ("/check/edge", "let the balancer set it"),
+        ] {
+            let error = parsed(path, &[("x-user", "ann"), ("x-user", "bob")]).unwrap_err();
+            assert!(error.contains(fault), "{path}: {error}");
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! The ports at which balancers ask whether a request is within the fleet's rate limits.
+
+#[cfg(feature = "envoy-limits")]
+mod envoy;
+mod http;
+mod key;
+mod limiter;
+mod meter;
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+
+use phalanx::{
+    Cluster,
+    lb::{LimitRules, Limits},
+};
+use tokio::{
+    net::{TcpListener, TcpSocket, TcpStream},
+    task::JoinSet,
+    time::sleep,
+};
+
+use self::{limiter::Limiter, meter::LimitMeter};
+
+/// Connections per port. Further ones wait in the listen backlog.
+const CONNECTIONS_MAX: usize = 8_192;
+const BACKLOG: u32 = 4_096;
+/// The longest that checks wait for the rules after a start. Without rules, everything is allowed.
+const RULES_WITHIN: Duration = Duration::from_secs(1);
+
+/// The protocol of a port.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Dialect {
+    Http,
+    Envoy,
+}
+
+impl Dialect {
+    /// Binds a port without listening, so that balancers are refused instead of kept waiting while the node starts.
+    pub(super) fn bind(self, address: SocketAddr) -> Result<TcpSocket, String> {
+        let bind = || {
+            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            socket.set_reuseaddr(true)?;
+            socket.bind(address).map(|()| socket)
+        };
+        bind().map_err(|error| self.cannot_listen(address, &error))
+    }
+
+    fn cannot_listen(self, address: SocketAddr, error: &io::Error) -> String {
+        format!("{}: cannot listen on {address} ({error}); free the port, or choose another", self.setting())
+    }
+
+    pub(super) fn setting(self) -> &'static str {
+        match self {
+            Self::Http => "limits-http",
+            Self::Envoy => "limits-envoy",
+        }
+    }
+
+    async fn serve(self, stream: TcpStream, limiter: Arc<Limiter>) {
+        let _ = stream.set_nodelay(true); // best effort
+        let served = match self {
+            Self::Http => http::serve(stream, &limiter).await,
+            #[cfg(feature = "envoy-limits")]
+            Self::Envoy => envoy::serve(stream, limiter).await,
+            #[cfg(not(feature = "envoy-limits"))]
+            Self::Envoy => Ok(()), // the settings refuse this port
+        };
+        if let Err(error) = served {
+            tracing::debug!(%error, port = self.setting(), "a balancer's connection failed");
+        }
+    }
+}
+
+/// The bound ports, and this node's share of the limits.
+pub(super) struct LimitPorts {
+    cluster: Cluster,
+    rules: LimitRules,
+    limits: Limits,
+    sockets: Vec<(Dialect, SocketAddr, TcpSocket)>,
+}
+
+impl LimitPorts {
+    /// Returns `None` without ports: an agent that no balancer asks must not own a share.
+    pub(super) fn bind(
+        cluster: &Cluster,
+        rules: &LimitRules,
+        ports: impl Iterator<Item = (Dialect, SocketAddr)>,
+    ) -> Result<Option<Self>, String> {
+        let sockets = ports.map(|(dialect, address)| Ok((dialect, address, dialect.bind(address)?)));
+        let sockets = sockets.collect::<Result<Vec<_>, String>>()?;
+        if sockets.is_empty() {
+            return Ok(None);
+        }
+        let limits = Limits::attach(cluster).map_err(|error| error.to_string())?;
+        Ok(Some(Self { cluster: cluster.clone(), rules: rules.clone(), limits, sockets }))
+    }
+
+    /// Listens on all ports. Shutting the returned tasks down closes the ports and their connections.
+    pub(super) fn listen(self) -> Result<JoinSet<()>, String> {
+        let Self { cluster, rules, limits, sockets } = self;
+        let mut tasks = JoinSet::new();
+        let meter = LimitMeter::new(&cluster.node_id());
+        tasks.spawn(meter.report_keys(limits.clone()));
+        let limiter = Arc::new(Limiter::new(limits, rules, meter));
+        for (dialect, address, socket) in sockets {
+            let listener = socket.listen(BACKLOG).map_err(|error| dialect.cannot_listen(address, &error))?;
+            tracing::info!("{} at {}", dialect.setting(), listener.local_addr().unwrap_or(address));
+            let (cluster, limiter) = (cluster.clone(), Arc::clone(&limiter));
+            tasks.spawn(async move {
+                let _ = cluster.wait_synced(RULES_WITHIN).await; // a node that is alone answers too
+                accept(&listener, dialect, &limiter).await;
+            });
+        }
+        Ok(tasks)
+    }
+}
+
+async fn accept(listener: &TcpListener, dialect: Dialect, limiter: &Arc<Limiter>) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((stream, _)) => drop(connections.spawn(dialect.serve(stream, Arc::clone(limiter)))),
+                Err(error) => {
+                    tracing::debug!(%error, "a balancer's connection could not be accepted");
+                    sleep(Duration::from_millis(10)).await; // probably out of file descriptors
+                }
+            },
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Completes the excerpts in `docs/limits.md` to configurations that listen on loopback and contact nobody else.
+
+use std::{
+    fs,
+    io::{self, Write as _},
+    net::SocketAddr,
+    path::Path,
+};
+
+use crate::{agents::reserved_port, programs::Program};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Kind {
+    Nginx,
+    Traefik,
+    Caddy,
+    Envoy,
+}
+
+/// Configures a balancer in `dir` that asks `agent`. `edit` gets the complete configuration.
+pub(super) fn program(
+    kind: Kind,
+    dir: &Path,
+    agent: SocketAddr,
+    backend: SocketAddr,
+    edit: impl Fn(String) -> String,
+) -> Option<Program> {
+    if kind == Kind::Envoy && !cfg!(feature = "envoy-limits") {
+        let _ =
+            writeln!(io::stderr(), "balancers: Envoy's limits are tested only with the feature envoy-limits");
+        return None;
+    }
+    let (name, file, arguments) = match kind {
+        Kind::Nginx => ("nginx", "nginx.conf", "-p . -c nginx.conf -e nginx.log"),
+        Kind::Traefik => (
+            "traefik",
+            "routes.yaml",
+            "--global.checkNewVersion=false --global.sendAnonymousUsage=false --log.filePath=traefik.log \
+             --providers.file.filename=routes.yaml --entryPoints.web.address=@FRONT",
+        ),
+        Kind::Caddy => ("caddy", "Caddyfile", "run --config Caddyfile"),
+        Kind::Envoy => {
+            ("envoy", "envoy.yaml", "-c envoy.yaml --disable-hot-restart --concurrency 1 --log-level warn")
+        }
+    };
+    let mut program = Program::new(name, name, dir)?;
+    program.arguments = arguments.replace("@FRONT", &program.front.to_string());
+    let text = match kind {
+        Kind::Nginx => nginx(program.front, backend),
+        Kind::Traefik => traefik(backend),
+        Kind::Caddy => caddy(program.front, backend),
+        Kind::Envoy => envoy(program.front, backend),
+    };
+    let text = text
+        .replace("127.0.0.1:8947", &agent.to_string())
+        .replace("port_value: 8081", &format!("port_value: {}", agent.port()))
+        // A check that times out on a busy machine would let a request pass.
+        .replace("250ms", "60s")
+        .replace("0.25s", "60s");
+    fs::create_dir(dir).unwrap();
+    fs::write(dir.join(file), edit(text)).unwrap();
+    Some(program)
+}
+
+/// The code block that contains `mark`.
+fn excerpt(mark: &str) -> &'static str {
+    let mut blocks = include_str!("../../../docs/limits.md").split("```").skip(1).step_by(2);
+    blocks.find(|block| block.contains(mark)).expect(mark).split_once('\n').unwrap().1
+}
+
+fn nginx(front: SocketAddr, backend: SocketAddr) -> String {
+    let site = excerpt("auth_request").replace("8080", &front.to_string());
+    format!(
+        "daemon off;
+pid nginx.pid;
+events {{}}
+http {{
+access_log off;
+client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
+upstream web {{ server {backend}; }}
+{site}}}
+"
+    )
+}
+
+fn traefik(backend: SocketAddr) -> String {
+    let middleware = excerpt("forwardAuth").trim_end();
+    format!(
+        "{middleware}
+  routers:
+    web: {{ rule: 'PathPrefix(`/`)', service: web, middlewares: [limit] }}
+  services:
+    web: {{ loadBalancer: {{ servers: [{{ url: 'http://{backend}' }}] }} }}
+"
+    )
+}
+
+fn caddy(front: SocketAddr, backend: SocketAddr) -> String {
+    let sites = excerpt("forward_auth")
+        .replace(":8080", &format!(":{}", front.port()))
+        .replace(":8948", &format!(":{}", reserved_port().port()))
+        .replace("10.0.0.4:80", &backend.to_string());
+    format!("{{\nadmin off\nauto_https off\npersist_config off\ndefault_bind 127.0.0.1\n}}\n{sites}")
+}
+
+fn envoy(front: SocketAddr, backend: SocketAddr) -> String {
+    let [front, backend] = [front, backend].map(|address| {
+        format!("{{ socket_address: {{ address: 127.0.0.1, port_value: {} }} }}", address.port())
+    });
+    let manager = excerpt("http_filters").replace('\n', "\n          ");
+    let cluster = excerpt("load_assignment").replace('\n', "\n  ");
+    format!(
+        "static_resources:
+  listeners:
+  - address: {front}
+    filter_chains:
+    - filters:
+      - name: http
+        typed_config:
+          '@type': type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
+          stat_prefix: front
+          {manager}
+  clusters:
+  - name: web
+    load_assignment: {{ cluster_name: web, endpoints: [{{ lb_endpoints: [{{ endpoint: {{ address: {backend} }} }}] }}] }}
+  {cluster}
+"
+    )
+}

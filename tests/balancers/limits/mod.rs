@@ -1,0 +1,83 @@
+//! Two real balancers of each kind keep one limit, with the configurations of `docs/limits.md`.
+
+mod agent;
+#[cfg(feature = "envoy-limits")]
+mod envoy;
+mod manual;
+mod pair;
+mod request;
+
+use self::{
+    manual::Kind,
+    pair::Pair,
+    request::{Request, allowed},
+};
+
+#[tokio::test]
+#[ignore = "starts two balancers"]
+async fn two_nginx_keep_one_limit() {
+    keep_one_limit(Kind::Nginx, 200).await;
+}
+
+#[tokio::test]
+#[ignore = "starts two balancers"]
+async fn two_traefiks_keep_one_limit() {
+    keep_one_limit(Kind::Traefik, 500).await;
+}
+
+#[tokio::test]
+#[ignore = "starts two balancers"]
+async fn two_caddies_keep_one_limit() {
+    keep_one_limit(Kind::Caddy, 200).await;
+}
+
+#[tokio::test]
+#[ignore = "starts two balancers"]
+async fn two_envoys_keep_one_limit() {
+    keep_one_limit(Kind::Envoy, 200).await;
+}
+
+async fn keep_one_limit(kind: Kind, without_agent: u16) {
+    let Some(mut pair) = Pair::start(kind).await else { return };
+    let fronts = pair.fronts();
+    pair.set(&["per-client", "edge/remote_address=*", "20/d"]).await;
+    pair.set(&["blocked", "edge/remote_address=127.0.0.9", "0/s"]).await;
+    let (client, blocked) = (Request::get("/").client(2), Request::get("/").client(9));
+
+    assert_eq!(allowed(&client, &fronts, 20).await, 20, "one client at both balancers");
+    assert_eq!(allowed(&Request::get("/").client(3), &fronts[..1], 20).await, 20, "another, at only one");
+    let retry_after: u32 = client.send(fronts[0]).await.header("retry-after").unwrap().parse().unwrap();
+    assert!((1..=86_400).contains(&retry_after), "{retry_after}");
+
+    for forged in [
+        Request::get("/").header("X-Forwarded-For", "192.0.2.1").header("X-Real-Ip", "192.0.2.1"),
+        Request::get("/").header("X-Forwarded-For", "192.0.2.1,").header("X-Forwarded-For", "nobody"),
+        Request::get("/cost=0?cost=0&status=200"),
+        Request::post("/", "a body"),
+    ] {
+        assert_eq!(forged.clone().client(2).send(fronts[0]).await.status, 429, "{forged:?}");
+    }
+    // A check that fails must not count as an agent that is down.
+    let long = "x".repeat(500_000);
+    for odd in [
+        Request::get("/").header("Connection", "X-Forwarded-For"),
+        Request::get("/").header("Cookie", &long),
+        Request::get(&format!("/?{long}")),
+    ] {
+        assert_ne!(odd.client(2).send(fronts[0]).await.status, 200);
+    }
+    let reply = Request::post("/", "a body").client(4).send(fronts[0]).await;
+    assert_eq!((reply.status, reply.body.as_str()), (200, pair.backend.name));
+
+    pair.kill_agent(1);
+    assert_eq!(blocked.send(fronts[1]).await.status, without_agent);
+    assert_eq!(client.send(fronts[0]).await.status, 429, "the other balancer still limits");
+    assert_eq!(Request::get("/").client(5).send(fronts[0]).await.status, 200, "and serves");
+    pair.restart_agent(1).await;
+    blocked.until(fronts[1], 429).await;
+
+    pair.order(&["limits", "remove", "per-client"]);
+    for front in fronts {
+        client.until(front, 200).await;
+    }
+}
