@@ -21,7 +21,7 @@ export async function until(what, condition) {
 }
 
 /** Starts a node for each name in `zones`, with `more(name, home)` as further settings. Returns the URL of the first
- * node's live view, and the nodes. */
+ * node's live view, and the nodes. The second node answers rate limit checks. */
 export async function cluster(phalanx, zones, more = () => ['bind-address = "127.0.0.1"', "bind-port = 0"]) {
   const dir = mkdtempSync(join(tmpdir(), "phalanx-"));
   running.push({ kill: () => rmSync(dir, { recursive: true, force: true, maxRetries: 5 }) });
@@ -50,7 +50,7 @@ export async function cluster(phalanx, zones, more = () => ['bind-address = "127
   const [one, ...names] = Object.keys(zones);
   const first = await agent(one, [], "--ui", "127.0.0.1:0");
   const others = [];
-  for (const name of names) others.push(await agent(name, [first.address]));
+  for (const name of names) others.push(await agent(name, [first.address], ...(name === names[0] ? ["--limits-http", "0"] : [])));
   const url = await until("it says where the live view is", () =>
     first.lines.map((line) => line.match(/live view.* at (http:\S+)/)?.[1]).find(Boolean));
   return [url, [first, ...others]];

@@ -103,6 +103,22 @@ async function interrupted(page, url, nodes, faults) {
   console.log("ok  the page says when its agent is silent, and catches up");
 }
 
+/** Rules and denials at `node` appear on another node's page, as text. */
+async function limited(page, node, bad) {
+  assert(await page.locator(".limits").isHidden(), "a cluster without limits has no such section");
+  await node.ask("limits", "set", "per-user", `*${bad.slice(0, 8)}*`, "1/h");
+  await until("the rule is listed", async () => /per-user.*<img src.*1\/h/.test(await page.locator("#rule-rows").innerText()));
+  assert(await page.locator("#no-limited").isVisible());
+  const address = await until("the port is logged", () => node.lines.join("\n").match(/limits-http at (\S+)/)?.[1]);
+  await until("the denied key is listed with its node", async () => {
+    await fetch(`http://${address}/check/edge/header=x-user`, { headers: { "x-user": bad + "x".repeat(300) } });
+    return /x-user=<img src.*1\/h.*lb-2/.test(await page.locator("#limited-rows").innerText());
+  });
+  assert.equal(await page.locator("#limit-count").innerText(), "1 rule, 1 key limited now");
+  assert.equal(await page.locator("img").count(), 0);
+  console.log("ok  rules and limited keys are shown as text");
+}
+
 /** Everything announced to screen readers so far. Each announcement replaces the last. */
 const announced = (page) => page.locator("#said").evaluate((said) => said.dataset.all ?? "");
 
@@ -178,12 +194,16 @@ async function main() {
   console.log("ok  backends are a table, and a page opened later has what happened before");
   await until("screen readers get the death", async () => (await announced(page)).includes("lb-5"));
 
+  await limited(page, nodes[1], bad);
+
   const drawn = () => page.locator("#ring").getAttribute("viewBox");
   const before = await drawn();
   await page.setViewportSize({ width: 360, height: 740 });
   await until("the ring is drawn for a phone", async () => (await drawn()) !== before);
   const width = await page.evaluate(() => document.documentElement.scrollWidth);
-  assert(await page.locator(".backends .scroll").evaluate((box) => box.scrollWidth <= box.clientWidth), "long names wrap");
+  for (const table of await page.locator(".backends .scroll, .limits .scroll").all()) {
+    assert(await table.evaluate((box) => box.scrollWidth <= box.clientWidth), "long names wrap");
+  }
   assert(width <= 360, `the page is ${width} px wide on a phone`);
   assert.deepEqual(await page.evaluate(unreadable), []);
   console.log("ok  it fits a phone");

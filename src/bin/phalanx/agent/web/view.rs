@@ -42,6 +42,8 @@ const EXPLAINED_MAX: usize = 50;
 const BACKENDS_MAX: usize = 500;
 const BACKENDS_EVERY: Duration = Duration::from_secs(1);
 const NODES_PER_LOOK: usize = 100;
+/// Rules of rate limits sent with a snapshot.
+const RULES_MAX: usize = 200;
 
 /// The live view's concurrency limits.
 #[derive(Clone)]
@@ -162,6 +164,7 @@ impl PageStream {
                         (waited, wait) = (0, (TICKS_PER_VIEW * (1 + nodes / NODES_PER_VIEW)).min(TICKS_MAX) - 1);
                         self.send_left_out().await?;
                         send(&self.pieces, "view", &view).await?;
+                        send(&self.pieces, "limits", &limits(service)).await?;
                     }
                 }
             }
@@ -250,6 +253,17 @@ fn view(service: &Service) -> Value {
         "latencies": service.control.latencies(),
         "types": types.map(|(of, records)| json!({ "name": of.as_str(), "records": records })).collect::<Vec<_>>(),
     })
+}
+
+/// The first rules of rate limits, and the keys that are being denied.
+fn limits(service: &Service) -> Value {
+    let mut message = service.control.limits();
+    if let Some(rules) = message["rules"].as_array_mut() {
+        let count = rules.len();
+        rules.truncate(RULES_MAX);
+        message["count"] = count.into();
+    }
+    message
 }
 
 /// The first records of a type whose keys contain the filter. The scan holds `turn` even if the client disconnects.

@@ -407,6 +407,28 @@ function say(text) {
   }, 1500);
 }
 
+// Rate limits. The section is hidden in a cluster that uses none.
+
+const plural = (count, what) => `${count} ${what}${count === 1 ? "" : "s"}`;
+
+function showLimits({ rules, limited, count }) {
+  byId("limit-section").hidden = count + limited.length === 0;
+  const shown = count > rules.length ? `${rules.length} of ` : "";
+  setText(byId("limit-count"), `${shown}${plural(count, "rule")}, ${plural(limited.length, "key")} limited now`);
+  fill(byId("rule-rows"), rules, (rule) => rule.name, (rule) => [
+    [rule.name, "name"],
+    [rule.keys, "key"],
+    [rule.rate, "name", rule.shared ? "for the sum of keys" : ""],
+  ]);
+  fill(byId("limited-rows"), limited, (one) => JSON.stringify([one.key, one.limit]), (one) => [
+    [one.key, "key"],
+    [one.limit, "wide name"],
+    [one.nodes.length > 4 ? plural(one.nodes.length, "node") : one.nodes.join(", "), "name"],
+    [String(one.denied), "number"],
+  ]);
+  byId("no-limited").hidden = limited.length > 0;
+}
+
 // Replication latency.
 
 function showLatencies(latencies) {
@@ -438,7 +460,7 @@ function showTypes(types) {
   const before = choice.value;
   if (names.join("\n") !== [...choice.options].map((option) => option.value).join("\n")) {
     choice.replaceChildren(...names.map((name) => new Option(name, name)));
-    const kept = [wanted, before, names.find((name) => !OF_BACKENDS.includes(name))].find((name) => names.includes(name));
+    const kept = [wanted, before, names.find((name) => !OF_BACKENDS.includes(name) && !name.startsWith("lb-limit"))].find((name) => names.includes(name));
     if (kept) choice.value = kept;
   }
   for (const [index, type] of types.entries()) setText(choice.options[index], `${type.name} (${type.records})`);
@@ -516,6 +538,7 @@ function showState() {
 const HANDLERS = {
   view: showView,
   backends: showBackends,
+  limits: showLimits,
   events: noteAll,
   "left-out": ({ changes }) => {
     note({ kind: "left-out", timestamp: Date.now(), text: `${changes} more record changes` });
