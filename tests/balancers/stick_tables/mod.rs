@@ -64,9 +64,8 @@ async fn open_connections_arrive_as_gpt0_and_in_a_recv_only_table_as_conn_cur() 
     let requests: JoinSet<_> =
         clients.map(|mut client| async move { client.get("/slow").await.unwrap() }).collect();
     peers.both_show("phalanx/ip_fleet", "gpt0", 3).await;
-    if peers.programs[0].ask_haproxy("show version").as_str() >= "3.2" {
-        peers.both_show("phalanx/ip_fleet", "conn_cur", 3).await;
-    }
+    let is_recv_only = peers.programs[0].ask_haproxy("show version").as_str() >= "3.2";
+    peers.both_show("phalanx/ip_fleet", "conn_cur", if is_recv_only { 3 } else { 0 }).await;
     drop(gate);
     requests.join_all().await;
     peers.both_show("phalanx/ip_fleet", "gpt0", 0).await;
@@ -176,6 +175,6 @@ fn a_bad_peer_setting_stops_the_agent_with_a_remedy() {
     ] {
         desk.configure("lb-1", "bind-port = 0", &format!("[haproxy-peer]\n{table}"));
         let agent = outcome(&desk.command(&["agent", "--config", "lb-1.toml"]).output().unwrap());
-        assert!(agent.code == Some(2) && agent.err.contains(error), "{table}\n{}", agent.err);
+        assert!(agent.code == Some(3) && agent.err.contains(error), "{table}\n{}", agent.err);
     }
 }

@@ -54,12 +54,12 @@ impl Peers {
         fs::write(self.desk.path(&format!("{name}.cfg")), text).unwrap();
     }
 
-    pub(crate) fn client(&self, index: usize) -> Client {
+    pub(super) fn client(&self, index: usize) -> Client {
         Client::new(self.programs[index].name, self.programs[index].front)
     }
 
     /// Sends each HAProxy its number of requests.
-    pub(super) async fn request(&self, path: &str, counts: [u32; 2]) {
+    pub(crate) async fn request(&self, path: &str, counts: [u32; 2]) {
         for (index, count) in counts.into_iter().enumerate() {
             for _ in 0..count {
                 self.client(index).get(path).await.unwrap();
@@ -68,7 +68,7 @@ impl Peers {
     }
 
     /// A value of the first entry that `show table` prints.
-    pub(crate) fn value(&self, index: usize, table: &str, data_type: &str) -> Option<u64> {
+    pub(super) fn value(&self, index: usize, table: &str, data_type: &str) -> Option<u64> {
         self.field(index, table, data_type)?.parse().ok()
     }
 
