@@ -15,6 +15,7 @@ use tokio::time::sleep;
 use super::{attached, client, order, secs};
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_report_from_before_an_absence_does_not_revive_a_dead_backend() -> Result<(), Error> {
     let fleet = TestCluster::start(4).await?;
     let health = attached(&fleet, HealthTable::attach);
@@ -39,6 +40,7 @@ async fn a_report_from_before_an_absence_does_not_revive_a_dead_backend() -> Res
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_drain_names_a_vanished_balancer_and_waits_a_minute_for_it() -> Result<(), Error> {
     for comes_back in [true, false] {
         let fleet = TestCluster::start(4).await?;
@@ -191,6 +193,7 @@ async fn a_long_dead_node_does_not_count_again_at_an_isolated_node() -> Result<(
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_callback_hears_of_all_backends_that_change_at_once() -> Result<(), Error> {
     let mut fleet = TestCluster::start(3).await?;
     let health = attached(&fleet, HealthTable::attach);

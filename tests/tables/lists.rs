@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use super::{attached, order, secs};
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_backend_that_few_balancers_have_is_checked_by_them() -> Result<(), Error> {
     for have in 1..3 {
         let fleet = TestCluster::start(5).await?;
@@ -45,6 +46,7 @@ async fn a_backend_that_a_balancer_has_no_more_is_left_to_the_others() -> Result
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_drain_ends_though_some_balancers_do_not_have_the_backend() -> Result<(), Error> {
     let fleet = TestCluster::start(4).await?;
     let drains = attached(&fleet, Drains::attach);

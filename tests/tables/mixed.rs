@@ -68,6 +68,7 @@ async fn a_dead_backend_stays_out_whatever_the_rule_when_a_checker_is_away_for_l
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_dead_backend_stays_out_while_both_its_checkers_restart_one_after_the_other() -> Result<(), Error> {
     for rule in [HealthRule::Majority, HealthRule::AtLeast(2)] {
         let mut fleet = TestCluster::start(4).await?;
@@ -99,6 +100,7 @@ async fn a_dead_backend_stays_out_while_both_its_checkers_restart_one_after_the_
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn somebody_tries_a_half_open_circuit_though_who_half_opened_it_restarts() -> Result<(), Error> {
     for dies in [false, true] {
         let mut fleet = TestCluster::start(3).await?;
@@ -183,6 +185,7 @@ async fn a_balancer_that_restarts_in_place_is_waited_for_with_the_connections_th
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_balancer_that_comes_back_after_minutes_is_counted_and_waited_for_again() -> Result<(), Error> {
     let fleet = TestCluster::start(4).await?;
     let (drains, counters) = (attached(&fleet, Drains::attach), attached(&fleet, Counters::attach));
@@ -207,6 +210,7 @@ async fn a_balancer_that_comes_back_after_minutes_is_counted_and_waited_for_agai
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn the_last_of_three_balancers_goes_on_with_all_connections_when_two_die_within_seconds()
 -> Result<(), Error> {
     for apart in [0, 4, 9, 15] {

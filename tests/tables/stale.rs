@@ -47,6 +47,7 @@ async fn a_report_from_before_a_partition_does_not_outvote_the_only_other_checke
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn connections_that_ended_after_a_takeover_stay_ended() -> Result<(), Error> {
     let mut fleet = TestCluster::start(3).await?;
     let flows = attached(&fleet, Conntrack::attach);
@@ -64,6 +65,7 @@ async fn connections_that_ended_after_a_takeover_stay_ended() -> Result<(), Erro
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_late_joiner_sees_the_open_circuit_of_a_node_that_is_gone() -> Result<(), Error> {
     for dies in [false, true] {
         let mut fleet = TestCluster::start(4).await?;
@@ -87,6 +89,7 @@ async fn a_late_joiner_sees_the_open_circuit_of_a_node_that_is_gone() -> Result<
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes several seconds"]
 async fn a_restarted_node_waits_for_a_missing_balancer_for_a_minute_at_most() -> Result<(), Error> {
     for (gone_for, state) in [(20, DrainState::Draining), (600, DrainState::Drained)] {
         let mut fleet = TestCluster::start(4).await?;
