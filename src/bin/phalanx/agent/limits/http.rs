@@ -69,18 +69,18 @@ fn parse(path: &str, headers: &HeaderMap) -> Result<(Charge, StatusCode), String
         }
     }
     let key = if entries.is_empty() {
-        key::of(domain, [("remote_address", client(headers)?.as_str())])
+        key::of(domain, [("remote_address", client(headers)?)])
     } else {
-        key::of(domain, entries.iter().map(|(name, value)| (name.as_str(), value.as_str())))
+        key::of(domain, entries.iter().map(|(name, value)| (name.as_str(), value)))
     };
     Ok((Charge { key, cost, rate: None }, denial))
 }
 
 /// A header's value, empty if it is missing. Two are refused, because the backend might read the other one.
-fn only_value(headers: &HeaderMap, name: &HeaderName) -> Result<String, String> {
+fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8], String> {
     let mut values = headers.get_all(name).iter().map(HeaderValue::as_bytes);
     match (values.next(), values.next()) {
-        (value, None) => Ok(String::from_utf8_lossy(value.unwrap_or_default()).into_owned()),
+        (value, None) => Ok(value.unwrap_or_default()),
         _ => Err(format!("the header {name} is repeated; send it once")),
     }
 }
@@ -88,8 +88,8 @@ fn only_value(headers: &HeaderMap, name: &HeaderName) -> Result<String, String> 
 /// The last address in `X-Forwarded-For`: the balancer wrote that one, and the client may have written the others.
 /// An IPv6 host can use any address of its /64, so the network counts.
 fn client(headers: &HeaderMap) -> Result<String, &'static str> {
-    let list = headers.get_all("x-forwarded-for").iter().next_back();
-    let last = list.and_then(|list| list.as_bytes().rsplit(|byte| *byte == b',').next());
+    let header = headers.get_all("x-forwarded-for").iter().next_back();
+    let last = header.and_then(|header| header.as_bytes().rsplit(|byte| *byte == b',').next());
     let without_zone = last.and_then(|last| str::from_utf8(last).ok()?.trim().split('%').next());
     let address = without_zone.and_then(|address| address.parse::<IpAddr>().ok());
     match address.map(|address| address.to_canonical()) {
@@ -133,7 +133,10 @@ mod tests {
     fn parsed(path: &str, headers: &[(&str, &str)]) -> Result<(Charge, StatusCode), String> {
         parse(
             path,
-            &headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect(),
+            &headers
+                .iter()
+                .map(|(name, value)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap()))
+                .collect(),
         )
     }
 

@@ -3,11 +3,11 @@
 //! All balancers get the same form, so one rule and one bucket cover a fleet of different ones.
 
 /// Joins a domain and its entries. Values may come from clients, so `=` is escaped: no value can pose as an entry.
-pub(super) fn of<'a>(domain: &str, entries: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+pub(super) fn of<'a>(domain: &str, entries: impl IntoIterator<Item = (&'a str, impl AsRef<[u8]>)>) -> String {
     let mut key = domain.to_owned();
     for (name, value) in entries {
         key.extend(["/", name, "="]);
-        for c in value.chars() {
+        for c in String::from_utf8_lossy(value.as_ref()).chars() {
             match c {
                 '=' => key.push_str("%3D"),
                 '%' => key.push_str("%25"),

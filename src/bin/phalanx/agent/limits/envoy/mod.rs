@@ -1,34 +1,37 @@
 //! Envoy's rate limit service, `envoy.service.ratelimit.v3`: each descriptor of a request is one key.
 
-use std::{sync::Arc, time::Duration};
+mod request;
+
+use std::{convert::Infallible, pin::Pin, sync::Arc, time::Duration};
 
 use envoy_types::pb::{
     envoy::{
         config::core::v3::HeaderValue,
-        extensions::common::ratelimit::v3::RateLimitDescriptor,
         service::ratelimit::v3::{
-            RateLimitRequest, RateLimitResponse,
+            RateLimitResponse,
             rate_limit_response::{Code, DescriptorStatus, RateLimit, rate_limit::Unit},
-            rate_limit_service_server::{RateLimitService, RateLimitServiceServer},
         },
     },
     google::protobuf,
 };
-use hyper::server::conn::http2;
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    service::TowerToHyperService,
-};
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use phalanx::lb::Rate;
 use tokio::net::TcpStream;
-use tonic::{Request, Response, Status};
+use tonic::{
+    Request, Response, Status,
+    server::{Grpc, UnaryService},
+};
+use tonic_prost::ProstCodec;
 
+use self::request::{RateLimitDescriptor, RateLimitRequest};
 use super::{
     key,
     limiter::{Charge, Limiter, Ruling},
 };
 use crate::agent::clock;
 
+const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 /// Envoy lets a request pass if its check fails, so this is far above the 60 KiB of headers that it accepts by default.
 const REQUEST_LEN_MAX: usize = 1 << 20;
 /// Envoy's default limit of requests in flight to a cluster.
@@ -50,50 +53,65 @@ const UNITS: [(Unit, u64); 7] = [
 
 /// Serves one connection of an Envoy.
 pub(super) async fn serve(stream: TcpStream, limiter: Arc<Limiter>) -> hyper::Result<()> {
-    let service = RateLimitServiceServer::from_arc(limiter).max_decoding_message_size(REQUEST_LEN_MAX);
+    let service = service_fn(|request: hyper::Request<Incoming>| {
+        let method = ShouldRateLimit(Arc::clone(&limiter));
+        async move {
+            if request.uri().path() != METHOD {
+                return Ok(Status::unimplemented(format!("call {METHOD}")).into_http());
+            }
+            let mut grpc = Grpc::new(ProstCodec::default()).max_decoding_message_size(REQUEST_LEN_MAX);
+            Ok::<_, Infallible>(grpc.unary(method, request).await)
+        }
+    });
     http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .keep_alive_interval(PING_EVERY)
         .max_concurrent_streams(STREAMS_MAX)
         // Envoy resets each check that times out, so many resets can be pending after a pause.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
+        .serve_connection(TokioIo::new(stream), service)
         .await
 }
 
-#[tonic::async_trait]
-impl RateLimitService for Limiter {
-    async fn should_rate_limit(
-        &self,
-        request: Request<RateLimitRequest>,
-    ) -> Result<Response<RateLimitResponse>, Status> {
-        let (request, arrived) = (request.into_inner(), clock::now());
-        if request.domain.is_empty() || request.descriptors.is_empty() {
-            return Err(Status::invalid_argument("give a domain and at least one descriptor"));
-        }
-        let mut rulings = Vec::new();
-        for descriptor in &request.descriptors {
-            let charge = charge(&request, descriptor);
-            if descriptor.is_negative_hits {
-                self.refund(&charge);
-                rulings.push(None);
-            } else {
-                rulings.push(self.check(&charge, arrived).await);
-            }
-        }
-        Ok(Response::new(response(&rulings)))
+struct ShouldRateLimit(Arc<Limiter>);
+
+impl UnaryService<RateLimitRequest> for ShouldRateLimit {
+    type Response = RateLimitResponse;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<RateLimitResponse>, Status>> + Send>>;
+
+    fn call(&mut self, request: Request<RateLimitRequest>) -> Self::Future {
+        let limiter = Arc::clone(&self.0);
+        Box::pin(async move { decide(&limiter, request.get_ref()).await.map(Response::new) })
     }
+}
+
+async fn decide(limiter: &Limiter, request: &RateLimitRequest) -> Result<RateLimitResponse, Status> {
+    let arrived = clock::now();
+    if request.domain.is_empty() || request.descriptors.is_empty() {
+        return Err(Status::invalid_argument("give a domain and at least one descriptor"));
+    }
+    let mut rulings = Vec::new();
+    for descriptor in &request.descriptors {
+        let charge = charge(request, descriptor);
+        if descriptor.is_negative_hits {
+            limiter.refund(&charge);
+            rulings.push(None);
+        } else {
+            rulings.push(limiter.check(&charge, arrived).await);
+        }
+    }
+    Ok(response(&rulings))
 }
 
 /// Translates a descriptor. An override with an unknown unit leaves the rules in force.
 fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> Charge {
-    let entries = descriptor.entries.iter().map(|entry| (entry.key.as_str(), entry.value.as_str()));
+    let entries = descriptor.entries.iter().map(|entry| (entry.key.as_str(), &entry.value));
     let rate = descriptor.limit.and_then(|limit| {
         let (_, seconds) = UNITS.into_iter().find(|(unit, _)| i32::from(*unit) == limit.unit)?;
         Some(Rate::new(limit.requests_per_unit.into(), Duration::from_secs(seconds)))
     });
     // Zero means "not set" in the request, but not in a descriptor.
-    let cost = descriptor.hits_addend.map_or(request.hits_addend.max(1).into(), |hits| hits.value);
+    let cost = descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into());
     Charge { key: key::of(&request.domain, entries), cost, rate }
 }
 
