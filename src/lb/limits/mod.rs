@@ -68,7 +68,7 @@ use crate::{Cluster, Error};
 /// | A dead node's share and leases | are free once it is declared dead | are free once it restarts or is [forgotten](Cluster::forget) |
 /// | A node that starts | has its share at once, and is a side of its own until it has met its peers | borrows for two seconds: see [`wait_ready`](Self::wait_ready) |
 /// | A share of less than four requests, or one lease | each node may be one request ahead, so a first request passes | is never exceeded, so a first request may need [`check_within`](Self::check_within) |
-/// | Over 1.8 million keys in use at a node | the least used keys are forgotten | new keys are denied |
+/// | Over 1.5 million keys in use at a node | the least used keys are forgotten | new keys are denied |
 ///
 /// Buckets and loans are not stored. A share that changes its owner, as in a restart, may therefore add its part of the
 /// burst, and of the rate for the term of a loan (1 to 10 s), once. Strict rates whose burst is at most a second's worth

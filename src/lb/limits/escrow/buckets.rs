@@ -3,8 +3,8 @@
 //! A shard is locked before the timers, and never with another shard.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    hash::Hasher as _,
+    collections::{BTreeSet, HashMap},
+    hash::{BuildHasherDefault, Hasher},
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -53,6 +53,20 @@ pub struct LimitStats {
     pub nodes: u64,
 }
 
+/// Uses a fingerprint as its own hash.
+#[derive(Default)]
+struct Prehashed(u64);
+
+impl Hasher for Prehashed {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.try_into().map_or(0, u64::from_ne_bytes);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
 struct Slot {
     key: HotKey,
     /// The key's timer. Leases that concern no peer have none.
@@ -66,7 +80,7 @@ struct Shard {
     division: Arc<Division>,
     /// One table for each mode, since they overflow differently.
     cold: [ColdKeys; 2],
-    hot: BTreeMap<u64, Box<Slot>>,
+    hot: HashMap<u64, Slot, BuildHasherDefault<Prehashed>>,
     allowed: u64,
     denied: u64,
     overflows: u64,
@@ -95,14 +109,14 @@ impl Buckets {
         }
     }
 
-    /// The local name of the bucket of a key and a limit.
+    /// The local name of the bucket of a key and a limit; never 0.
     pub(crate) fn fingerprint(&self, key: &str, limit: Allowance) -> u64 {
         let mut hasher = self.hasher;
         hasher.write_u64(limit.count);
         hasher.write_u64(limit.burst);
         hasher.write_u64(limit.period_ms << 1 | limit.mode as u64);
         hasher.write(key.as_bytes());
-        hasher.finish()
+        hasher.finish().max(1)
     }
 
     /// Decides a request. Returns `None` if it `may_wait` and should: the caller then resumes or abandons it.
@@ -184,7 +198,7 @@ impl Buckets {
     }
 
     fn shard(&self, fingerprint: u64, now: Moment) -> MutexGuard<'_, Shard> {
-        // The cold tables use the lowest and the highest bits.
+        // A shard's tables use the lowest and the highest bits.
         let mut shard = lock(&self.shards[(fingerprint >> 32) as usize & (self.shards.len() - 1)]);
         shard.now = shard.now.max(now);
         shard
@@ -315,6 +329,7 @@ impl Buckets {
     pub(crate) fn sweep(&self, now: Moment) {
         for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
             shard.cold.iter_mut().for_each(|cold| cold.sweep(now.as_secs_f64()));
+            shard.hot.shrink_to_fit();
         }
     }
 }
@@ -369,7 +384,7 @@ impl Shard {
 
     fn insert(&mut self, fingerprint: u64, key: &str, account: Account, own_use: f64) {
         let key = HotKey::new(key, account, own_use, &self.division);
-        self.hot.insert(fingerprint, Box::new(Slot { key, due: None }));
+        self.hot.insert(fingerprint, Slot { key, due: None });
     }
 
     fn count(&mut self, decision: Decision, cost: u64) -> Decision {

@@ -1,19 +1,19 @@
 //! The buckets of keys that get by on the home share: a fingerprint, and the time at which the bucket is full again.
 //!
 //! A full bucket needs no entry. The time does not depend on the home share, so a change of membership touches nothing.
-
-use hashbrown::HashTable;
+//! The table probes linearly, since among a million keys the second cache miss of a Swiss table dominates a check.
 
 use super::terms::BucketTerms;
 use crate::lb::limits::rate::LimitMode;
 
-/// The entries that fit in a table of 2,048 places.
-pub(super) const ENTRIES_MAX: usize = 1_792;
+/// The entries that fit in a table of 2,048 places, a quarter of which stay empty.
+pub(super) const ENTRIES_MAX: usize = 1_536;
 /// The time between searches of a table that is full, in seconds.
 const SWEEP_PAUSE: f64 = 0.1;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Entry {
+    /// 0 for an empty place.
     fingerprint: u64,
     /// In seconds.
     full_at: f64,
@@ -25,14 +25,16 @@ struct Entry {
 
 #[derive(Debug, Default)]
 pub(super) struct ColdKeys {
-    entries: HashTable<Entry>,
+    /// The length is zero or a power of two. Only a rebuild empties a place.
+    places: Box<[Entry]>,
+    len: usize,
     next_sweep: f64,
     overflows: u64,
 }
 
 impl ColdKeys {
-    pub(super) fn len(&self) -> usize {
-        self.entries.len()
+    pub(super) const fn len(&self) -> usize {
+        self.len
     }
 
     /// The keys that were evicted or refused for lack of room.
@@ -42,12 +44,12 @@ impl ColdKeys {
 
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
-        self.entries.allocation_size()
+        size_of_val(&*self.places)
     }
 
     /// The tokens that the whole bucket would lack if all of it were as empty as this node's share.
     pub(super) fn used(&self, fingerprint: u64, terms: &BucketTerms, now: f64) -> f64 {
-        let entry = self.entries.find(fingerprint, |entry| entry.fingerprint == fingerprint);
+        let entry = self.find(fingerprint).map(|place| &self.places[place]);
         entry.map_or(0.0, |entry| (entry.full_at - now + f64::from(entry.residue)).max(0.0) * terms.rate)
     }
 
@@ -62,10 +64,10 @@ impl ColdKeys {
         let full_at = now + wait;
         let (residue, pressure) = ((wait - (full_at - now)) as f32, (used / terms.size) as f32);
         let new = Entry { fingerprint, full_at, residue, pressure };
-        if let Some(entry) = self.entries.find_mut(fingerprint, |entry| entry.fingerprint == fingerprint) {
-            *entry = new;
-        } else if self.entries.len() < self.entries.capacity() || self.make_room(terms.limit.mode, now) {
-            self.entries.insert_unique(fingerprint, new, |entry| entry.fingerprint);
+        if let Some(place) = self.find(fingerprint) {
+            self.places[place] = new;
+        } else if self.has_room() || self.make_room(terms.limit.mode, now) {
+            self.insert(new);
         } else {
             self.overflows += 1;
             return false;
@@ -74,15 +76,19 @@ impl ColdKeys {
     }
 
     pub(super) fn remove(&mut self, fingerprint: u64) {
-        if let Ok(entry) = self.entries.find_entry(fingerprint, |entry| entry.fingerprint == fingerprint) {
-            entry.remove();
+        if let Some(place) = self.find(fingerprint) {
+            self.places[place] = Entry { fingerprint, ..Entry::default() };
         }
     }
 
-    /// Drops full buckets, and frees the memory of a table that is mostly empty.
+    /// Drops full buckets, and frees their memory.
     pub(super) fn sweep(&mut self, now: f64) {
-        self.entries.retain(|entry| entry.full_at > now);
-        self.entries.shrink_to(2 * self.entries.len(), |entry| entry.fingerprint);
+        let kept = self.in_use(now);
+        if kept.is_empty() {
+            (self.places, self.len) = (Box::default(), 0);
+        } else if kept.len() < self.len {
+            self.rebuild(kept);
+        }
     }
 
     /// Rebuilds the table without full buckets. At its greatest size, a fair table also evicts the keys that are farthest
@@ -92,7 +98,7 @@ impl ColdKeys {
         if now < self.next_sweep {
             return false;
         }
-        let mut kept: Vec<_> = self.entries.drain().filter(|entry| entry.full_at > now).collect();
+        let mut kept = self.in_use(now);
         if kept.len() > KEPT_MAX && mode == LimitMode::Fair {
             kept.select_nth_unstable_by(KEPT_MAX, |a, b| {
                 b.pressure.total_cmp(&a.pressure).then(b.full_at.total_cmp(&a.full_at))
@@ -101,10 +107,41 @@ impl ColdKeys {
         } else if kept.len() > KEPT_MAX {
             self.next_sweep = now + SWEEP_PAUSE;
         }
-        self.entries.reserve((kept.len() * 3 / 2).clamp(14, ENTRIES_MAX), |entry| entry.fingerprint);
-        for entry in kept {
-            self.entries.insert_unique(entry.fingerprint, entry, |entry| entry.fingerprint);
+        self.rebuild(kept);
+        self.has_room()
+    }
+
+    fn has_room(&self) -> bool {
+        self.len < self.places.len() * 3 / 4
+    }
+
+    fn in_use(&self, now: f64) -> Vec<Entry> {
+        self.places.iter().copied().filter(|entry| entry.full_at > now).collect()
+    }
+
+    fn rebuild(&mut self, entries: Vec<Entry>) {
+        let places = (2 * entries.len()).next_power_of_two().clamp(16, ENTRIES_MAX * 4 / 3);
+        (self.places, self.len) = (vec![Entry::default(); places].into(), 0);
+        for entry in entries {
+            self.insert(entry);
         }
-        self.entries.len() < self.entries.capacity()
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        if let Some(place) = self.probe(entry.fingerprint) {
+            self.places[place] = entry;
+            self.len += 1;
+        }
+    }
+
+    fn find(&self, fingerprint: u64) -> Option<usize> {
+        self.probe(fingerprint).filter(|place| self.places[*place].fingerprint != 0)
+    }
+
+    /// The place that has the fingerprint, or else the empty one where it belongs.
+    fn probe(&self, fingerprint: u64) -> Option<usize> {
+        let (first, count) = ((fingerprint & 0xffff) as usize, self.places.len());
+        let mut places = (first..first + count).map(|place| place & (count - 1));
+        places.find(|place| [fingerprint, 0].contains(&self.places[*place].fingerprint))
     }
 }

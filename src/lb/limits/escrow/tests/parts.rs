@@ -34,7 +34,7 @@ fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
         let mut stored = 0;
         for _ in 0..20_000 {
             stored += usize::from(cold.store(rng.u64(..), &terms, 1.0, 0.0));
-            assert!(cold.len() <= ENTRIES_MAX && cold.bytes() <= 60 * cold.len().max(14));
+            assert!(cold.len() <= ENTRIES_MAX && cold.bytes() <= 64 * cold.len().max(14));
         }
         assert_eq!(stored, admitted);
         assert!(cold.used(7, &terms, 0.0) > 99.9 && cold.overflows() > 18_000);
