@@ -16,11 +16,16 @@ mod balancers;
 #[path = "../../examples/multi_datacenter/links.rs"]
 mod links;
 mod moving;
+#[cfg(feature = "srv")]
+mod name_server;
 mod nat;
 mod net;
 mod node;
 mod relay;
 mod rolling;
+#[expect(dead_code, reason = "only the tests of the soak's checkers run here")]
+#[path = "../../examples/soak/checks/mod.rs"]
+mod soak;
 mod two_networks;
 mod worker;
 mod zones;
