@@ -63,8 +63,8 @@ impl Protocol {
             }
         }
         // Members that still await their first dial catch up by push-pull. But in a small cluster, a few handshakes
-        // cost less than a write that stays at its writer for a second.
-        let dials_now = batch.has_local_writes && ring.len() <= FAN;
+        // cost less than a write that stays at its writer for a second. A node that leaves has no later chance.
+        let dials_now = batch.has_local_writes && ring.len() <= FAN || self.members.me().body.left;
         self.members.put_ring(ring);
         if !dials_now {
             handed.retain(|(to, ..)| !self.is_awaited(to, now));
