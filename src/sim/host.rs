@@ -258,7 +258,7 @@ impl World {
             Output::AskSeed { number } => self.at(Duration::ZERO, Step::AskSeed(pid, number)),
             Output::Redial { to, address } => self.redial(pid, to, address),
             Output::SeenAt { by, address } => self.note(&name, &format!("is seen at {address} by {by}")),
-            Output::Probed { .. } => {}
+            Output::Probed { .. } | Output::Forgotten(_) => {}
             Output::OpenStream { to, stream } => self.open_stream(pid, &to, stream),
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),
             Output::Finish { stream } => self.finish_stream(pid, stream),

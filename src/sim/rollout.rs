@@ -159,10 +159,8 @@ impl Rollout<'_> {
 
     /// Draws a downtime: usually that of a process start, sometimes that of a slow upgrade.
     fn downtime(&mut self) -> Duration {
-        // A member that is nobody's seed is redialled only for a minute.
-        let is_sought = !matches!(self.outcome.choice, Choice::Itself | Choice::Nobody);
         let most = match self.world.rng.u32(..10) {
-            0 if is_sought => 300_000,
+            0 => 300_000,
             1 => 20_000,
             _ => 1_000,
         };
@@ -244,7 +242,7 @@ impl World {
     }
 
     /// Whether a node and all other live nodes see one another alive in their current epochs.
-    fn is_met_by_all(&self, id: &NodeId) -> bool {
+    pub(super) fn is_met_by_all(&self, id: &NodeId) -> bool {
         let knows = |observer: &NodeId, member: &NodeId| {
             let epoch = self.process(member).core.local_node().epoch;
             self.info(observer, member)

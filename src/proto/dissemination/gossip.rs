@@ -48,6 +48,11 @@ impl Gossip {
         self.state_changed
     }
 
+    /// Drops the entries of a member that was removed from the table. A lone node has nobody to send them to.
+    pub(crate) fn forget(&mut self, member: &NodeId) {
+        self.news.retain(|(_, source, _), _| source != member);
+    }
+
     pub(crate) fn note_change(&mut self, now: Time) {
         self.state_changed = now;
     }

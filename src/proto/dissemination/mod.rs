@@ -128,6 +128,21 @@ impl Spreader {
         Self { repeats: REPEATS_SAVED * 1_000, ..Self::default() }
     }
 
+    /// Drops the entries of a member that was removed from the table.
+    pub(super) fn forget(&mut self, member: &NodeId) {
+        self.late.retain(|(_, relay), _| relay != member);
+    }
+
+    /// Forgets batches that are too old to arrive again, or too many.
+    pub(super) fn sweep(&mut self, now: Time) {
+        while let Some((at, old)) = self.seen_order.front()
+            && (now.since(*at) > SEEN_FOR || self.seen_order.len() > SEEN_MAX)
+        {
+            self.seen.remove(old);
+            self.seen_order.pop_front();
+        }
+    }
+
     /// Takes a retry from the budget if there is one.
     fn may_repeat(&mut self) -> bool {
         let left = self.repeats.checked_sub(1_000);
@@ -373,15 +388,7 @@ impl Protocol {
             spreader.seen_order.push_back((now.time, key));
         }
         spans.push(span);
-        while spreader
-            .seen_order
-            .front()
-            .is_some_and(|(at, _)| now.time.since(*at) > SEEN_FOR || spreader.seen_order.len() > SEEN_MAX)
-        {
-            if let Some((_, old)) = spreader.seen_order.pop_front() {
-                spreader.seen.remove(&old);
-            }
-        }
+        spreader.sweep(now.time);
     }
 
     fn hand_off(

@@ -6,15 +6,14 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 
 use crate::{
-    Error, EventData, EventKind, NodeId, NodeStatus,
+    EventData, EventKind, NodeId, NodeStatus,
     proto::{
-        Now, Output, Protocol, Time,
+        Now, Protocol, Time,
         membership::members::{MEMBERS_MAX, Member, chain_hash, rank},
-        timers::Timer,
     },
     wire::{
-        CloseCode, codec, limits,
-        message::{ClaimBody, Conflict, Forget, NeedClaim, RowStatus, SignedClaim, kind},
+        codec, limits,
+        message::{ClaimBody, Conflict, NeedClaim, RowStatus, SignedClaim, kind},
     },
 };
 
@@ -46,6 +45,23 @@ pub(crate) enum ClaimOrigin {
     Relayed,
     /// In a push-pull, with the member's status at the sender and the age of that status.
     Row(RowStatus, Duration),
+}
+
+impl ClaimOrigin {
+    /// The status of a member that the claim or its sender reports gone.
+    fn gone_as(self, body: &ClaimBody) -> Option<NodeStatus> {
+        match self {
+            _ if body.left => Some(NodeStatus::Left),
+            Self::Row(RowStatus::Dead, _) => Some(NodeStatus::Dead),
+            Self::Row(RowStatus::Closed, _) => Some(NodeStatus::Left),
+            _ => None,
+        }
+    }
+
+    /// The age of the member's status at the sender; zero if it was not sent.
+    fn age(self) -> Duration {
+        if let Self::Row(_, age) = self { age } else { Duration::ZERO }
+    }
 }
 
 /// The result of applying a claim.
@@ -151,6 +167,9 @@ impl Protocol {
         self.swim.claim_requests.0.remove(&body.node_id);
         let signed = SignedClaim { chain: None, ..signed.clone() };
         let id = body.node_id.clone();
+        if self.members.get(&id).is_none() && origin.gone_as(&body).is_none() {
+            self.make_room(now);
+        }
         match self.members.get(&id) {
             Some(_) => self.apply_claim(body, signed, origin, now),
             None if self.members.len() >= MEMBERS_MAX => {
@@ -252,21 +271,17 @@ impl Protocol {
     fn admit(&mut self, body: ClaimBody, signed: SignedClaim, origin: ClaimOrigin, now: Now) {
         let id = body.node_id.clone();
         self.members.readmit(&id);
-        let left = body.left;
+        let gone = origin.gone_as(&body);
         let mut member = Member::new(body, signed, self.members.place_of(&id), now.time, now.wall_ms);
         member.cause = "first seen".into();
-        let gone = match origin {
-            ClaimOrigin::Row(_, age) if left => Some((NodeStatus::Left, age)),
-            _ if left => Some((NodeStatus::Left, Duration::ZERO)),
-            ClaimOrigin::Row(RowStatus::Dead, age) => Some((NodeStatus::Dead, age)),
-            ClaimOrigin::Row(RowStatus::Closed, age) => Some((NodeStatus::Left, age)),
-            _ => None,
-        };
-        if let Some((status, age)) = gone {
+        if let Some(status) = gone {
             // No event, but the member can be queried and greeted.
-            member.set_status(status, "already gone when first seen", now.time - age);
+            member.set_status(status, "already gone when first seen", now.time - origin.age());
             self.members.insert(member, now.time);
-            return;
+            return self.plan_absent_calls(now);
+        }
+        if let ClaimOrigin::Row(RowStatus::Suspect, age) = origin {
+            member.suspected_since = Some(now.time - age);
         }
         // Registers that arrived before the claim become visible.
         self.with_visibility(&id, |core| core.members.insert(member, now.time));
@@ -334,18 +349,22 @@ impl Protocol {
         self.with_visibility(&id, |core| {
             core.members.update(&id, now.time, |member| {
                 if member.status != status || restarted {
-                    member.since = now.time;
+                    member.since = match origin {
+                        ClaimOrigin::Row(_, age) if left => now.time - age,
+                        _ if left && !restarted && !member.is_live() => member.since,
+                        _ => now.time,
+                    };
                     member.cause = cause.into();
                 }
                 if kind == Some(EventKind::NodeJoin) || restarted {
                     member.joined_ms = now.wall_ms;
                 }
                 member.status = status;
-                member.suspicion = None;
+                (member.suspicion, member.suspected_since) = (None, None);
                 member.body = body;
                 member.signed = signed;
                 if restarted || moved {
-                    member.failed_dials = 0;
+                    (member.failed_dials, member.refuses) = (0, false);
                 }
             });
         });
@@ -448,68 +467,5 @@ impl Protocol {
         let data = EventData::Reason(reason.into());
         self.event_data(EventKind::NodeConflict, Some(node.clone()), data, now);
         true
-    }
-
-    /// Applies a `Forget` and returns whether the member was removed.
-    pub(in crate::proto) fn forget_member(&mut self, forget: &Forget, now: Now) -> bool {
-        if forget.node_id == self.me {
-            return false; // also while it leaves
-        }
-        let Some(member) = self.members.get(&forget.node_id) else { return false };
-        let known = (member.body.epoch, member.body.incarnation);
-        if !self.is_forgettable(&forget.node_id) || known > (forget.epoch, forget.incarnation) {
-            return false;
-        }
-        if member.is_live() {
-            // Subscribers have counted it as live until now.
-            self.event(EventKind::NodeDead, &forget.node_id, "it was forgotten", now);
-        }
-        self.clear_suspicion(&forget.node_id);
-        self.remove_member(&forget.node_id, now);
-        self.end_isolation(now);
-        true
-    }
-
-    /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared dead.
-    fn is_forgettable(&self, id: &NodeId) -> bool {
-        self.members.get(id).is_some_and(|member| match member.status {
-            NodeStatus::Dead | NodeStatus::Left => true,
-            NodeStatus::Suspect => self.is_lost(id),
-            NodeStatus::Alive => false,
-        })
-    }
-
-    /// Removes a member and remembers its last incarnation, so that old claims cannot bring it back.
-    pub(in crate::proto) fn remove_member(&mut self, id: &NodeId, now: Now) {
-        let mut removed = None;
-        self.with_visibility(id, |core| removed = core.members.remove(id, now.time));
-        if let Some(member) = removed {
-            self.members.remember_forgotten(&member.body, now.time);
-            self.timers.clear(&Timer::Dial(id.clone()));
-            if member.linked {
-                // A new handshake readmits it.
-                self.swim.dials.note_unlinked();
-                let (peer, code) = (id.clone(), CloseCode::UNSPECIFIED);
-                self.outputs.push_back(Output::Close { peer, code, reason: "this node has forgotten you" });
-            }
-        }
-    }
-
-    pub(crate) fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
-        let status = self.members.get(node).map(|member| member.status);
-        if *node == self.me || !self.is_forgettable(node) {
-            let status = status.map_or("unknown", NodeStatus::as_str).into();
-            return Err(Error::NotForgettable { node_id: node.clone(), status });
-        }
-        if let Some(member) = self.members.get(node) {
-            let forget = Forget {
-                node_id: node.clone(),
-                epoch: member.body.epoch,
-                incarnation: member.body.incarnation,
-            };
-            self.forget_member(&forget, now);
-            self.spread_part(kind::FORGET, &forget, false, now);
-        }
-        Ok(())
     }
 }

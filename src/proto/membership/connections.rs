@@ -60,9 +60,12 @@ pub(super) struct Dials {
 }
 
 impl Dials {
-    /// A connected member was removed from the table.
-    pub(super) fn note_unlinked(&mut self) {
-        self.links -= 1;
+    /// Drops a member that was removed from the table.
+    pub(super) fn forget(&mut self, member: &Member) {
+        let id = &member.body.node_id;
+        self.links -= usize::from(member.linked);
+        self.due.retain(|due| due != id);
+        self.entrance.take_if(|entrance| entrance == id);
     }
 }
 
@@ -175,7 +178,7 @@ impl Protocol {
         self.swim.dials.links += usize::from(!linked);
         self.members.note(peer, |member| {
             member.linked = true;
-            (member.failed_dials, member.missed) = (0, false);
+            (member.failed_dials, member.missed, member.refuses) = (0, false, false);
             member.seen_at = None; // the peer reports it again
             member.speaks = introduction.versions.1;
             member.rtt = Some(member.rtt.unwrap_or(Rtt::sampled(None, rtt)));
@@ -280,7 +283,10 @@ impl Protocol {
         self.clear_suspicion(id);
         self.forget_probes_of(id);
         self.with_visibility(id, |core| {
-            core.members.update(id, now.time, |member| member.set_status(NodeStatus::Left, cause, now.time));
+            core.members.update(id, now.time, |member| {
+                let since = if member.is_live() { now.time } else { member.since };
+                member.set_status(NodeStatus::Left, cause, since);
+            });
         });
         self.event(EventKind::NodeLeave, id, cause, now);
         self.await_return(id, now);
@@ -371,7 +377,7 @@ impl Protocol {
         self.dial_next(now);
     }
 
-    fn end_dial(&mut self, id: &NodeId, now: Now) {
+    pub(super) fn end_dial(&mut self, id: &NodeId, now: Now) {
         if self.swim.dials.running.remove(id).is_some() {
             self.dial_next(now);
         }

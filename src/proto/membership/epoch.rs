@@ -1,4 +1,5 @@
 //! Raises this node's epoch when the current one turns out to be in use, and limits how often peers can cause that.
+//! Lowers it only if it came from a wrong clock.
 
 use std::time::Duration;
 
@@ -106,6 +107,21 @@ impl Protocol {
         if epoch <= self.members.me().body.epoch {
             return; // its dots are used
         }
+        self.switch_epoch(epoch, now);
+    }
+
+    /// Abandons an epoch so far ahead of the clock that every peer refuses it. A connected peer has accepted the epoch,
+    /// so then the clock is wrong at present, and was right at the start.
+    pub(super) fn correct_epoch(&mut self, now: Now) {
+        let is_ahead = self.members.me().body.epoch > now.wall_ms.saturating_add(AHEAD_MAX_MS);
+        if is_ahead && !self.is_leaving() && !self.members.others().any(|(_, member)| member.linked) {
+            self.gossip.forget(&self.me);
+            self.switch_epoch(now.wall_ms, now);
+            self.ask_refusing_seeds(now);
+        }
+    }
+
+    fn switch_epoch(&mut self, epoch: u64, now: Now) {
         self.counters.epochs_begun += 1;
         self.with_visibility(&self.me.clone(), |core| {
             core.store.new_epoch(epoch, now);

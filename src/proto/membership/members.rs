@@ -49,6 +49,10 @@ pub(crate) struct Member {
     pub(crate) suspicion: Option<Suspicion>,
     /// Dials that failed in a row.
     pub(crate) failed_dials: u32,
+    /// The last dial was refused for a lasting reason, so the member is not called.
+    pub(crate) refuses: bool,
+    /// Since when peers have suspected a member that this node has never heard.
+    pub(crate) suspected_since: Option<Time>,
     /// The last probe succeeded only indirectly.
     pub(crate) missed: bool,
     /// The member's newest wire version; 0 before the first handshake.
@@ -109,6 +113,8 @@ impl Member {
             place,
             suspicion: None,
             failed_dials: 0,
+            refuses: false,
+            suspected_since: None,
             missed: false,
             speaks: 0,
             doubted: false,
@@ -138,6 +144,11 @@ impl Member {
 
     pub(crate) fn is_heard_within(&self, span: Duration, now: Time) -> bool {
         self.heard.is_some_and(|heard| now.since(heard) < span)
+    }
+
+    /// Whether the last probe got no answer, and nothing has arrived since.
+    pub(crate) fn is_unanswering(&self) -> bool {
+        matches!(self.probed, Some((ProbeOutcome::Void | ProbeOutcome::Failed, ms)) if self.heard_ms < ms)
     }
 
     pub(crate) fn info(&self) -> NodeInfo {
@@ -243,6 +254,8 @@ pub(crate) struct Members {
     forgotten: BTreeMap<NodeId, Forgotten>,
     /// Certificate chains by their hash.
     chains: Arc<BTreeMap<u64, Bytes>>,
+    /// A member was removed since the last sweep, so its chain may be unused.
+    has_shrunk: bool,
     /// The other live members in ring order, built on first use.
     ring: Option<Vec<RingPlace>>,
     /// When the table last changed.
@@ -260,6 +273,7 @@ impl Members {
             live: 0,
             forgotten: BTreeMap::new(),
             chains: Arc::default(),
+            has_shrunk: false,
             ring: None,
             changed: Time::ZERO,
             revision: 0,
@@ -360,6 +374,7 @@ impl Members {
     pub(crate) fn remove(&mut self, id: &NodeId, now: Time) -> Option<Member> {
         debug_assert_ne!(*id, self.me);
         let member = Arc::unwrap_or_clone(self.table.remove(id)?);
+        self.has_shrunk = true;
         self.discount(id, &member);
         self.changed = now;
         self.touch();
@@ -435,12 +450,15 @@ impl Members {
     }
 
     pub(crate) fn keep_chain(&mut self, hash: u64, chain: Bytes) {
-        let chains = Arc::make_mut(&mut self.chains);
-        chains.insert(hash, chain);
-        if chains.len() > 2 * self.table.len() + 64 {
-            let used: BTreeSet<_> = self.table.values().map(|member| member.signed.chain_hash).collect();
-            chains.retain(|kept, _| used.contains(kept) || *kept == hash);
+        if self.chains.len() >= 2 * self.table.len() + 64 {
+            self.drop_unused_chains();
         }
+        Arc::make_mut(&mut self.chains).insert(hash, chain);
+    }
+
+    fn drop_unused_chains(&mut self) {
+        let used: BTreeSet<_> = self.table.values().map(|member| member.signed.chain_hash).collect();
+        Arc::make_mut(&mut self.chains).retain(|kept, _| used.contains(kept));
     }
 
     /// Replaces the table with the rows of a whole cluster, including this node's.
@@ -489,6 +507,9 @@ impl Members {
 
     pub(crate) fn sweep_forgotten(&mut self, age: Duration, now: Time) {
         self.forgotten.retain(|_, forgotten| now.since(forgotten.since) < age);
+        if std::mem::take(&mut self.has_shrunk) {
+            self.drop_unused_chains();
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! SWIM membership and failure detection, with the Lifeguard extensions.
 //!
 //! - The table: `members`, changed by signed `claims` and unsigned `accusations`, within a `rate_limit` per sender.
+//!   `forgetting` removes from it.
 //! - Detection, in order: `schedule`, `probe`, `probe/indirect_ping`, `suspicion`, `last_check`. `awareness` stretches
 //!   their timeouts; `zones` and `isolation` distinguish partitions from deaths.
 //! - This node: `own_claim`, `refutation`, `epoch`, `leave`.
@@ -13,6 +14,7 @@ mod awareness;
 pub(super) mod claims;
 pub(super) mod connections;
 mod epoch;
+mod forgetting;
 mod isolation;
 mod last_check;
 mod leave;

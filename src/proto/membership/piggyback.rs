@@ -18,6 +18,12 @@ const UPDATE_LEN_MAX: usize = 1_000;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Piggyback(BTreeMap<NodeId, (Bytes, u32)>);
 
+impl Piggyback {
+    pub(super) fn forget(&mut self, member: &NodeId) {
+        self.0.remove(member);
+    }
+}
+
 impl Protocol {
     /// Queues an update, replacing any earlier one about the same member.
     pub(in crate::proto) fn piggyback<T: serde::Serialize>(&mut self, about: &NodeId, kind: u8, body: &T) {

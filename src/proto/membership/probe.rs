@@ -88,6 +88,7 @@ impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self, now: Now) {
         let period = self.config.ping_interval * self.swim.awareness.factor();
         self.timers.set(Timer::Period, now.time + period);
+        self.correct_epoch(now);
         self.raise_deferred_epoch(now);
         let targets = [self.next_target(now), self.next_remote_target(self.period(now))];
         for target in targets.into_iter().flatten() {

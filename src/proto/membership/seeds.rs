@@ -127,6 +127,14 @@ impl Protocol {
         self.timers.set(Timer::Seed(number), now.time + next);
     }
 
+    /// Ends the back-off of the seeds that refused this node.
+    pub(super) fn ask_refusing_seeds(&mut self, now: Now) {
+        for (number, seed) in self.swim.seeds.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
+            seed.refusals = 0;
+            self.timers.set(Timer::Seed(*number), now.time);
+        }
+    }
+
     /// Contacts the seeds that led to a missing member, since they will lead to its replacement.
     pub(super) fn ask_seeds_of(&mut self, id: &NodeId, now: Now) {
         let of_it = |seed: &Seed| seed.answer == Some(Answer::Member(id.clone()));

@@ -135,11 +135,16 @@ impl Protocol {
     /// Marks a zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
     pub(super) fn lose_zone_of(&mut self, id: &NodeId, now: Now) {
         let Some(zone) = self.members.get(id).map(|member| member.body.zone.clone()) else { return };
-        self.swim.lost.0.insert(zone.clone(), (now.time, now.wall_ms));
         self.counters.zones_lost += 1;
         let nodes = self.members.ids_where(|member| member.body.zone == zone && member.is_live());
+        // A zone that was lost before this node started gets only the rest of its time.
+        let silent =
+            |member: &Member| member.suspected_since.filter(|_| member.heard.is_none()).unwrap_or(now.time);
+        let since = nodes.iter().filter_map(|id| self.members.get(id)).map(silent).max().unwrap_or(now.time);
+        self.swim.lost.0.insert(zone.clone(), (since, now.wall_ms));
         for id in &nodes {
             self.suspect_for_zone(id, now);
+            self.members.note(id, |member| member.since = member.since.min(since));
         }
         self.zone_event(EventKind::ZoneUnreachable, zone, nodes.len(), now);
         let (live, lost) = (self.members.live(), self.live_in_lost_zones());
@@ -159,7 +164,7 @@ impl Protocol {
             self.event(EventKind::NodeSuspect, id, cause, now);
         }
         self.clear_suspicion(id);
-        self.timers.set(Timer::Suspicion(id.clone()), until);
+        self.timers.set(Timer::Suspicion(id.clone()), until.max(now.time));
     }
 
     /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life there.

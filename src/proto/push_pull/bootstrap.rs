@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    EventData, EventKind, NodeId,
+    EventData, EventKind, NodeId, NodeStatus,
     proto::{
         Now, Output, Protocol, Time,
         membership::{members::Member, rejoin::CALLED_FOR},
@@ -27,6 +27,10 @@ const NEWCOMERS_MAX: Duration = Duration::from_secs(10);
 const ABSENT: Duration = Duration::from_secs(5);
 /// Exchanges with this many unsynced peers suffice; in a larger cluster state has spread through them.
 const FOUNDERS: usize = 8;
+/// With up to this many peers, a node exchanges with each before it is synced.
+const ASKS_ALL: usize = 8;
+/// Caps the wait for those further exchanges: a member may have crashed unnoticed.
+const REST_MAX: Duration = Duration::from_millis(500);
 /// The interval between checks while unsynced.
 const LOOK: Duration = Duration::from_millis(250);
 
@@ -39,6 +43,8 @@ pub(crate) struct Bootstrap {
     synced: Option<usize>,
     /// Peers that completed an exchange, and whether each was synced.
     exchanged: BTreeMap<NodeId, bool>,
+    /// When enough synced peers had completed an exchange.
+    covered_at: Option<Time>,
     /// A synced peer has sent its members.
     is_introduced: bool,
 }
@@ -57,8 +63,9 @@ impl Bootstrap {
         self.is_introduced = true;
     }
 
-    pub(super) fn note_exchange(&mut self, peer: NodeId, was_synced: bool) {
-        self.exchanged.insert(peer, was_synced);
+    /// Notes a completed exchange, and returns whether it was more than a repetition.
+    pub(super) fn note_exchange(&mut self, peer: NodeId, was_synced: bool) -> bool {
+        self.exchanged.insert(peer, was_synced) != Some(was_synced)
     }
 
     /// The synced peers that completed an exchange.
@@ -100,14 +107,23 @@ impl Protocol {
         if self.bootstrap.is_synced() || self.is_leaving() {
             return;
         }
-        let peers = self
-            .peers_that_cover()
-            .or_else(|| self.is_founder(now).then_some(self.bootstrap.exchanged.len()));
-        let Some(peers) = peers else { return };
+        let is_any_unasked = self.ask_remaining_peers(now);
+        let peers = match self.peers_that_cover() {
+            Some(peers) => {
+                let covered_at = *self.bootstrap.covered_at.get_or_insert(now.time);
+                if is_any_unasked && now.time.since(covered_at) < REST_MAX {
+                    return;
+                }
+                peers
+            }
+            None if self.is_founder(now) => self.bootstrap.exchanged.len(),
+            None => return,
+        };
         self.bootstrap.synced = Some(peers);
         self.timers.clear(&Timer::Bootstrap);
         let exchanged: BTreeSet<_> =
             self.exchange_partners().chain(self.bootstrap.exchanged.keys()).cloned().collect();
+        self.bootstrap.exchanged.clear();
         for peer in exchanged {
             self.send_part(&peer, kind::SYNCED, &SyncStatus { synced: true });
         }
@@ -116,6 +132,21 @@ impl Protocol {
         let next = self.regular_interval(now);
         let jitter = self.jitter(next);
         self.timers.set(Timer::PushPull, now.time + jitter);
+    }
+
+    /// Starts the missing exchanges of a small cluster, and returns whether there are any. Two synced peers may both
+    /// lack the records that a third member wrote before it rejoined, since no relay carried those.
+    fn ask_remaining_peers(&mut self, now: Now) -> bool {
+        if self.members.live() > ASKS_ALL + 1 || self.bootstrap.covered().is_empty() {
+            return false;
+        }
+        let mut remaining =
+            self.members.ids_where(|member| member.status == NodeStatus::Alive && member.failed_dials == 0);
+        remaining.retain(|id| !self.bootstrap.has_exchanged(id));
+        for id in &remaining {
+            if self.members.is_linked(id) { self.begin_exchange(id, now) } else { self.dial(id) }
+        }
+        !remaining.is_empty()
     }
 
     pub(in crate::proto) fn on_synced(&mut self, from: &NodeId, SyncStatus { synced }: SyncStatus) {
@@ -135,7 +166,7 @@ impl Protocol {
         let exchanged = &self.bootstrap.exchanged;
         let peers = exchanged.values().filter(|was_synced| **was_synced).count();
         let others = self.members.others().filter(|(_, member)| member.is_live() && !member.unsynced).count();
-        (peers >= PEERS.min(others).max(1)).then_some(peers)
+        (peers >= PEERS.min(others).max(1)).then_some(peers.min(PEERS))
     }
 
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or is expected.

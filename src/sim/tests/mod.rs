@@ -1,5 +1,6 @@
 //! Tests of whole clusters in the simulator, most over several sim seeds.
 
+mod ages;
 mod byzantine;
 mod checkers;
 mod dials;

@@ -30,6 +30,52 @@ fn a_restarted_nodes_first_write_reaches_a_small_cluster_at_once() {
 }
 
 #[test]
+fn a_synced_node_has_the_records_that_only_a_third_peer_has() {
+    seeds(0..8, |world| {
+        let nodes = settled(world, 6);
+        world.crash(&nodes[5]);
+        world.partition(&[&nodes[..4], &nodes[4..5]]);
+        world.broadcast(&nodes[4], &StateType::DRAIN, "b1", "on");
+        world.run(ms(100));
+        world.restart(&nodes[5]);
+        world.run_until(secs(1), |world| world.is_in_sync(&nodes[5]));
+        assert_eq!(world.text(&nodes[5], &StateType::DRAIN, "b1").as_deref(), Some("on"));
+    });
+}
+
+#[test]
+fn nodes_that_were_down_for_long_and_know_only_each_other_are_back_within_a_second() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 4);
+        world.is_rollout = true;
+        world.broadcast(&nodes[2], &StateType::DRAIN, "b1", "on");
+        world.leave(&nodes[0]);
+        world.leave(&nodes[1]);
+        // The processes that saw them go do not stay either.
+        for other in &nodes[2..] {
+            world.run(secs(70));
+            world.restart(other);
+        }
+        world.run(secs(10));
+        world.restart_with(&nodes[0], vec![world.address_of(&nodes[1])]);
+        world.restart_with(&nodes[1], vec![world.address_of(&nodes[0])]);
+        world.run_until(ms(1_200), |world| {
+            nodes.iter().all(|id| world.is_met_by_all(id) && world.is_in_sync(id))
+        });
+        assert!(world.all_read(&StateType::DRAIN, "b1", Some("on")));
+    });
+}
+
+#[test]
+fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
+    let mut world = World::new(0);
+    let nodes = world.start(5);
+    world.run(secs(1));
+    let begun: u64 = nodes.iter().map(|id| world.process(id).core.counters().exchanges_begun).sum();
+    assert!(begun < 100, "{begun}");
+}
+
+#[test]
 fn a_premature_synced_is_found() {
     let peer = crate::NodeId::new("n00").unwrap();
     let records = |keys: &[(&str, u64)]| -> BTreeMap<String, u64> {

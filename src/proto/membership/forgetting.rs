@@ -1,0 +1,110 @@
+//! Removes members that are gone: after `dead_node_reclaim`, on request, or to make room. A member's age is the
+//! cluster's and not this node's, or nodes that restart daily would never forget anybody.
+
+use std::time::Duration;
+
+use super::members::MEMBERS_MAX;
+use crate::{
+    Error, EventKind, NodeId, NodeStatus,
+    proto::{Now, Output, Protocol, timers::Timer},
+    wire::{
+        CloseCode,
+        message::{Forget, MemberRow, RowStatus, kind},
+    },
+};
+
+impl Protocol {
+    /// Takes a peer's ages where they are greater, but not from before this node last heard the member.
+    pub(in crate::proto) fn adopt_ages<'a>(&mut self, rows: impl Iterator<Item = &'a MemberRow>, now: Now) {
+        for row in rows.filter(|row| !matches!(row.standing, RowStatus::Alive | RowStatus::Suspect)) {
+            let Some(member) = self.members.get(&row.node_id) else { continue };
+            let is_same = (member.body.epoch, member.body.incarnation) == (row.epoch, row.incarnation);
+            let reported = now.time - Duration::from_millis(row.since_ms);
+            let since = member.heard.map_or(reported, |heard| heard.max(reported));
+            if is_same && !member.is_live() && since < member.since {
+                self.members.note(&row.node_id, |member| member.since = since);
+            }
+        }
+    }
+
+    /// Removes the member that has been gone longest from a full table.
+    pub(super) fn make_room(&mut self, now: Now) {
+        if self.members.len() < MEMBERS_MAX {
+            return;
+        }
+        let gone = self.members.others().filter(|(_, member)| !member.is_live());
+        if let Some(id) = gone.min_by_key(|(_, member)| member.since).map(|(id, _)| id.clone()) {
+            self.remove_member(&id, now);
+        }
+    }
+
+    /// Applies a `Forget` and returns whether the member was removed.
+    pub(in crate::proto) fn forget_member(&mut self, forget: &Forget, now: Now) -> bool {
+        if forget.node_id == self.me {
+            return false; // also while it leaves
+        }
+        let Some(member) = self.members.get(&forget.node_id) else { return false };
+        let known = (member.body.epoch, member.body.incarnation);
+        if !self.is_forgettable(&forget.node_id) || known > (forget.epoch, forget.incarnation) {
+            return false;
+        }
+        if member.is_live() {
+            // Subscribers have counted it as live until now.
+            self.event(EventKind::NodeDead, &forget.node_id, "it was forgotten", now);
+        }
+        self.clear_suspicion(&forget.node_id);
+        self.remove_member(&forget.node_id, now);
+        self.end_isolation(now);
+        true
+    }
+
+    /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared dead.
+    fn is_forgettable(&self, id: &NodeId) -> bool {
+        self.members.get(id).is_some_and(|member| match member.status {
+            NodeStatus::Dead | NodeStatus::Left => true,
+            NodeStatus::Suspect => self.is_lost(id),
+            NodeStatus::Alive => false,
+        })
+    }
+
+    /// Removes a member and remembers its last incarnation, so that old claims cannot bring it back.
+    pub(in crate::proto) fn remove_member(&mut self, id: &NodeId, now: Now) {
+        let mut removed = None;
+        self.with_visibility(id, |core| removed = core.members.remove(id, now.time));
+        if let Some(member) = removed {
+            self.members.remember_forgotten(&member.body, now.time);
+            self.timers.clear(&Timer::Dial(id.clone()));
+            self.timers.clear(&Timer::Call(id.clone()));
+            self.forget_probes_of(id);
+            self.swim.piggyback.forget(id);
+            self.swim.dials.forget(&member);
+            self.end_dial(id, now);
+            self.spreader.forget(id);
+            self.gossip.forget(id);
+            self.outputs.push_back(Output::Forgotten(id.clone()));
+            if member.linked {
+                // A new handshake readmits it.
+                let (peer, code) = (id.clone(), CloseCode::UNSPECIFIED);
+                self.outputs.push_back(Output::Close { peer, code, reason: "this node has forgotten you" });
+            }
+        }
+    }
+
+    pub(crate) fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
+        let status = self.members.get(node).map(|member| member.status);
+        if *node == self.me || !self.is_forgettable(node) {
+            let status = status.map_or("unknown", NodeStatus::as_str).into();
+            return Err(Error::NotForgettable { node_id: node.clone(), status });
+        }
+        if let Some(member) = self.members.get(node) {
+            let forget = Forget {
+                node_id: node.clone(),
+                epoch: member.body.epoch,
+                incarnation: member.body.incarnation,
+            };
+            self.forget_member(&forget, now);
+            self.spread_part(kind::FORGET, &forget, false, now);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,145 @@
+//! The ages of members that are gone, what they cost meanwhile, and what remains of them.
+
+use std::time::Duration;
+
+use super::membership::{a_knowing_b, claim, run, status, tell};
+use crate::{
+    ClusterView, NodeStatus,
+    proto::{
+        Output, Protocol,
+        membership::members::MEMBERS_MAX,
+        testing::{fixtures::signed, support::*},
+    },
+    wire::{
+        CloseCode, StreamEvent, StreamId,
+        message::{ClaimBody, ExchangeOpen, MemberRow, RowStatus, SignedClaim, Wants, kind},
+    },
+};
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn a_with_c() -> Protocol {
+    let mut a = core("a");
+    connect(&mut a, &mut core("c"), at(0));
+    a
+}
+
+fn leave_of_b() -> SignedClaim {
+    claim(|body| (body.left, body.incarnation) = (true, 1), "b")
+}
+
+/// Has `c` report in a push-pull that `b` went 23 hours ago.
+fn report(a: &mut Protocol, standing: RowStatus) {
+    let has_left = standing == RowStatus::Left;
+    let (incarnation, since_ms) = (u64::from(has_left), 23 * HOUR_MS);
+    let row = MemberRow { node_id: id("b"), epoch: WALL_MS, incarnation, claim: 0, standing, since_ms };
+    let open = ExchangeOpen { clock: 0, members: 1, types: Vec::new(), disabled: Vec::new() };
+    let wants = Wants { members: Some(vec![row]), last: true, ..Wants::default() };
+    let claim = if has_left { leave_of_b() } else { claim(|_| (), "b") };
+    a.handle_stream(&id("c"), StreamId(2), StreamEvent::Opened, at(10));
+    for frame in [message(kind::OPEN, &open), message(kind::WANTS, &wants), message(kind::CLAIM, &claim)] {
+        a.handle_stream(&id("c"), StreamId(2), StreamEvent::Frame(frame), at(10));
+    }
+    a.handle_stream(&id("c"), StreamId(2), StreamEvent::Lost, at(10));
+}
+
+#[track_caller]
+fn assert_forgotten_after_an_hour(mut a: Protocol) {
+    a.sweep(at(HOUR_MS - 1_000));
+    assert!(matches!(status(&a), Some(NodeStatus::Dead | NodeStatus::Left)));
+    a.sweep(at(HOUR_MS + 1_000));
+    assert_eq!(status(&a), None);
+}
+
+#[test]
+fn a_newcomer_keeps_a_gone_member_only_for_the_rest_of_its_time() {
+    for standing in [RowStatus::Dead, RowStatus::Left, RowStatus::Closed] {
+        let mut a = a_with_c();
+        report(&mut a, standing);
+        assert_forgotten_after_an_hour(a);
+    }
+}
+
+#[test]
+fn a_leave_that_is_learnt_late_keeps_its_age() {
+    let mut a = a_knowing_b(0);
+    report(&mut a, RowStatus::Left);
+    assert_forgotten_after_an_hour(a);
+
+    let mut a = a_with_c();
+    tell(&mut a, &leave_of_b(), 0);
+    report(&mut a, RowStatus::Left);
+    assert_forgotten_after_an_hour(a);
+}
+
+#[test]
+fn a_death_that_turns_out_to_be_a_leave_keeps_its_age() {
+    let mut a = a_with_c();
+    report(&mut a, RowStatus::Dead);
+    let mut closed = a.clone();
+    tell(&mut a, &leave_of_b(), 20);
+    assert_forgotten_after_an_hour(a);
+    report(&mut closed, RowStatus::Closed);
+    assert_forgotten_after_an_hour(closed);
+}
+
+#[test]
+fn a_member_is_not_older_than_its_last_message() {
+    let mut a = a_with_c();
+    connect(&mut a, &mut core("b"), at(0));
+    tell(&mut a, &leave_of_b(), 5);
+    report(&mut a, RowStatus::Left);
+    assert!(a.explain(&id("b")).unwrap().since < Duration::from_secs(1));
+}
+
+#[test]
+fn a_full_table_gives_the_place_of_the_longest_gone_to_a_live_newcomer() {
+    let mut a = a_with_c();
+    report(&mut a, RowStatus::Dead);
+    let mut pod = a.members.get(&id("b")).unwrap().clone();
+    pod.since = at(0).time;
+    for number in a.members.len()..MEMBERS_MAX {
+        pod.body.node_id = id(&format!("pod-{number}"));
+        a.members.insert(pod.clone(), at(10).time);
+    }
+    tell(&mut a, &signed(&ClaimBody { node_id: id("left"), left: true, ..pod.body }), 20);
+    assert_eq!((a.node(&id("left")), status(&a)), (None, Some(NodeStatus::Dead)));
+    connect(&mut a, &mut core("new"), at(20));
+    assert!(a.members.is_live(&id("new")));
+    assert_eq!((a.members.len(), status(&a)), (MEMBERS_MAX, None));
+}
+
+#[test]
+fn calls_to_absent_members_are_bounded_and_end_at_a_refusal() {
+    let mut a = a_with_c();
+    for number in 0..50 {
+        let (node_id, address) = (id(&format!("pod-{number}")), ([10, 1, 0, number], 1).into());
+        let body = ClaimBody { node_id, address, left: true, ..a.members.me().body.clone() };
+        tell(&mut a, &signed(&body), number.into());
+    }
+    a.handle_dial_failed(&id("pod-49"), Some(CloseCode::IDENTITY_MISMATCH), at(49));
+    let called = |output| match output {
+        Output::Call { to, .. } => to.as_str().strip_prefix("pod-")?.parse::<u8>().ok(),
+        _ => None,
+    };
+    let called: Vec<_> = run(&mut a, 10_000).into_iter().filter_map(called).collect();
+    assert!(called.len() == 40 && called.iter().all(|pod| (41..49).contains(pod)), "{called:?}");
+}
+
+#[test]
+fn the_last_node_keeps_nothing_of_forgotten_members() {
+    let mut a = core_with("a", |config| config.dead_node_reclaim = Duration::from_secs(100));
+    a.bootstrap.assume_synced();
+    for name in ["pod-1", "pod-2"] {
+        let mut pod = core(name);
+        connect(&mut a, &mut pod, at(0));
+        super::repair::put(&mut pod, 1, 0);
+        wire(&mut a, &mut pod, &[]).run(0, 1);
+    }
+    run(&mut a, 90_000);
+    assert!(matches!(a.view(), ClusterView::Isolated(_)));
+    assert!(run(&mut a, 500_000).contains(&Output::Forgotten(id("pod-1"))));
+    assert_eq!(a.view(), ClusterView::Connected);
+    let kept = format!("{:?}", (&a.members, &a.swim, &a.spreader, &a.gossip, &a.bootstrap, &a.timers));
+    assert!(!kept.contains("pod-"), "{kept}");
+}
