@@ -350,8 +350,8 @@ impl Driver {
         })?;
         // An epoch far in the future came from a wrong clock, and peers would refuse it.
         let now = proto::time::wall_ms(clock::wall_now());
-        let remembered = if remembered > now.saturating_add(proto::AHEAD_MAX_MS) { 0 } else { remembered };
-        let last = settings.last_epoch.max(remembered);
+        let is_usable = |epoch: &u64| *epoch <= now.saturating_add(proto::AHEAD_MAX_MS);
+        let last = [settings.last_epoch, remembered].into_iter().filter(is_usable).max().unwrap_or(0);
         let epoch = now.max(last.saturating_add(1));
         settings.last_epoch = epoch;
         Ok((identity, epoch))

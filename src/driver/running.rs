@@ -417,6 +417,7 @@ impl Running {
             Output::Change(change) => driver.publish_change(&change),
             Output::Stored(change, epoch) => driver.watchers.publish_stored(&change, epoch),
             Output::NodeFailed(node) => driver.providers.node_failed(&node),
+            Output::Forgotten(node) => lines.push(move || drop(lock(&self.history).remove(&node))),
             Output::AskProviders => driver.providers.ask(),
             Output::Confirmed { ticket, holders } => {
                 if let Some(waiting) = core.tickets.remove(&ticket) {

@@ -131,6 +131,8 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
     let next = |remembered| node.driver().begin_epoch(remembered).unwrap().1;
     assert!(next(now + 48 * 3_600_000) < now + 60_000);
     assert_eq!(next(now + 3_600_000), now + 3_600_001);
+    crate::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
+    assert!(next(0) < now + 60_000, "an earlier run of this handle had a wrong clock");
 }
 
 #[tokio::test(start_paused = true)]

@@ -198,6 +198,7 @@ impl CheckedCore {
             | Output::List { .. }
             | Output::SeenAt { .. }
             | Output::AskSeed { .. }
+            | Output::Forgotten(_)
             | Output::Probed { .. } => {}
         }
     }

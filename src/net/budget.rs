@@ -151,12 +151,17 @@ impl Budgets {
 pub(crate) struct PeerBudgets(BTreeMap<NodeId, Arc<Mutex<Budgets>>>);
 
 impl PeerBudgets {
+    /// Forgets the full budgets of peers without a connection.
+    pub(crate) fn sweep(&mut self, now: Instant) {
+        self.0.retain(|_, budgets| Arc::strong_count(budgets) > 1 || !lock(budgets).are_full(now));
+    }
+
     pub(crate) fn budgets(&mut self, peer: &NodeId, now: Instant) -> Arc<Mutex<Budgets>> {
         if let Some(budgets) = self.0.get(peer) {
             return Arc::clone(budgets);
         }
         if self.0.len() >= PEERS_MAX {
-            self.0.retain(|_, budgets| Arc::strong_count(budgets) > 1 || !lock(budgets).are_full(now));
+            self.sweep(now);
         }
         let budgets = Arc::new(Mutex::new(Budgets::new(now)));
         if self.0.len() < PEERS_MAX {
@@ -171,10 +176,14 @@ impl PeerBudgets {
 pub(crate) struct Penalties(BTreeMap<NodeId, (u32, Instant)>);
 
 impl Penalties {
+    /// Forgets peers that have behaved for the length of the longest ban.
+    pub(crate) fn sweep(&mut self, now: Instant) {
+        self.0.retain(|_, (_, until)| now < *until + limits::PENALTY.1);
+    }
+
     pub(crate) fn ban(&mut self, peer: &NodeId, now: Instant) {
         let (shortest, longest) = limits::PENALTY;
-        // Forget peers that have behaved for the length of the longest ban.
-        self.0.retain(|_, (_, until)| now < *until + longest);
+        self.sweep(now);
         if self.0.len() >= PENALTIES_MAX
             && let Some(first) = self.0.iter().min_by_key(|(_, (_, until))| *until).map(|(id, _)| id.clone())
         {
@@ -226,6 +235,11 @@ impl HandshakeGate {
         self.bucket(address, now).is_some_and(|bucket| bucket.take(now)) && self.all.take(now)
     }
 
+    /// Forgets addresses whose buckets are full.
+    pub(crate) fn sweep(&mut self, now: Instant) {
+        self.addresses.retain(|_, bucket| !bucket.is_full(now));
+    }
+
     /// `None` if too many addresses are tracked.
     fn bucket(&mut self, address: IpAddr, now: Instant) -> Option<&mut Bucket> {
         let (address, share) = match address.to_canonical() {
@@ -233,7 +247,7 @@ impl HandshakeGate {
             ip @ IpAddr::V4(_) => (ip, 1),
         };
         if self.addresses.len() >= ADDRESSES_MAX {
-            self.addresses.retain(|_, bucket| !bucket.is_full(now));
+            self.sweep(now);
         }
         if self.addresses.len() >= ADDRESSES_MAX && !self.addresses.contains_key(&address) {
             return None;

@@ -49,7 +49,7 @@ fn asked(stats: &ConnectionStats) -> u64 {
     (sent.datagram + sent.stream + sent.ping).saturating_sub(stats.path.sent_plpmtud_probes)
 }
 
-/// Closes silent connections, and extends the NAT entries of new ones.
+/// Closes silent connections, extends the NAT entries of new ones, and forgets the budgets of former peers.
 pub(super) async fn watch(shared: Arc<Shared>) {
     let mut last = clock::monotonic();
     loop {
@@ -58,6 +58,9 @@ pub(super) async fn watch(shared: Arc<Shared>) {
         // If this process was suspended, answers may be waiting unread.
         let has_stood = now.saturating_duration_since(last) > 2 * CHECK;
         last = now;
+        lock(&shared.peers).sweep(now);
+        lock(&shared.penalties).sweep(now);
+        lock(&shared.gate).sweep(now);
         let conns = lock(&shared.pool).all();
         for conn in conns {
             if conn.dialled && FLOW.contains(&now.saturating_duration_since(conn.since)) {

@@ -199,6 +199,7 @@ impl Protocol {
             Timer::Sign => self.retry_signing(now),
             Timer::Dial(id) => self.dial_planned(&id, now),
             Timer::Call(id) => self.call(&id, now),
+            Timer::CallAbsent => self.call_absent(now),
             Timer::Seed(number) => self.ask_seed(number, now),
             Timer::Bootstrap => self.poll_synced(now),
             Timer::Greet => self.greet(now),
@@ -229,6 +230,7 @@ impl Protocol {
     fn sweep(&mut self, now: Now) {
         self.timers.set(Timer::Sweep, now.time + self.sweep_interval());
         self.sweep_membership(now);
+        self.spreader.sweep(now.time);
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
         self.store.collect(now);

@@ -49,6 +49,8 @@ pub(crate) enum Output {
     Stored(StateChange, u64),
     /// Notify the providers that a node is dead.
     NodeFailed(NodeId),
+    /// A member was removed from the table: drop all that is kept about it.
+    Forgotten(NodeId),
     /// Poll the providers for records that were not broadcast, ahead of a push-pull.
     AskProviders,
     /// The result of a `broadcast_confirmed`.

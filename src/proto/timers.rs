@@ -29,6 +29,8 @@ pub(crate) enum Timer {
     Dial(NodeId),
     /// Dial a member that may have restarted.
     Call(NodeId),
+    /// Dial members that have been gone for long.
+    CallAbsent,
     /// Contact a seed again, or ping its member.
     Seed(u64),
     /// Check whether the initial sync is complete.

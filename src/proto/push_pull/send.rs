@@ -331,10 +331,10 @@ impl Protocol {
                     });
                 }
             }
-            let is_gone = |id| self.members.get(id).is_some_and(Member::is_gone_unsigned);
+            let is_gone = |id| self.members.get(id).is_some_and(|member| !member.is_live());
             let is_unasked = exchange.asked.is_none();
             if is_unasked && plan.claims.iter().any(is_gone) {
-                // Rows must precede claims, or the peer would take dead members for alive.
+                // Rows must precede claims, or the peer would take dead members for alive and old leaves for new.
                 self.send_rows(stream);
             }
             self.consider_rows(&peer, &rows, now);
@@ -394,6 +394,7 @@ impl Protocol {
 
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
     fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>, now: Now) {
+        self.adopt_ages(rows.values(), now);
         let (first, mut looks) = (self.rng.usize(..=rows.len()), 0);
         for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
             let Some(member) = self.members.get(id) else { continue };
@@ -580,15 +581,17 @@ impl Protocol {
             received: exchange.brought,
         });
         self.compare_soon(&exchange.peer, now);
-        if !self.bootstrap.is_synced() {
-            self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
-            self.check_synced(now);
+        if self.bootstrap.is_synced() {
+            return;
         }
+        let is_progress = self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
+        self.check_synced(now);
         if !self.bootstrap.is_synced() {
             // Try new peers at once, and the others later, when they may be synced.
             let is_new =
                 |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);
-            let wait = if self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
+            let wait =
+                if is_progress && self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
             self.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }

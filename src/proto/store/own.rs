@@ -158,10 +158,11 @@ impl Store {
         *seq
     }
 
-    /// Switches to a later epoch, and rewrites the current epoch's records under unused dots.
+    /// Switches to another epoch, and rewrites the current epoch's records under unused dots.
     pub(crate) fn new_epoch(&mut self, epoch: u64, now: Now) {
         let me = self.config.me.clone();
         let old = std::mem::replace(&mut self.config.epoch, epoch);
+        self.config.begun_ms = self.config.begun_ms.min(now.wall_ms);
         self.seqs.clear();
         self.outbox.clear();
         let types: Vec<_> = self.tables.keys().cloned().collect();
@@ -171,6 +172,13 @@ impl Store {
                 .at(&me, old, 0, u64::MAX)
                 .map(|held| (held.key().to_owned(), held.to_record()))
                 .collect();
+            // A later epoch would win over the rewritten records, and peers refuse its dots.
+            let mut page = (epoch < old).then_some(0);
+            while let Some(first) = page {
+                page = self
+                    .table(&state_type)
+                    .drop_page(first, super::PAGE, |source, of| (source, of) != (&me, old));
+            }
             for (key, mut record) in own {
                 if let Fate::Ended(kept) = &mut record.head.fate {
                     // Keep the tombstone long enough to spread under its new dot.

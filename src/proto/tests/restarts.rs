@@ -127,14 +127,16 @@ fn calls(core: &mut Protocol, member: &str, from: u64, to: u64) -> Vec<u64> {
 }
 
 #[test]
-fn a_member_that_left_is_called_at_once_and_every_second_for_a_minute() {
+fn a_member_that_left_is_called_at_once_and_every_second_until_it_is_forgotten() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
     run(&mut a, 1);
     a.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(10));
     let calls = calls(&mut a, "b", 10, 120_000);
-    assert!(calls[0] <= 100 && calls.windows(2).all(|two| two[1] - two[0] <= 1_010), "{calls:?}");
-    assert!((58..=62).contains(&calls.len()), "{calls:?}");
+    assert!(calls[0] <= 100 && calls.windows(2).all(|two| two[1] - two[0] <= 1_060), "{calls:?}");
+    assert!((118..=122).contains(&calls.len()), "{calls:?}");
+    a.forget(&id("b"), at(120_000)).unwrap();
+    assert_eq!(self::calls(&mut a, "b", 120_000, 125_000), [0; 0]);
 }
 
 #[test]
@@ -216,4 +218,26 @@ fn a_seeds_member_is_pinged_often_enough_to_find_a_restart_at_once() {
 fn the_first_node_reports_that_it_is_synced() {
     let mut a = looking("a", 0);
     assert_eq!(events(&run(&mut a, 4_000)), [(EventKind::Synced, String::new())]);
+}
+
+#[test]
+fn a_sole_survivor_calls_members_that_it_cannot_suspect_yet() {
+    let mut a = core("a");
+    for other in ["b", "c"] {
+        connect(&mut a, &mut core(other), at(0));
+    }
+    a.probe_now(&id("b"), at(1));
+    let calls = calls(&mut a, "b", 10, 10_000);
+    assert!(a.alive().contains(&id("b")) && calls.len() >= 9, "{calls:?}");
+}
+
+#[test]
+fn a_node_that_leaves_before_its_first_dials_connects_to_say_so() {
+    let mut a = super::membership::a_knowing_b(0);
+    a.handle_disconnected(&id("c"), CloseCode::LEFT, true, at(1));
+    drain(&mut a);
+    a.leave(at(2));
+    let outputs = drain(&mut a);
+    assert!(outputs.iter().any(|output| matches!(output, Output::Dial { to, .. } if *to == id("b"))));
+    assert!(!a.has_left());
 }
