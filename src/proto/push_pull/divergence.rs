@@ -58,7 +58,11 @@ impl Protocol {
         let same = |of: &StateType| theirs.get(of).is_some_and(|theirs| *theirs == self.store.vector(of));
         let types = wants.types.iter().filter_map(|name| self.kept_type(name));
         let same: BTreeSet<_> = types.filter(same).collect();
-        let purging: BTreeSet<_> = self.sync.purges.iter().map(|((of, ..), _)| of.clone()).collect();
+        // A side that has yet to apply deletions differs for a known reason, and a repair would undo them.
+        let behind =
+            theirs.iter().filter(|(of, theirs)| self.store.is_below_floor(of, theirs)).map(|(of, _)| of);
+        let purging: BTreeSet<_> =
+            self.sync.purges.iter().map(|((of, ..), _)| of).chain(behind).cloned().collect();
         for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
             let Some(of) = self.kept_type(&dots.state_type) else { continue };
             let (source, epoch) = (&dots.source, dots.epoch);
