@@ -66,7 +66,7 @@ use self::{
     dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
     membership::{Swim, members::Members},
     push_pull::{PushPull, bootstrap::Bootstrap},
-    records::signatures::Signatures,
+    records::{retirement::Retirement, signatures::Signatures},
     revocation_lists::Lists,
     store::{Store, StoreConfig},
     timers::{Timer, Timers},
@@ -98,6 +98,7 @@ pub(crate) struct Protocol {
     members: Members,
     swim: Swim,
     store: Store,
+    retirement: Retirement,
     signatures: Signatures,
     unknown: UnknownRoots,
     spreader: Spreader,
@@ -131,6 +132,7 @@ impl Protocol {
         let mut core = Self {
             members: Members::new(me.clone(), hash_key),
             store,
+            retirement: Retirement::default(),
             me,
             vouch,
             rng,
@@ -232,6 +234,7 @@ impl Protocol {
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
         self.store.collect(now);
+        self.retire_epochs(now);
         self.sweep_lists(now);
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     },
     wire::{
         codec::{self, Malformed, Packet},
-        message::{Chain, Covers, Dots, RecordBatch, kind},
+        message::{Chain, Covers, Dots, RecordBatch, SpentDates, kind},
     },
 };
 
@@ -95,7 +95,9 @@ impl Protocol {
             return Slice::Some(packet.into_bytes());
         }
         // Taken under the same lock as the last records, so that the vector covers only what was written.
-        packet.push(kind::COVERS, &self.coverage(of));
+        let covers = self.coverage(of);
+        self.add_spent(of, &covers.vectors, &mut packet);
+        packet.push(kind::COVERS, &covers);
         Slice::Last(packet.into_bytes())
     }
 
@@ -124,6 +126,7 @@ impl Protocol {
         self.enter(now);
         // Running exchanges rely on version vectors that this makes stale.
         self.drop_exchanges();
+        let mut spent = SpentDates::default();
         for (kind, body) in codec::parts(slice)? {
             match kind {
                 kind::CHAIN => {
@@ -132,8 +135,9 @@ impl Protocol {
                         self.keep_signer(&(node_id, chain_hash(&chain)), chain);
                     }
                 }
+                kind::SPENT => spent = codec::decode(&body)?,
                 kind::RECORDS => self.restore_records(codec::decode_records(&body)?, ago_ms, refused, now),
-                kind::COVERS => self.restore_covers(&codec::decode(&body)?, refused, now),
+                kind::COVERS => self.restore_covers(&codec::decode(&body)?, &spent, refused, now),
                 _ if kind >= codec::OPTIONAL_FROM => {}
                 _ => return Err(Malformed("a part that does not belong in a snapshot")),
             }
@@ -167,7 +171,7 @@ impl Protocol {
         self.perform_effects(effects);
     }
 
-    fn restore_covers(&mut self, covers: &Covers, refused: &Refused, now: Now) {
+    fn restore_covers(&mut self, covers: &Covers, spent: &SpentDates, refused: &Refused, now: Now) {
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
             let Some((of, known)) = self.kept_dots(dots) else { continue };
             let place = (of, dots.source.clone(), dots.epoch);
@@ -176,6 +180,7 @@ impl Protocol {
             self.store.cover(&of, &Vector::from([((source.clone(), epoch), known)]), now);
             self.store.raise_floor(&of, &source, epoch, *floor);
         }
+        self.take_spent(&covers.vectors, spent, now);
     }
 }
 

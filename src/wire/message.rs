@@ -51,6 +51,8 @@ pub(crate) mod kind {
     pub(crate) const SEEN_AT: u8 = 133;
     pub(crate) const SYNCED: u8 = 134;
     pub(crate) const LACKED: u8 = 135;
+    pub(crate) const SPENT: u8 = 140;
+    pub(crate) const ABSENCE: u8 = 141;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(test)]
@@ -251,7 +253,7 @@ pub(crate) struct WireRecord<K = ByteString, B = Bytes> {
     pub(crate) version: u64,
     pub(crate) timestamp_ms: u64,
     pub(crate) deleted: bool,
-    /// The remaining time to live.
+    /// The remaining time to live, or the time for which a tombstone is still kept.
     pub(crate) ttl_ms: Option<u64>,
     pub(crate) value: B,
     /// A `Proof`, as its signer encoded it. Omitted from unsigned records, where it costs no byte.
@@ -480,6 +482,18 @@ pub(crate) struct Covers {
     pub(crate) vectors: Vec<Dots>,
     /// For each entry of `vectors`, the greatest dot whose tombstone may have been collected.
     pub(crate) floors: Vec<u64>,
+}
+
+/// For each entry of the [`Covers`] that follows in the same packet, the wall time at which it was spent, if it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SpentDates {
+    pub(crate) wall_ms: Vec<Option<u64>>,
+}
+
+/// The wall time at which the last node went away that stayed away for long. Follows [`ExchangeOpen`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Absence {
+    pub(crate) wall_ms: u64,
 }
 
 /// Dots that both nodes know and for which the sender has no record. Sent to a peer that may have missed a tombstone

@@ -195,6 +195,7 @@ impl Protocol {
             self.send_seen_at(peer, from);
         }
         self.store.witness_clock(hello.clock, now);
+        self.purge_withdrawn(peer, now);
         self.advertise_lists_to(peer);
         // On first contact the smaller id starts a push-pull; an unsynced node always does.
         if !self.bootstrap.is_synced() || (!known && self.me < *peer) {

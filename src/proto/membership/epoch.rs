@@ -12,7 +12,7 @@ use crate::{
 const EPOCH_STEP_MAX_MS: u64 = 1_024;
 /// The minimum interval between raises for a rival claim. The rival may be a live process that does the same.
 const CLAIM_EVERY: Duration = Duration::from_secs(30);
-/// The back-off range for unproven reports. Each epoch stays in all version vectors, and a peer can lie endlessly.
+/// The back-off range for unproven reports. Each epoch enters all version vectors, and a peer can lie endlessly.
 const REPORT_BACK_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(32));
 /// The back-off resets after this long.
 const BACK_OFF_RESET: Duration = Duration::from_secs(600);
@@ -78,7 +78,7 @@ impl Protocol {
     ) -> bool {
         *source == self.me
             && epoch >= self.members.me().body.epoch
-            && !dots.minus(self.store.ranges(state_type, source, epoch)).is_empty()
+            && !self.store.has_written(state_type, epoch, dots)
     }
 
     /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or its clock went back.

@@ -246,6 +246,7 @@ pub(crate) struct Members {
     hash: u64,
     live: usize,
     forgotten: BTreeMap<NodeId, Forgotten>,
+    last_departure: Option<Time>,
     /// Certificate chains by their hash.
     chains: Arc<BTreeMap<u64, Bytes>>,
     /// The other live members in ring order, built on first use.
@@ -264,6 +265,7 @@ impl Members {
             hash: 0,
             live: 0,
             forgotten: BTreeMap::new(),
+            last_departure: None,
             chains: Arc::default(),
             ring: None,
             changed: Time::ZERO,
@@ -367,8 +369,14 @@ impl Members {
         let member = Arc::unwrap_or_clone(self.table.remove(id)?);
         self.discount(id, &member);
         self.changed = now;
+        self.last_departure = self.last_departure.max(Some(member.since));
         self.touch();
         Some(member)
+    }
+
+    /// The latest time at which a member died or left that has since been removed.
+    pub(crate) fn last_departure(&self) -> Option<Time> {
+        self.last_departure
     }
 
     fn discount(&mut self, id: &NodeId, member: &Member) {

@@ -17,7 +17,7 @@ use crate::{
     wire::{
         StreamId,
         codec::Malformed,
-        message::{Bygone, Covers},
+        message::{Bygone, Covers, SpentDates},
     },
 };
 
@@ -38,7 +38,7 @@ pub(super) struct Deletions {
     types: BTreeSet<StateType>,
     /// Coverage of the affected types, applied together with the deletions. An abort in between would leave this node
     /// above the floor but with the deleted records.
-    withheld: Vec<Covers>,
+    withheld: Vec<(Covers, SpentDates)>,
     /// The entries and ranges in `withheld`. If either exceeds its limit, everything is discarded.
     entries: usize,
     covered: usize,
@@ -52,14 +52,14 @@ impl Deletions {
     }
 
     /// Withholds coverage until the peer is done.
-    pub(super) fn withhold(&mut self, covers: Covers) {
+    pub(super) fn withhold(&mut self, covers: Covers, spent: SpentDates) {
         self.entries += covers.vectors.len();
         self.covered += covers.vectors.iter().map(|dots| dots.ranges.len()).sum::<usize>();
         self.is_too_much |= self.entries > ENTRIES_MAX || self.covered > WITHHELD_MAX;
         if self.is_too_much {
             self.withheld.clear();
         } else {
-            self.withheld.push(covers);
+            self.withheld.push((covers, spent));
         }
     }
 }
@@ -131,14 +131,15 @@ impl Protocol {
                 }
             }
         }
-        for covers in withheld {
-            let reported = covers.vectors.into_iter().zip(covers.floors);
+        for (covers, spent) in withheld {
+            let reported = covers.vectors.iter().cloned().zip(covers.floors);
             let reported = reported.filter(|(dots, _)| {
                 let of = StateType::from(&dots.state_type);
                 !left.contains(&of) && !owners.contains(&(of, dots.source.clone()))
             });
             let (vectors, floors) = reported.unzip();
             self.take_covers(peer, stream, &Covers { vectors, floors }, now);
+            self.take_spent(&covers.vectors, &spent, now);
         }
         for (_, owner) in owners {
             self.sync_early(&owner, now);
@@ -157,6 +158,20 @@ impl Protocol {
             self.reset_exchange(other);
         }
         self.purge(now);
+    }
+
+    /// Drops a peer's observations of the types that it has just listed as disabled. It removed them when it switched
+    /// the type off, and exchanges skip that type, so tombstones that were lost would never come again.
+    pub(in crate::proto) fn purge_withdrawn(&mut self, peer: &NodeId, now: Now) {
+        let Some(member) = self.members.get(peer) else { return };
+        for of in member.disabled.iter().filter(|of| of.stops_counting_at_death()) {
+            let epoch = member.body.epoch;
+            let living = self.store.living(of, peer, epoch, self.store.ranges(of, peer, epoch));
+            if !living.is_empty() && !self.is_purging(of) {
+                self.sync.purges.push_back(((of.clone(), peer.clone(), epoch), living));
+                self.timers.set_by(Timer::Purge, now.time);
+            }
+        }
     }
 
     /// Whether a type is being purged. It is not served meanwhile, since its vector is ahead of its records.

@@ -38,7 +38,7 @@ use crate::{
         limits,
         message::{
             Covers, Digests, ExchangeOpen, Forget, MemberRow, ReadRecord, RecordBatch, SignedClaim,
-            SyncStatus, Wants, kind,
+            SpentDates, SyncStatus, Wants, kind,
         },
     },
 };
@@ -128,6 +128,8 @@ struct Exchange {
     bygone: deletions::Deletions,
     /// Types for which this node asked for a full comparison.
     compares: BTreeSet<StateType>,
+    /// The peer has sent vector entries.
+    is_covered: bool,
     half: Half,
     heard_all: bool,
     #[cfg(feature = "metrics")]
@@ -211,6 +213,7 @@ impl Protocol {
         if !theirs.settled {
             return;
         }
+        self.retire_if_due(now);
         let mine = self.digests(peer, now);
         // A member digest of 0 means unsettled. Membership churns in a partition, and state repair must not wait.
         let members_differ = mine.members != theirs.members && mine.members != 0 && theirs.members != 0;
@@ -360,6 +363,7 @@ impl Exchange {
             refusals: 0,
             bygone: deletions::Deletions::default(),
             compares: BTreeSet::new(),
+            is_covered: false,
             half: Half::Sending,
             heard_all: false,
             #[cfg(feature = "metrics")]
@@ -459,6 +463,7 @@ impl Protocol {
                 self.bootstrap.introduce(); // claims precede state
             }
         }
+        let mut spent = SpentDates::default();
         for (kind, body) in parts {
             match kind {
                 kind::OPEN => self.on_open(stream, codec::decode(&body)?, now)?,
@@ -469,7 +474,11 @@ impl Protocol {
                 kind::RECORDS => self.on_slice(peer, stream, &body, now)?,
                 kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?, now),
                 kind::BYGONE => self.on_bygone(stream, &codec::decode(&body)?)?,
-                kind::COVERS => self.on_covers(peer, stream, codec::decode(&body)?, now)?,
+                kind::SPENT => spent = codec::decode(&body)?,
+                kind::COVERS => {
+                    self.on_covers(peer, stream, codec::decode(&body)?, std::mem::take(&mut spent), now)?;
+                }
+                kind::ABSENCE => self.on_absence(codec::decode(&body)?, now),
                 kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
                 kind::SYNCED => self.on_opener_synced(stream, codec::decode(&body)?),
                 kind::DONE => {
@@ -497,6 +506,7 @@ impl Protocol {
         let disabled = open.disabled.iter().map(Into::into).collect();
         self.members.note(&peer, |member| (member.disabled, member.unsynced) = (disabled, false));
         exchange.opened = Some(open);
+        self.purge_withdrawn(&peer, now);
         if inbound {
             self.send_open(stream, now);
         }
@@ -604,17 +614,20 @@ impl Protocol {
         peer: &NodeId,
         stream: StreamId,
         covers: Covers,
+        spent: SpentDates,
         now: Now,
     ) -> Result<(), Malformed> {
-        if covers.vectors.len() != covers.floors.len() {
-            return Err(Malformed("claims of coverage without their floors"));
+        if covers.vectors.len() != covers.floors.len() || covers.vectors.len() < spent.wall_ms.len() {
+            return Err(Malformed("claims of coverage without their floors, or with too many dates"));
         }
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
+        exchange.is_covered |= !covers.vectors.is_empty();
         if exchange.bygone.concerns(&covers) {
-            exchange.bygone.withhold(covers);
+            exchange.bygone.withhold(covers, spent);
             return Ok(());
         }
         self.take_covers(peer, stream, &covers, now);
+        self.take_spent(&covers.vectors, &spent, now);
         Ok(())
     }
 

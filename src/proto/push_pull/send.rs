@@ -14,7 +14,7 @@ use crate::{
     proto::{
         Now, Output, Protocol, Time,
         membership::members::{Member, rank},
-        store::{BlockSums, Cursor, EntryKey, Holdings, Store, Vector, ranges::Ranges},
+        store::{BlockSums, Cursor, EntryKey, Holdings, Store, Vector, ranges::Ranges, undate_tombstones},
         timers::Timer,
     },
     wire::{
@@ -133,6 +133,7 @@ impl Protocol {
     }
 
     pub(super) fn send_open(&mut self, stream: StreamId, now: Now) {
+        self.retire_if_due(now);
         let types = self.store.types();
         let open = ExchangeOpen {
             clock: self.store.clock(),
@@ -149,6 +150,7 @@ impl Protocol {
         if !self.bootstrap.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
+        self.add_absence(&mut packet);
         self.add_lists(&mut packet);
         self.frame(stream, packet);
         self.progress(stream, now);
@@ -487,7 +489,7 @@ impl Protocol {
             return Some(vec![packet]);
         }
         let Some(mut part) = plan.types.pop_front() else { return Some(Vec::new()) };
-        let more = self.add_delta(&mut part, &mut plan.chains, &mut packet, now)?;
+        let more = self.add_delta(peer, &mut part, &mut plan.chains, &mut packet, now)?;
         if more
             || self.add_bygone(&mut part, &mut packet)
             || self.add_divergent(peer, &mut part, &mut packet, now)
@@ -503,6 +505,7 @@ impl Protocol {
     /// Adds the next slice of the delta and returns whether more remains; `None` if the key fails to sign.
     fn add_delta(
         &mut self,
+        peer: &NodeId,
         part: &mut TypeDelta,
         sent: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
@@ -519,6 +522,9 @@ impl Protocol {
         let (mut batches, more) = self.store.delta(&part.of, &part.theirs, SIGNED_FRAME_LEN, now);
         if !batches.iter_mut().all(|batch| self.sign_batch(batch, now)) {
             return None;
+        }
+        if self.version_with(peer) < 2 {
+            batches.iter_mut().for_each(undate_tombstones);
         }
         for batch in &batches {
             self.add_chains(batch, sent, packet);
@@ -553,6 +559,7 @@ impl Protocol {
         let lists = entries((part.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
         let packets = std::iter::once(last_slice).chain(std::iter::repeat_with(Packet::new));
         let fill = |(vectors, mut packet): (Vec<Dots>, Packet)| {
+            self.add_spent(&part.of, &vectors, &mut packet);
             let floors = vectors.iter().map(|dots| self.store.floor(&part.of, &dots.source, dots.epoch));
             packet.push(kind::COVERS, &Covers { floors: floors.collect(), vectors });
             packet
@@ -583,6 +590,12 @@ impl Protocol {
         if !self.bootstrap.is_synced() {
             self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
             self.check_synced(now);
+        }
+        if exchange.is_covered {
+            self.retire_epochs(now); // or slower peers and this node would return entries to each other for ever
+        }
+        if !exchange.unsynced {
+            self.adopt_records(now);
         }
         if !self.bootstrap.is_synced() {
             // Try new peers at once, and the others later, when they may be synced.

@@ -2,8 +2,10 @@
 //!
 //! - `registers`: local writes and reads, and which records of dead members stay visible.
 //! - `intake`: records from peers.
+//! - `retirement`: when ended epochs are forgotten.
 //! - `signatures`: signing and verifying records.
 
 mod intake;
 pub(super) mod registers;
+pub(super) mod retirement;
 pub(super) mod signatures;

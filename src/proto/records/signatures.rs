@@ -128,7 +128,7 @@ impl Protocol {
             }
             let value = self.vouch.digest(&record.value);
             let lease = before.and_then(|proof| proof.lease).or_else(|| {
-                let ends_ms = now.wall_ms.saturating_add(record.ttl_ms?);
+                let ends_ms = now.wall_ms.saturating_add(record.ttl_ms.filter(|_| !record.deleted)?);
                 Some(Lease { ends_ms, value: value.clone() })
             });
             let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
@@ -322,9 +322,9 @@ impl Protocol {
     ) -> Result<(), Fault> {
         let sent = self.vouch.digest(&record.value);
         let value = match &proof.lease {
-            None if record.ttl_ms.is_some() => return Err(Fault::Forged),
+            None if !record.deleted && record.ttl_ms.is_some() => return Err(Fault::Forged),
             None => &sent,
-            Some(_) if record.deleted == record.ttl_ms.is_some() => return Err(Fault::Forged),
+            Some(_) if !record.deleted && record.ttl_ms.is_none() => return Err(Fault::Forged),
             Some(lease) if !record.deleted && lease.value != sent => return Err(Fault::Forged),
             Some(lease) => &lease.value,
         };
@@ -335,7 +335,7 @@ impl Protocol {
         }
         let Some(lease) = &proof.lease else { return Ok(()) };
         let left = lease.ends_ms.saturating_sub(now.wall_ms);
-        if let Some(sent) = &mut record.ttl_ms {
+        if let Some(sent) = record.ttl_ms.as_mut().filter(|_| !record.deleted) {
             // A relay must not change the expiry. If the writer's clock is behind, the record still lives for its full
             // span. If it is ahead, the record lives longer, because peers would refuse an earlier tombstone.
             *sent = (*sent).min(lease.ends_ms.saturating_sub(record.timestamp_ms)).max(left);

@@ -176,7 +176,7 @@ impl Store {
             records,
             carried: Vec::new(),
         });
-        (batch, gone)
+        (batch.map(|batch| self.for_any_version(batch)), gone)
     }
 }
 
@@ -326,6 +326,7 @@ impl Store {
                 });
             }
         }
+        unheld.batches = unheld.batches.into_iter().map(|batch| self.for_any_version(batch)).collect();
         unheld
     }
 }

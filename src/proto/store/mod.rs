@@ -4,9 +4,11 @@
 //!
 //! - This file: merging and reading. `own`: local writes, versioned by `lamport` and queued in `outbox`.
 //! - `delta`: the records that a peer lacks. `tombstones`: expiry and garbage collection.
+//! - `retirement`: forgetting ended epochs, helped by `adoption`.
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by dot) and `ranges`.
 //! - `proofs`: stored signatures. `listeners`: which effects are wanted.
 
+mod adoption;
 mod delta;
 mod dots;
 mod index;
@@ -16,6 +18,7 @@ mod outbox;
 mod own;
 mod proofs;
 pub(super) mod ranges;
+mod retirement;
 mod slots;
 mod table;
 #[cfg(test)]
@@ -32,7 +35,9 @@ use bytes::Bytes;
 pub(crate) use self::{
     delta::{Cursor, Holdings},
     outbox::SendLane,
+    own::undate_tombstones,
     proofs::Alike,
+    retirement::Attendance,
     table::{BlockSums, Vector},
 };
 use self::{
@@ -166,11 +171,23 @@ impl Store {
 
     fn table(&mut self, state_type: &StateType) -> &mut RecordTable {
         if !self.tables.contains_key(state_type) {
-            let table =
-                RecordTable::new(state_type.is_per_node(), self.config.hash_key, self.config.index_key);
+            let StoreConfig { me, epoch, hash_key, index_key, .. } = &self.config;
+            let mut table = RecordTable::new(state_type.is_per_node(), *hash_key, *index_key);
+            // The type was dropped while it was empty. Peers may still know its dots, so numbering continues.
+            if let Some(last) = self.seqs.get(state_type) {
+                table.learn(me, *epoch, |known| known.add(1, *last, usize::MAX));
+                table.raise_floor(me, *epoch, *last);
+            }
             self.tables.insert(state_type.clone(), table);
         }
         self.tables.get_mut(state_type).expect("inserted above")
+    }
+
+    /// Restores this epoch's dots of a type that was dropped, because a peer still has them.
+    fn recall(&mut self, state_type: &StateType) {
+        if self.seqs.contains_key(state_type) && self.tables.len() < limits::TYPES_MAX {
+            self.table(state_type);
+        }
     }
 
     /// Stores a record, given the hash of its key; `None` if it loses.
@@ -231,6 +248,9 @@ impl Store {
         }
         // Only this node assigns its dots, and a record of a later epoch would hide all its current writes.
         let own = self.is_own_now(&batch.source, batch.epoch);
+        if own {
+            self.recall(&state_type);
+        }
         let known = self.tables.get(&state_type).and_then(|table| table.ranges(&batch.source, batch.epoch));
         let mut fresh = Vec::with_capacity(batch.records.len());
         for record in &batch.records {
@@ -309,7 +329,10 @@ impl Store {
     ) -> bool {
         let (key, is_signed) = (record.key.as_ref(), self.config.signed.covers(state_type.as_str()));
         let fate = match record.ttl_ms {
-            _ if record.deleted => self.tombstone(state_type, key, source, now),
+            Some(rest) if record.deleted => {
+                Fate::Ended(now.time + Duration::from_millis(rest).min(self.config.tombstone_ttl))
+            }
+            None if record.deleted => self.tombstone(state_type, key, source, now),
             None => Fate::Stays,
             Some(ttl) => Fate::Ends(now.time + Duration::from_millis(ttl)),
         };
@@ -424,7 +447,8 @@ impl Store {
         }
         for ((source, epoch), dots) in vector {
             if self.is_own_now(source, *epoch) {
-                let made = dots.minus(self.ranges(state_type, source, *epoch)).is_empty();
+                self.recall(state_type);
+                let made = self.has_written(state_type, *epoch, dots);
                 let soon = *epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
                 forged = forged.max((!made && soon).then_some(*epoch));
             } else if self.has_room(state_type, source, *epoch, now) {

@@ -128,7 +128,7 @@ impl Store {
     }
 
     /// Assigns a dot to a local record, stores it and queues it.
-    fn write(
+    pub(super) fn write(
         &mut self,
         state_type: &StateType,
         key: &str,
@@ -136,12 +136,12 @@ impl Store {
         urgent: bool,
         effects: &mut Vec<Effect>,
     ) {
+        let hash = self.table(state_type).key_hash(key, &record.source);
         let seq = self.next_seq(state_type);
         (record.epoch, record.head.seq) = (self.config.epoch, seq);
         let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_room(state_type);
         self.table(state_type).learn(&record.source, record.epoch, |known| known.add(seq, seq, usize::MAX));
         let interest = self.listeners.interest_in(state_type);
-        let hash = self.table(state_type).key_hash(key, &record.source);
         if let Some(taken) = self.place(state_type, hash, &record.under(key), interest, effects) {
             self.outbox.push(state_type, (taken.place, taken.is_new), seq, size, urgent);
         }
@@ -150,6 +150,11 @@ impl Store {
     /// The approximate size that signing will add to a record.
     pub(super) fn proof_room(&self, state_type: &StateType) -> usize {
         if self.config.signed.covers(state_type.as_str()) { PROOF_ROOM } else { 0 }
+    }
+
+    /// Whether this process wrote all these dots of its current or a later epoch.
+    pub(crate) fn has_written(&self, state_type: &StateType, epoch: u64, dots: &Ranges) -> bool {
+        dots.max() <= self.seqs.get(state_type).copied().filter(|_| epoch == self.config.epoch)
     }
 
     fn next_seq(&mut self, state_type: &StateType) -> u64 {
@@ -239,15 +244,30 @@ impl Store {
                 break;
             }
         }
-        batch.map(|batch| (batch, urgent))
+        batch.map(|batch| (self.for_any_version(batch), urgent))
     }
+
+    /// Makes a batch fit for receivers of every wire version.
+    pub(super) fn for_any_version(&self, mut batch: RecordBatch) -> RecordBatch {
+        if self.config.signed.covers(&batch.state_type.name) {
+            undate_tombstones(&mut batch);
+        }
+        batch
+    }
+}
+
+/// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type takes it for forgery.
+pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
+    batch.records.iter_mut().filter(|record| record.deleted).for_each(|record| record.ttl_ms = None);
 }
 
 /// A record's wire form, borrowed.
 pub(super) fn in_place(held: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
     let ttl_ms = match held.fate() {
-        Fate::Ends(at) => Some(u64::try_from(at.since(now.time).as_millis()).unwrap_or(u64::MAX)),
-        Fate::Stays | Fate::Ended(_) => None,
+        Fate::Ends(at) | Fate::Ended(at) => {
+            Some(u64::try_from(at.since(now.time).as_millis()).unwrap_or(u64::MAX))
+        }
+        Fate::Stays => None,
     };
     WireRecord {
         seq: held.seq(),

@@ -2,6 +2,7 @@
 
 #[cfg(any(test, feature = "fuzzing"))]
 mod check;
+mod entries;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
+pub(super) use self::entries::EntrySummary;
 use super::{
     RECORD_OVERHEAD, Taken,
     dots::{DotIndex, block_of},
@@ -71,6 +73,8 @@ pub(super) struct SourceEpoch {
     /// The greatest dot whose tombstone was collected, here or by a peer; 0 if none. A node that lacks a dot up to the
     /// floor may still store a deleted record.
     floor: u64,
+    /// The wall time since which the epoch has ended and nothing of it is stored.
+    spent_ms: Option<u64>,
     dots: DotIndex,
     /// The common prefix of the record hashes.
     hasher: SipHasher13,
@@ -90,8 +94,10 @@ pub(super) struct RecordTable {
     /// By key, and also by source for a per-node type.
     index: Index,
     entries: Vec<SourceEpoch>,
-    /// The index of each source epoch. Entries are never removed.
+    /// The index of each source epoch.
     numbers: BTreeMap<(NodeId, u64), u32>,
+    /// The indexes of removed entries, which are empty and wait to be used again.
+    unused: Vec<u32>,
     /// Caches the last lookup in `numbers`.
     latest: u32,
     /// Slots by deadline, like `tombstones`.
@@ -229,6 +235,7 @@ impl RecordTable {
             index: Index::default(),
             entries: Vec::new(),
             numbers: BTreeMap::new(),
+            unused: Vec::new(),
             latest: 0,
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
@@ -257,7 +264,7 @@ impl RecordTable {
 
     /// The number of vector entries, including empty ones.
     pub(super) fn entries(&self) -> usize {
-        self.entries.len()
+        self.numbers.len()
     }
 
     pub(super) fn has_entry(&self, source: &NodeId, epoch: u64) -> bool {
@@ -284,7 +291,8 @@ impl RecordTable {
         {
             return self.latest;
         }
-        let next = u32::try_from(self.entries.len()).expect("vector entries are bounded");
+        let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
+        let next = self.unused.last().copied().unwrap_or(end);
         let number = *self.numbers.entry((source.clone(), epoch)).or_insert(next);
         if number == next {
             let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
@@ -294,16 +302,21 @@ impl RecordTable {
             name.resize(name.len().next_multiple_of(size_of::<u64>()), 0);
             hasher.write(&name);
             hasher.write(&epoch.to_le_bytes());
-            self.entries.push(SourceEpoch {
+            let entry = SourceEpoch {
                 source: source.clone(),
                 epoch,
                 known: Ranges::default(),
                 floor: 0,
+                spent_ms: None,
                 dots: DotIndex::default(),
                 hasher,
                 stays: 0,
                 signers: BTreeMap::new(),
-            });
+            };
+            match self.unused.pop() {
+                Some(unused) => self.entries[unused as usize] = entry,
+                None => self.entries.push(entry),
+            }
         }
         self.latest = number;
         number
@@ -501,7 +514,7 @@ impl RecordTable {
             let entries: Vec<_> =
                 self.numbers.keys().filter(|(source, epoch)| !keeps(source, *epoch)).cloned().collect();
             for (source, epoch) in entries {
-                self.unlearn(&source, epoch);
+                self.remove_entry(&source, epoch);
             }
         }
         next

@@ -2,12 +2,15 @@
 
 #[cfg(any(test, feature = "sim"))]
 mod diff;
-#[cfg(any(test, feature = "fuzzing", feature = "bench"))]
 pub(crate) mod fixtures;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) mod footprint;
 #[cfg(any(test, feature = "sim"))]
 mod forge;
 #[cfg(any(test, feature = "fuzzing"))]
 mod invariants;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) mod lockstep;
 #[cfg(test)]
 pub(super) mod next_version;
 #[cfg(feature = "sim")]

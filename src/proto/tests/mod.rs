@@ -1,5 +1,6 @@
 //! Tests of the core's rules: bytes in, outputs out. Whole clusters are tested in `sim`.
 
+mod ages;
 mod bad_input;
 mod distrust;
 mod membership;
@@ -9,6 +10,7 @@ mod reconfigure;
 mod relays;
 mod repair;
 mod restarts;
+mod retirement;
 mod returns;
 mod revocation_lists;
 mod signatures;

@@ -586,12 +586,12 @@ fn a_record_from_a_clock_far_ahead_expires_at_its_signed_time() {
 }
 
 #[test]
-fn a_record_cannot_be_both_expired_and_live() {
+fn a_relay_cannot_turn_a_time_to_live_into_that_of_a_tombstone() {
     let (mut a, mut b, _) = three();
     let mut batch = leased(&mut a, Duration::from_secs(10), 100);
     batch.records[0].deleted = true;
     tell(&mut b, "m", &batch, 200);
-    assert_eq!((b.counters().records_forged, b.counters().records_unproved), (1, 0));
+    assert_eq!((b.counters().records_forged, b.counters().records_unproved), (0, 1), "it is early");
     assert!(b.store.ranges(&routes(), &id("a"), batch.epoch).is_empty());
 }
 

@@ -466,7 +466,7 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     let key = "removed after its end";
     let again = SyncableState::new(routes(), key, Value::NIL, a.clock() + 1, id("a"));
     a.put_as(SyncableState { deleted: true, ..again }, minutes(11), &mut Vec::new());
-    b.merge(&take(&mut a), minutes(11), &mut Vec::new());
+    b.merge(&a.take_unspread(usize::MAX, minutes(11)).unwrap().0, minutes(11), &mut Vec::new());
     for store in [&mut a, &mut b] {
         assert_eq!(store.collect(minutes(12)), 2, "what ended or would have, ten minutes ago");
         assert_eq!(store.collect(minutes(20)), 0);

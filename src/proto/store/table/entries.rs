@@ -1,0 +1,64 @@
+//! Lists and removes a table's vector entries. `retirement` decides which.
+
+use super::{OwnedRecord, RecordTable};
+use crate::NodeId;
+
+/// A vector entry, without its dots.
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) struct EntrySummary<'a> {
+    pub(in super::super) source: &'a NodeId,
+    pub(in super::super) epoch: u64,
+    /// The number of its records and tombstones.
+    pub(in super::super) stored: usize,
+    pub(in super::super) spent_ms: Option<u64>,
+}
+
+impl RecordTable {
+    /// All entries, by source and then epoch.
+    pub(in super::super) fn summaries(&self) -> impl DoubleEndedIterator<Item = EntrySummary<'_>> {
+        self.numbers.values().map(|number| {
+            let entry = &self.entries[*number as usize];
+            let (source, epoch) = (&entry.source, entry.epoch);
+            EntrySummary { source, epoch, stored: entry.dots.len(), spent_ms: entry.spent_ms }
+        })
+    }
+
+    /// Whether there is neither a record nor a tombstone.
+    pub(in super::super) fn is_empty(&self) -> bool {
+        self.live == 0 && self.tombstones.is_empty()
+    }
+
+    /// Dates the entries that have become spent, and clears the dates of those that are in use again.
+    pub(in super::super) fn mark_spent(&mut self, wall_ms: u64, has_ended: impl Fn(&NodeId, u64) -> bool) {
+        for number in self.numbers.values() {
+            let entry = &mut self.entries[*number as usize];
+            let is_spent = entry.dots.len() == 0 && has_ended(&entry.source, entry.epoch);
+            entry.spent_ms = is_spent.then(|| entry.spent_ms.unwrap_or(wall_ms));
+        }
+    }
+
+    pub(in super::super) fn spent_ms(&self, source: &NodeId, epoch: u64) -> Option<u64> {
+        self.entry(source, epoch)?.spent_ms
+    }
+
+    /// Dates an entry as spent, unless it has a later date.
+    pub(in super::super) fn raise_spent(&mut self, source: &NodeId, epoch: u64, wall_ms: u64) {
+        if let Some(number) = self.numbers.get(&(source.clone(), epoch)) {
+            let entry = &mut self.entries[*number as usize];
+            entry.spent_ms = entry.spent_ms.max(Some(wall_ms));
+        }
+    }
+
+    /// Removes an entry with its dots, records and tombstones. Returns the live records.
+    pub(in super::super) fn remove_entry(
+        &mut self,
+        source: &NodeId,
+        epoch: u64,
+    ) -> Vec<(String, OwnedRecord)> {
+        let (dropped, _) = self.drop_page_of((source, epoch), (0, u64::MAX), true, usize::MAX);
+        self.unlearn(source, epoch);
+        self.unused.extend(self.numbers.remove(&(source.clone(), epoch)));
+        self.latest = u32::MAX;
+        dropped
+    }
+}

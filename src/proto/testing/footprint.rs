@@ -1,0 +1,65 @@
+//! Measures what a core keeps, and carries its state over a restart as the state file does.
+
+use bytes::Bytes;
+
+use crate::{
+    proto::{
+        Now, Protocol,
+        snapshot::{Refused, Slice, Written},
+    },
+    wire::codec,
+};
+
+/// The sizes that must not grow with a cluster's age.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Footprint {
+    pub(crate) members: usize,
+    pub(crate) entries: usize,
+    /// Records and tombstones.
+    pub(crate) stored: usize,
+    pub(crate) file_bytes: usize,
+}
+
+/// The records of a state file.
+#[derive(Clone)]
+pub(crate) struct SavedState {
+    slices: Vec<Bytes>,
+    wall_ms: u64,
+}
+
+impl Protocol {
+    pub(crate) fn footprint(&self, now: Now) -> Footprint {
+        let (entries, stored) = self.store.footprint();
+        let file_bytes = self.save(now).slices.iter().map(Bytes::len).sum();
+        Footprint { members: self.members.len(), entries, stored, file_bytes }
+    }
+
+    /// The bytes of the claims that a joiner receives. It receives the records as the state file has them.
+    pub(crate) fn membership_bytes(&self) -> usize {
+        let claims = self.members.iter().filter_map(|(id, _)| self.claim_with_chain(id));
+        claims.map(|claim| codec::encode(&claim).len()).sum()
+    }
+
+    /// Saves all types, except one that is being purged.
+    pub(crate) fn save(&self, now: Now) -> SavedState {
+        let mut slices = Vec::new();
+        for of in self.kept_types() {
+            let mut written = Written::default();
+            loop {
+                match self.snapshot_slice(&of, &mut written, now) {
+                    Slice::Some(slice) => slices.push(slice),
+                    Slice::Last(slice) => break slices.push(slice),
+                    Slice::Void => break,
+                }
+            }
+        }
+        SavedState { slices, wall_ms: now.wall_ms }
+    }
+
+    pub(crate) fn load(&mut self, saved: &SavedState, now: Now) {
+        let (ago_ms, mut refused) = (now.wall_ms.saturating_sub(saved.wall_ms), Refused::default());
+        for slice in &saved.slices {
+            self.restore(slice, ago_ms, &mut refused, now).expect("a core reads what a core wrote");
+        }
+    }
+}

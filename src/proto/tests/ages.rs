@@ -1,0 +1,97 @@
+//! Tests that a tombstone's age travels with it, and that withdrawals are repaired.
+
+use std::time::Duration;
+
+use crate::{
+    Options, StateType, Value,
+    proto::{
+        Signed,
+        testing::{
+            lockstep::Lockstep,
+            support::{at, connect, core, core_with, drain, wire},
+        },
+    },
+};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+fn stored(cluster: &mut Lockstep, node: usize) -> usize {
+    cluster.sweep(node);
+    cluster.cores[node].store.footprint().1
+}
+
+/// Two nodes with a tombstone that is 23 hours old.
+fn with_old_tombstone(signed: Signed) -> Lockstep {
+    let mut cluster = Lockstep::new(2, |config| config.signed = signed);
+    cluster.write(0, &"routes".into(), "k", Some(1));
+    cluster.write(0, &"routes".into(), "k", None);
+    cluster.agree(&[0, 1]);
+    cluster.pass(HOUR * 23);
+    cluster
+}
+
+#[test]
+fn a_tombstone_keeps_its_remaining_time_in_an_exchange_and_in_the_state_file() {
+    for (signed, has_file) in
+        [(Signed::None, false), (Signed::All, false), (Signed::None, true), (Signed::All, true)]
+    {
+        let mut cluster = with_old_tombstone(signed);
+        let saved = cluster.cores[1].save(cluster.now());
+        cluster.pass(HOUR / 2);
+        cluster.restart(1);
+        if has_file {
+            let now = cluster.now();
+            cluster.cores[1].load(&saved, now);
+        } else {
+            cluster.exchange(1, 0);
+        }
+        assert_eq!(stored(&mut cluster, 1), 1);
+        cluster.pass(HOUR / 2);
+        assert_eq!(stored(&mut cluster, 1), 0);
+    }
+}
+
+#[test]
+fn a_signed_tombstone_goes_to_wire_version_1_without_its_remaining_time() {
+    let mut cluster = with_old_tombstone(Signed::All);
+    cluster.cores[1] = core_with("old", |config| (config.versions, config.signed) = ((1, 1), Signed::All));
+    cluster.exchange(1, 0);
+    cluster.pass(HOUR * 2);
+    assert_eq!(stored(&mut cluster, 1), 1);
+}
+
+#[test]
+fn a_newcomer_forgets_expired_flows_as_soon_as_the_others() {
+    let mut cluster = Lockstep::new(2, |_| ());
+    let (now, brief) = (cluster.now(), Options { ttl: Some(HOUR), ..Options::default() });
+    cluster.cores[0].broadcast(&StateType::CONNTRACK, "flow", Value::NIL, brief, now).unwrap();
+    cluster.pass(HOUR);
+    cluster.sweep(0);
+    cluster.exchange(1, 0);
+    assert_eq!(stored(&mut cluster, 1), 1);
+    cluster.pass(HOUR / 6);
+    assert_eq!(stored(&mut cluster, 1), 0);
+}
+
+#[test]
+fn observations_are_withdrawn_although_their_type_was_disabled_during_a_cut() {
+    let (mut a, mut b, of) = (core("a"), core("b"), StateType::HEALTH);
+    connect(&mut a, &mut b, at(0));
+    a.broadcast(&of, "web-1", Value::NIL, Options::default(), at(1)).unwrap();
+    wire(&mut a, &mut b, &[]).run(1, 5_000);
+    a.set_sync(&of, false, at(5_000));
+    for ms in 5_000..7_000 {
+        for core in [&mut a, &mut b] {
+            core.handle_timeout(at(ms));
+            drain(core);
+        }
+    }
+    assert_eq!(b.states(&of).len(), 1);
+    wire(&mut a, &mut b, &[]).run(7_000, 30_000);
+    assert_eq!(b.states(&of).len(), 0);
+
+    a.set_sync(&of, true, at(30_000));
+    a.broadcast(&of, "web-2", Value::NIL, Options::default(), at(30_000)).unwrap();
+    wire(&mut a, &mut b, &[]).run(30_000, 45_000);
+    assert_eq!((b.states(&of).len(), b.fingerprint()), (1, a.fingerprint()));
+}

@@ -1,0 +1,338 @@
+//! Tests that ended epochs are forgotten, without losing a write or undoing a deletion.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use proptest::prelude::*;
+
+use crate::{
+    Options, StateType, Value, cases,
+    proto::{Signed, testing::lockstep::Lockstep},
+    wire::message::{Absence, Dots, SpentDates},
+};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn routes() -> StateType {
+    StateType::shared("routes")
+}
+
+fn cluster(nodes: usize) -> Lockstep {
+    let mut cluster = Lockstep::new(nodes, |_| ());
+    cluster.pass(DAY);
+    cluster
+}
+
+impl Lockstep {
+    /// Lets days pass, in which the nodes of each group agree.
+    fn live(&mut self, days: u32, groups: &[&[usize]]) {
+        for _ in 0..2 * days {
+            self.pass(DAY / 2);
+            for group in groups {
+                for node in *group {
+                    self.sweep(*node);
+                }
+                self.agree(group);
+            }
+        }
+    }
+
+    /// Has two groups lose sight of each other.
+    fn part(&mut self, one: &[usize], other: &[usize]) {
+        let now = self.now();
+        for (a, b) in one.iter().flat_map(|a| other.iter().flat_map(move |b| [(*a, *b), (*b, *a)])) {
+            let gone = self.cores[b].me.clone();
+            self.cores[a].note_left(&gone, "out of reach", now);
+        }
+    }
+
+    /// Has every two nodes meet twice, a minute apart, so that a divergence would be repaired.
+    fn reunite(&mut self) {
+        let nodes = self.cores.len();
+        for _ in 0..2 {
+            self.pass(Duration::from_secs(60));
+            for (one, other) in (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other))) {
+                self.exchange(one, other);
+            }
+        }
+    }
+
+    fn rejoin(&mut self, node: usize, peer: usize) {
+        self.restart(node);
+        self.exchange(node, peer);
+    }
+
+    fn restart_from_file(&mut self, node: usize) {
+        let saved = self.cores[node].save(self.now());
+        self.restart(node);
+        let now = self.now();
+        self.cores[node].load(&saved, now);
+    }
+
+    fn entries(&self, node: usize) -> usize {
+        self.cores[node].store.footprint().0
+    }
+
+    fn values(&self, node: usize, of: &StateType) -> BTreeMap<String, u64> {
+        let records = self.cores[node].states(of).into_iter();
+        records.map(|record| (record.key, record.value.decode().unwrap())).collect()
+    }
+
+    fn assert_keys(&self, of: &StateType, keys: &[&str]) {
+        for (node, core) in self.cores.iter().enumerate() {
+            core.store.check();
+            assert_eq!(self.values(node, of).keys().collect::<Vec<_>>(), keys, "{of} at node {node}");
+            assert_eq!(core.store.digest(of), self.cores[0].store.digest(of), "{of} at node {node}");
+        }
+    }
+}
+
+#[test]
+fn spent_epochs_are_retired_although_every_node_restarts_within_the_wait() {
+    for has_file in [false, true] {
+        let mut cluster = cluster(2);
+        for run in 0..60_u64 {
+            let node = usize::from(run % 2 == 1);
+            if has_file {
+                cluster.restart_from_file(node);
+            } else {
+                cluster.restart(node);
+            }
+            cluster.exchange(node, 1 - node);
+            for of in [routes(), StateType::HEALTH, StateType::CONNTRACK] {
+                cluster.write(node, &of, "k", Some(run));
+            }
+            cluster.agree(&[0, 1]);
+            cluster.pass(DAY / 4);
+        }
+        assert!(cluster.entries(0) <= 3 * 8, "{} of 180 are left", cluster.entries(0));
+        cluster.live(2, &[&[0, 1]]);
+        assert_eq!(cluster.entries(0), 2 * 3 + 1, "the running epochs, and a sentinel");
+        cluster.assert_keys(&routes(), &["k"]);
+    }
+}
+
+#[test]
+fn a_deletion_reaches_a_node_that_was_away_while_the_deleting_epoch_came_and_went() {
+    for of in [routes(), StateType::per_node("weights")] {
+        for has_restarted in [false, true] {
+            let mut cluster = cluster(3);
+            cluster.rejoin(1, 0);
+            cluster.write(1, &of, "alone in its epoch", Some(1));
+            cluster.agree(&[0, 1, 2]);
+            cluster.rejoin(1, 0);
+            cluster.write(1, &of, "deleted", Some(1));
+            cluster.write(1, &of, "kept", Some(1));
+            cluster.agree(&[0, 1, 2]);
+            cluster.part(&[0, 1], &[2]);
+            cluster.write(2, &of, "unsent", Some(1));
+            for key in ["deleted", "alone in its epoch", "x", "y", "z"] {
+                cluster.live(9, &[&[0, 1]]);
+                cluster.rejoin(1, 0);
+                cluster.write(1, &of, key, Some(2));
+                cluster.write(1, &of, key, None);
+                cluster.agree(&[0, 1]);
+            }
+            cluster.rejoin(1, 0);
+            cluster.live(3, &[&[0, 1]]);
+            assert_eq!(cluster.entries(0), 3, "the two that the absent node knows, and a sentinel");
+            if has_restarted {
+                cluster.restart_from_file(2);
+            }
+            cluster.reunite();
+            cluster.assert_keys(&of, &["kept", "unsent"]);
+        }
+    }
+}
+
+#[test]
+fn a_node_that_cannot_reach_the_owner_of_a_deleted_register_does_not_spread_it() {
+    let (mut cluster, of) = (cluster(3), StateType::per_node("weights"));
+    cluster.write(1, &of, "deleted", Some(1));
+    cluster.agree(&[0, 1, 2]);
+    cluster.rejoin(1, 0);
+    cluster.write(1, &of, "deleted", None);
+    cluster.part(&[0], &[2]);
+    cluster.live(2, &[&[0, 1]]);
+    cluster.restart_from_file(2);
+    for _ in 0..3 {
+        cluster.pass(Duration::from_secs(60));
+        cluster.exchange(2, 0);
+    }
+    cluster.reunite();
+    cluster.assert_keys(&of, &[]);
+}
+
+#[test]
+fn lasting_records_pass_to_a_later_epoch_with_their_versions() {
+    for signed in [Signed::None, Signed::All] {
+        let mut cluster = Lockstep::new(2, |config| config.signed = signed);
+        let mut written = Vec::new();
+        for run in 0..40 {
+            cluster.pass(DAY);
+            cluster.rejoin(1, 0);
+            cluster.write(1, &routes(), &run.to_string(), Some(run));
+            written.extend(cluster.cores[1].get(&routes(), &run.to_string()));
+            cluster.agree(&[0, 1]);
+        }
+        cluster.live(2, &[&[0, 1]]);
+        assert!(cluster.entries(0) <= 6, "{}", cluster.entries(0));
+        assert_eq!(cluster.cores[0].states(&routes()), written);
+    }
+}
+
+#[test]
+fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
+    let mut cluster = cluster(3);
+    cluster.rejoin(1, 0);
+    cluster.write(1, &routes(), "deleted", Some(0));
+    cluster.agree(&[0, 1, 2]);
+    cluster.part(&[0, 1], &[2]);
+    cluster.write(2, &routes(), "deleted", None);
+    let keys = ["a", "b", "c", "d", "e", "f", "g"];
+    for key in keys {
+        cluster.live(1, &[&[0, 1], &[2]]);
+        cluster.rejoin(1, 0);
+        cluster.write(1, &routes(), key, Some(1));
+    }
+    cluster.reunite();
+    cluster.assert_keys(&routes(), &keys);
+}
+
+#[test]
+fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_with_it() {
+    let mut cluster = cluster(2);
+    cluster.write(1, &StateType::HEALTH, "web-1", Some(1));
+    let (now, open) = (cluster.now(), Options { ttl: Some(DAY * 4), ..Options::default() });
+    cluster.cores[1].broadcast(&StateType::CIRCUIT_BREAKER, "web-1", Value::NIL, open, now).unwrap();
+    cluster.agree(&[0, 1]);
+    cluster.part(&[0], &[1]);
+    cluster.live(3, &[&[0], &[1]]);
+    assert_eq!(cluster.cores[0].store.types(), [StateType::CIRCUIT_BREAKER]);
+    cluster.live(2, &[&[0], &[1]]);
+    assert_eq!(cluster.cores[0].store.types(), []);
+    cluster.reunite();
+    cluster.assert_keys(&StateType::HEALTH, &["web-1"]);
+}
+
+#[test]
+fn types_without_records_make_room_and_can_be_used_again() {
+    let mut cluster = cluster(2);
+    let of = |number: u32| StateType::shared(format!("routes {number:03}"));
+    for number in 0..400 {
+        cluster.write(0, &of(number), "k", Some(1));
+        cluster.write(0, &of(number), "k", None);
+        if number % 50 == 49 {
+            cluster.agree(&[0, 1]);
+            cluster.live(1, &[&[0, 1]]);
+        }
+    }
+    assert!(!cluster.cores[0].store.has_type(&of(0)));
+    cluster.write(0, &of(0), "again", Some(1));
+    cluster.live(1, &[&[0, 1]]);
+    cluster.assert_keys(&of(0), &["again"]);
+    assert_eq!(cluster.cores[0].fingerprint(), cluster.cores[1].fingerprint());
+    assert_eq!(cluster.cores[0].counters().impersonations, 0);
+}
+
+#[test]
+fn nothing_is_retired_while_a_member_speaks_only_wire_version_1() {
+    let mut cluster = cluster(3);
+    cluster.cores[2] = crate::proto::testing::support::core_with("n2", |config| {
+        (config.versions, config.epoch) = ((1, 1), config.epoch + 1);
+    });
+    for run in 0..5 {
+        cluster.rejoin(1, 0);
+        cluster.write(1, &routes(), "k", Some(run));
+        cluster.reunite();
+    }
+    cluster.live(3, &[&[0, 1]]);
+    assert_eq!(cluster.entries(0), 5);
+    cluster.rejoin(2, 0);
+    cluster.live(3, &[&[0, 1, 2]]);
+    assert_eq!(cluster.entries(0), 2);
+}
+
+/// One step of a model run, at some node.
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Write,
+    /// Removes the key of this rank among those that the node sees.
+    Remove(usize),
+    Restart,
+    RestartFromFile,
+    Days(u32),
+    /// Cuts the cluster in two, or heals it.
+    CutOrHeal,
+    /// A liar sends this wall time as the absence, and as the date of every entry.
+    Lie(u64),
+}
+
+fn steps() -> impl Strategy<Value = Vec<(usize, Step)>> {
+    let step = prop_oneof![
+        6 => Just(Step::Write),
+        5 => (0..8_usize).prop_map(Step::Remove),
+        5 => Just(Step::Restart),
+        2 => Just(Step::RestartFromFile),
+        3 => (1..4_u32).prop_map(Step::Days),
+        1 => Just(Step::CutOrHeal),
+        1 => prop::sample::select(vec![0, u64::MAX]).prop_map(Step::Lie),
+    ];
+    prop::collection::vec((0..4_usize, step), 0..90)
+}
+
+fn lie(cluster: &mut Lockstep, node: usize, of: &StateType, wall_ms: u64) {
+    let (now, core) = (cluster.now(), &mut cluster.cores[node]);
+    let dots = |(source, epoch)| Dots { state_type: of.into(), source, epoch, ranges: Vec::new() };
+    let vectors: Vec<_> = core.store.vector(of).into_keys().map(dots).collect();
+    core.on_absence(Absence { wall_ms }, now);
+    core.take_spent(&vectors, &SpentDates { wall_ms: vec![Some(wall_ms); vectors.len()] }, now);
+}
+
+#[test]
+fn no_write_is_lost_and_no_deletion_undone_by_restarts_partitions_and_false_dates() {
+    let config = ProptestConfig::with_cases(if cases::all() { 200 } else { 2 });
+    proptest!(config, |(per_node: bool, steps in steps())| follows_the_model(per_node, steps));
+}
+
+/// Each key is written once, so the model is the set of keys that nobody has removed.
+fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
+    let of = if per_node { StateType::per_node("weights") } else { routes() };
+    let (mut cluster, mut model) = (cluster(4), BTreeMap::new());
+    let mut groups: &[&[usize]] = &[&[0, 1, 2, 3]];
+    for (number, (node, step)) in (0..).zip(steps) {
+        match step {
+            Step::Write => {
+                cluster.write(node, &of, &number.to_string(), Some(number));
+                model.insert(number.to_string(), node);
+            }
+            Step::Remove(rank) => {
+                let own = model.iter().filter(|(key, _)| cluster.cores[node].get(&of, key).is_some());
+                if let Some(key) = own.map(|(key, _)| key.clone()).cycle().nth(rank) {
+                    cluster.write(node, &of, &key, None);
+                    model.remove(&key);
+                }
+            }
+            Step::Restart => cluster.rejoin(node, node ^ 1),
+            Step::RestartFromFile => {
+                cluster.restart_from_file(node);
+                cluster.exchange(node, node ^ 1);
+            }
+            Step::Days(days) => cluster.live(days, groups),
+            Step::CutOrHeal if groups.len() == 1 => {
+                groups = &[&[0, 1], &[2, 3]];
+                cluster.part(groups[0], groups[1]);
+            }
+            Step::CutOrHeal => {
+                groups = &[&[0, 1, 2, 3]];
+                cluster.reunite();
+            }
+            Step::Lie(wall_ms) => lie(&mut cluster, node, &of, wall_ms),
+        }
+        for group in groups {
+            cluster.agree(group);
+        }
+    }
+    cluster.reunite();
+    cluster.live(2, &[&[0, 1, 2, 3]]);
+    cluster.assert_keys(&of, &model.keys().map(String::as_str).collect::<Vec<_>>());
+}
