@@ -4,7 +4,7 @@
 //! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar` and `trace`.
 //! - Behaviour: `host` runs the cores, `admission` and `network` connect them, `view` is the interface for tests.
 //! - Faults: `faults`, scheduled by `mix`; `byzantine`. Invariants: `check`, `arrivals`.
-//! - Scenarios: `storm`, `rollout`, `fleet`. `lab` is the `simulate` command, with long runs and experiments.
+//! - Scenarios: `storm`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command, with long runs and experiments.
 
 mod admission;
 mod arrivals;
@@ -31,6 +31,7 @@ mod storm;
 mod tests;
 mod trace;
 mod view;
+mod years;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

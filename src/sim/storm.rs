@@ -51,7 +51,9 @@ pub(crate) fn storm(
     }
     world.run(Duration::from_millis(1));
     let agreed_after = world.run_to_agreement(AGREE_WITHIN);
-    assert_eq!(world.all_applied(), Ok(()));
+    if world.checked {
+        assert_eq!(world.all_applied(), Ok(()));
+    }
     assert!(world.injected() > 0, "{troubles:?} were drawn, but no fault was injected");
     StormOutcome { troubles, agreed_after, writes }
 }

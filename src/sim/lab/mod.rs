@@ -9,6 +9,7 @@ mod corroboration;
 mod crew;
 mod detection;
 mod dissemination;
+mod epochs;
 mod fleet;
 mod lifeguard;
 mod load;
@@ -21,6 +22,7 @@ mod restarts;
 mod scale;
 mod table;
 mod ticks;
+mod years;
 mod zones;
 
 use std::{fmt::Write as _, process::ExitCode};
@@ -42,6 +44,8 @@ const COMMANDS: &[Command] = &[
     byzantine::COMMAND,
     restarts::COMMAND,
     fleet::COMMAND,
+    years::COMMAND,
+    epochs::COMMAND,
     detection::COMMAND,
     lifeguard::COMMAND,
     corroboration::COMMAND,

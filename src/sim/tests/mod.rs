@@ -18,6 +18,7 @@ mod sync;
 mod tables;
 mod upgrade;
 mod world;
+mod years;
 mod zones;
 
 use std::time::Duration;

@@ -1,0 +1,72 @@
+//! `simulate epochs`: restarts the writers of one cluster very many times. Only push-pulls and sweeps run.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{Args, Command, Failure, table::Table};
+use crate::{StateType, proto::testing::lockstep::Lockstep};
+
+pub(super) const COMMAND: Command = Command {
+    name: "epochs",
+    about: "restarts each writer of one cluster daily, without probes; nothing may grow, be lost or come back",
+    options: &[("nodes", "100", "size of the cluster"), ("restarts", "10000", "restarts in all")],
+    run,
+};
+
+const DAY: Duration = Duration::from_secs(86_400);
+/// The number of keys that are overwritten and removed.
+const KEYS: u32 = 16;
+const ROWS: u64 = 10;
+
+fn run(args: &Args) -> Result<(), Failure> {
+    let (count, restarts) = (args.get::<u32>("nodes")?, args.get::<u64>("restarts")?);
+    if count < 3 || restarts < ROWS {
+        return Err("there must be three nodes and ten restarts at least".into());
+    }
+    let (nodes, of) = (count as usize, StateType::shared("routes"));
+    let (mut cluster, mut rng) = (Lockstep::new(nodes, |_| ()), fastrand::Rng::with_seed(restarts));
+    let mut table = Table::new(&["restarts", "vector entries", "records", "state file, B", "join, B"]);
+    let (mut model, mut peer) = (BTreeMap::new(), nodes - 1);
+    for (restart, node) in (1..=restarts).zip((0..nodes).cycle()) {
+        cluster.pass(DAY / count);
+        cluster.restart(node);
+        let join = cluster.exchange(node, peer);
+        check(&cluster, node, &of, &model)?;
+        let (key, value) = (format!("k{}", rng.u32(..KEYS)), (rng.u8(..4) > 0).then_some(restart));
+        cluster.write(node, &of, &key, Some(restart));
+        cluster.write(node, &of, &key, value);
+        model.insert(key, value);
+        cluster.sweep(node);
+        if rng.u8(..8) == 0 {
+            // Another node, up to a day behind, offers what has been retired and deleted since.
+            let behind = (node + rng.usize(1..nodes)) % nodes;
+            cluster.exchange(behind, node);
+            check(&cluster, behind, &of, &model)?;
+        }
+        peer = node;
+        if restart % (restarts / ROWS) == 0 {
+            let size = cluster.cores[node].footprint(cluster.now());
+            if size.entries > 3 * nodes + 2 * KEYS as usize {
+                return Err(format!("{size:?} after {restart} restarts").into());
+            }
+            let sizes = [size.entries, size.stored, size.file_bytes, join].map(|size| size.to_string());
+            table.row([restart.to_string()].into_iter().chain(sizes).collect());
+        }
+    }
+    println!("{}", table.markdown());
+    Ok(())
+}
+
+fn check(
+    cluster: &Lockstep,
+    node: usize,
+    of: &StateType,
+    model: &BTreeMap<String, Option<u64>>,
+) -> Result<(), Failure> {
+    for (key, expected) in model {
+        let found = cluster.cores[node].get(of, key).map(|record| record.value.decode()).transpose()?;
+        if found != *expected {
+            return Err(format!("node {node} has {found:?} under {key}, not {expected:?}").into());
+        }
+    }
+    Ok(())
+}
