@@ -19,6 +19,7 @@ mod sync;
 mod tables;
 mod upgrade;
 mod world;
+mod years;
 mod zones;
 
 use std::time::Duration;
