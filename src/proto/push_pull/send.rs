@@ -14,7 +14,7 @@ use crate::{
     proto::{
         Now, Output, Protocol, Time,
         membership::members::{Member, rank},
-        store::{BlockSums, Cursor, EntryKey, Holdings, Store, Vector, ranges::Ranges},
+        store::{BlockSums, Cursor, EntryKey, Holdings, Store, Vector, ranges::Ranges, undate_tombstones},
         timers::Timer,
     },
     wire::{
@@ -133,6 +133,7 @@ impl Protocol {
     }
 
     pub(super) fn send_open(&mut self, stream: StreamId, now: Now) {
+        self.retire_if_due(now);
         let types = self.store.types();
         let open = ExchangeOpen {
             clock: self.store.clock(),
@@ -149,6 +150,7 @@ impl Protocol {
         if !self.bootstrap.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
+        self.add_absence(&mut packet);
         self.add_lists(&mut packet);
         self.frame(stream, packet);
         self.progress(stream, now);
@@ -331,10 +333,10 @@ impl Protocol {
                     });
                 }
             }
-            let is_gone = |id| self.members.get(id).is_some_and(Member::is_gone_unsigned);
+            let is_gone = |id| self.members.get(id).is_some_and(|member| !member.is_live());
             let is_unasked = exchange.asked.is_none();
             if is_unasked && plan.claims.iter().any(is_gone) {
-                // Rows must precede claims, or the peer would take dead members for alive.
+                // Rows must precede claims, or the peer would take dead members for alive and old leaves for new.
                 self.send_rows(stream);
             }
             self.consider_rows(&peer, &rows, now);
@@ -394,6 +396,7 @@ impl Protocol {
 
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
     fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>, now: Now) {
+        self.adopt_ages(rows.values(), now);
         let (first, mut looks) = (self.rng.usize(..=rows.len()), 0);
         for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
             let Some(member) = self.members.get(id) else { continue };
@@ -487,7 +490,7 @@ impl Protocol {
             return Some(vec![packet]);
         }
         let Some(mut part) = plan.types.pop_front() else { return Some(Vec::new()) };
-        let more = self.add_delta(&mut part, &mut plan.chains, &mut packet, now)?;
+        let more = self.add_delta(peer, &mut part, &mut plan.chains, &mut packet, now)?;
         if more
             || self.add_bygone(&mut part, &mut packet)
             || self.add_divergent(peer, &mut part, &mut packet, now)
@@ -503,6 +506,7 @@ impl Protocol {
     /// Adds the next slice of the delta and returns whether more remains; `None` if the key fails to sign.
     fn add_delta(
         &mut self,
+        peer: &NodeId,
         part: &mut TypeDelta,
         sent: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
@@ -519,6 +523,9 @@ impl Protocol {
         let (mut batches, more) = self.store.delta(&part.of, &part.theirs, SIGNED_FRAME_LEN, now);
         if !batches.iter_mut().all(|batch| self.sign_batch(batch, now)) {
             return None;
+        }
+        if self.version_with(peer) < 2 {
+            batches.iter_mut().for_each(undate_tombstones);
         }
         for batch in &batches {
             self.add_chains(batch, sent, packet);
@@ -553,6 +560,7 @@ impl Protocol {
         let lists = entries((part.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
         let packets = std::iter::once(last_slice).chain(std::iter::repeat_with(Packet::new));
         let fill = |(vectors, mut packet): (Vec<Dots>, Packet)| {
+            self.add_spent(&part.of, &vectors, &mut packet);
             let floors = vectors.iter().map(|dots| self.store.floor(&part.of, &dots.source, dots.epoch));
             packet.push(kind::COVERS, &Covers { floors: floors.collect(), vectors });
             packet
@@ -580,15 +588,21 @@ impl Protocol {
             received: exchange.brought,
         });
         self.compare_soon(&exchange.peer, now);
-        if !self.bootstrap.is_synced() {
-            self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
-            self.check_synced(now);
+        let is_progress =
+            !self.is_synced() && self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
+        self.check_synced(now);
+        if exchange.is_covered {
+            self.retire_epochs(now); // or slower peers and this node would return entries to each other for ever
+        }
+        if !exchange.unsynced {
+            self.adopt_records(now);
         }
         if !self.bootstrap.is_synced() {
             // Try new peers at once, and the others later, when they may be synced.
             let is_new =
                 |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);
-            let wait = if self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
+            let wait =
+                if is_progress && self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
             self.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }
