@@ -84,6 +84,7 @@
 //! | `srv` | | seeds found by DNS service records |
 //! | `metrics` | | `phalanx::metrics`: counters, gauges and histograms through the `metrics` crate |
 //! | `ui` | | the agent with a live view in a browser |
+//! | `envoy-limits` | | the agent as Envoy's rate limit service |
 //! | `testing` | | `phalanx::testing`: whole clusters in one test, on paused time |
 
 #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
@@ -162,6 +163,8 @@ mod pages {
     struct GettingStarted;
     #[doc = include_str!("../docs/embedding.md")]
     struct Embedding;
+    #[doc = include_str!("../docs/limits.md")]
+    struct RateLimits;
     #[doc = include_str!("../docs/tables.md")]
     struct Tables;
     #[cfg(feature = "testing")]
