@@ -102,7 +102,7 @@ impl Locals {
     }
 
     /// Registers a balancer and returns its name, numbered if the name was taken.
-    pub(in crate::lb) fn add(&self, name: &str) -> String {
+    pub(crate) fn add(&self, name: &str) -> String {
         let mut balancers = write(&self.balancers);
         let numbered = (2_u64..).map(|number| format!("{name}-{number}"));
         let mut names = std::iter::once(name.to_owned()).chain(numbered);
@@ -113,7 +113,7 @@ impl Locals {
     }
 
     /// Returns whether the update changed anything.
-    pub(in crate::lb) fn update(&self, name: &str, update: impl FnOnce(&mut BalancerView)) -> bool {
+    pub(crate) fn update(&self, name: &str, update: impl FnOnce(&mut BalancerView)) -> bool {
         let mut balancers = write(&self.balancers);
         let Some(balancer) = balancers.get_mut(name) else { return false };
         let before = balancer.clone();

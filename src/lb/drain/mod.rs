@@ -80,10 +80,10 @@ pub struct Drain {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DrainRules {
-    /// How long a drain waits for a node that vanished without leaving: it may be paused or cut off, and still have
-    /// connections. A program also has this long to show that it has the target, by reporting progress or by calling
-    /// [`Drains::is_active`] in the second half of the period. A shorter time risks the connections of balancers that
-    /// come back; a longer one keeps drains waiting for dead nodes. Default: 60 s.
+    /// How long a drain waits for a node that may still have connections: it vanished without leaving, or left while its
+    /// [`Fleet`](super::Fleet) counted some. A program also has this long to show that it has the target, by reporting
+    /// progress or by calling [`Drains::is_active`] in the second half of the period. A shorter time risks the
+    /// connections of balancers that come back; a longer one keeps drains waiting for dead nodes. Default: 60 s.
     pub absence: Duration,
 }
 
@@ -148,7 +148,7 @@ pub struct NodeProgress {
     pub done: bool,
     /// The node sends requests to the target, so the drain waits for it.
     pub serves: bool,
-    /// The node vanished without leaving, and may be paused or cut off: see [`DrainRules::absence`].
+    /// The node is gone, and may still have connections: see [`DrainRules::absence`].
     #[serde(default)]
     pub is_missing: bool,
 }

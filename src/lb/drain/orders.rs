@@ -21,7 +21,7 @@ use super::{
 use crate::{
     NodeId, StateChange, StateType, SyncableState,
     lb::{
-        live_nodes::{Live, LiveNode, Liveness, Moment, Sight},
+        live_nodes::{Live, Liveness, Moment, Sight},
         registers::{Register, Registers, TableWrite, Unreadable, decode},
         table::{Changes, TableLogic},
         views::Views,
@@ -42,6 +42,9 @@ pub(crate) struct Progress {
     done: bool,
     /// The node does not use the target, so drains need not wait for it.
     apart: bool,
+    /// The load may outlast the node's leave, as that of an agent's balancer does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    outlasts: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -175,7 +178,7 @@ impl Drained {
         let Some(order) = self.newest(target) else { return false };
         self.note_use(target, changes);
         let apart = self.reported(target).apart;
-        let progress = Progress { order: Some(order), open, done, apart };
+        let progress = Progress { order: Some(order), open, done, apart, outlasts: false };
         if let Some(target) = self.progress.report(target, &progress, None) {
             self.look(&target, changes);
         }
@@ -206,7 +209,9 @@ impl Drained {
         let (progress, used) = match self.locals.stand(target) {
             LocalLoad::Unknown => return false,
             LocalLoad::HasNot => (Progress { order, apart: true, ..Progress::default() }, Use::HasNot),
-            LocalLoad::Has { open, done } => (Progress { order, open, done, apart: false }, Use::Has),
+            LocalLoad::Has { open, done } => {
+                (Progress { order, open, done, apart: false, outlasts: !done }, Use::Has)
+            }
         };
         self.uses.insert(Arc::clone(target), used);
         let reported = self.reported(target);
@@ -382,11 +387,6 @@ impl Drained {
     }
 }
 
-/// Whether a node may have connections: it is live, or vanished recently without leaving.
-fn is_awaited(peer: &LiveNode) -> bool {
-    peer.is_here() || (peer.is_recent && peer.standing != Liveness::Left)
-}
-
 /// The view of a drain: its orders, and the progress of each node that may have connections.
 fn view(
     orders: &BTreeMap<String, Stored>,
@@ -397,11 +397,14 @@ fn view(
     if live.sight == Sight::Joining {
         view.state = DrainState::Draining; // the members are not known yet
     }
-    for (node, peer) in live.nodes.iter().filter(|(_, peer)| is_awaited(peer)) {
+    for (node, peer) in live.nodes.iter().filter(|(_, peer)| peer.is_here() || peer.is_recent) {
         let register =
             reported.and_then(|reported| reported.get(node)).filter(|register| register.is_of(peer));
         let progress = register.map(|register| register.value.clone()).unwrap_or_default();
         let of_order = progress.order.as_ref().is_some_and(|order| orders.contains_key(order));
+        if peer.standing == Liveness::Left && !(of_order && progress.outlasts) {
+            continue;
+        }
         let done = of_order && progress.done;
         if of_order {
             view.open = view.open.saturating_add(progress.open);
