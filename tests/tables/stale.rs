@@ -32,6 +32,37 @@ async fn a_report_from_before_a_long_stop_does_not_revive_a_dead_backend() -> Re
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_balancer_that_is_back_only_for_a_moment_does_not_revive_a_dead_backend() -> Result<(), Error> {
+    let fleet = TestCluster::start(2).await?;
+    let health = attached(&fleet, HealthTable::attach);
+    check(&[&health[0], &health[1]], "web-1", &Health::healthy(), 2).await;
+    fleet[1].stop().await?;
+    check(&[&health[0]], "web-1", &Health::unhealthy("connection refused"), 2).await;
+    fleet[1].start().await?;
+    fleet[1].wait_synced(secs(10)).await?;
+    sleep(secs(1)).await;
+    fleet[1].stop().await?;
+    sleep(secs(1)).await;
+    assert!(!health[0].is_usable("web-1"), "{:?}", health[0].status("web-1"));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_checker_that_reports_only_changes_outvotes_one_that_is_gone() -> Result<(), Error> {
+    let fleet = TestCluster::start(2).await?;
+    let health = attached(&fleet, HealthTable::attach);
+    check(&[&health[0]], "web-1", &Health::unhealthy("connection refused"), 1).await;
+    check(&[&health[1]], "web-1", &Health::healthy(), 1).await;
+    fleet[1].stop().await?;
+    for _ in 0..2 {
+        sleep(secs(5)).await;
+        assert!(health[0].is_usable("web-1") && health[0].should_check("web-1"));
+    }
+    assert!(!health[0].is_usable("web-1"), "{:?}", health[0].status("web-1"));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_report_from_before_a_partition_does_not_outvote_the_only_other_checker() -> Result<(), Error> {
     let fleet = TestCluster::start(3).await?;
     let health = attached(&fleet, HealthTable::attach);

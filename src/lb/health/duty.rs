@@ -51,7 +51,7 @@ struct Duty {
     vacant: Option<Moment>,
     /// The program knows that it is to check.
     is_notified: bool,
-    /// The program has asked since this node was away, and has not reported on the target since then.
+    /// The program has asked while its report was in question, and has not reported on the target since then.
     is_rechecking: bool,
     /// When the duty is revised next.
     due: Moment,
@@ -195,7 +195,7 @@ impl HealthLogic {
             }
             None => (target.into(), Duty::new(now)),
         };
-        let outdated = self.observations.own(&target).filter(|own| own.is_outdated).cloned();
+        let outdated = self.in_question(&target).cloned();
         let was_in_question = std::mem::replace(&mut duty.is_rechecking, outdated.is_some());
         if let Some(own) = outdated.filter(|_| was_in_question) {
             // Many programs report only changes, so no report since the last call confirms the old one.
@@ -209,6 +209,19 @@ impl HealthLogic {
         duty.is_notified = turn == Turn::Check;
         self.keep(target, duty, turn);
         turn == Turn::Check
+    }
+
+    /// This node's report, if it is outdated or the later report of an absent node contradicts it.
+    fn in_question(&self, target: &str) -> Option<&Health> {
+        let (live, reports) = (&self.observations.live, self.observations.registers.get(target)?);
+        let own = reports.get(&live.me)?;
+        let contradicts = |(node, report): (&NodeId, &Register<Health>)| {
+            report.version > own.version
+                && report.value.status != own.value.status
+                && live.get(node).is_some_and(|peer| !peer.is_here())
+        };
+        let is_contradicted = reports.iter().any(contradicts) && self.reported(target).is_some();
+        (own.value.is_outdated || is_contradicted).then_some(&own.value)
     }
 
     /// Marks this node's reports as outdated after an absence, and has all its targets checked again.
@@ -226,7 +239,8 @@ impl HealthLogic {
         let live: &Live = &self.observations.live;
         let (zone, count) = (live.my_zone(), self.observations.rules.rules.checkers);
         let own = self.observations.registers.own(target);
-        let stands_before = |node: &NodeId| rank(node, target.as_bytes()) > rank(&live.me, target.as_bytes());
+        let me = rank(&live.me, target.as_bytes());
+        let stands_before = |node: &NodeId| *node != live.me && rank(node, target.as_bytes()) > me;
         let others =
             self.observations.registers.get(target).into_iter().flatten().filter(|(node, report)| {
                 let is_near = |peer: &crate::lb::live_nodes::LiveNode| {
@@ -243,8 +257,8 @@ impl HealthLogic {
             *vacant = None;
             return Turn::Rest;
         }
-        let place = live.alive_in(zone).filter(|node| stands_before(node)).count();
-        if place < count || own.is_some() {
+        let place = || live.alive_in(zone).filter(|node| stands_before(node)).count();
+        if own.is_some() || place() < count {
             *vacant = None;
             return Turn::Check;
         }
@@ -254,7 +268,7 @@ impl HealthLogic {
         }
         // Stagger by rank, or all nodes would start checking at once.
         let of = live.alive_in(zone).count().max(1);
-        let share = u32::try_from(place * 1_000 / of).unwrap_or(1_000);
+        let share = u32::try_from(place() * 1_000 / of).unwrap_or(1_000);
         let at = *vacant.get_or_insert(now) + PATIENCE + PATIENCE * share / 1_000;
         if now >= at { Turn::Check } else { Turn::After(at) }
     }

@@ -164,10 +164,9 @@ impl ViewRule for Judge {
             };
             if is_present(register, peer) {
                 present.push(opinion(false));
-            } else if peer.is_here() && register.is_of(peer) {
-                back.push(opinion(true));
             } else if stands(register, peer) {
-                past.push(opinion(true));
+                let came_back = register.value.is_outdated || (peer.is_here() && register.is_of(peer));
+                if came_back { &mut back } else { &mut past }.push(opinion(true));
             }
         }
         // Marking a report as outdated gives it a new version, so versions cannot show that it is the older one.
