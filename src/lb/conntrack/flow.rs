@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    hash::{Hash, Hasher},
     net::{IpAddr, SocketAddr},
     time::{Duration, SystemTime},
 };
@@ -45,7 +46,7 @@ impl fmt::Display for FlowProtocol {
 /// assert_eq!(key.to_string(), "tcp 198.51.100.9:40000 > 203.0.113.1:443");
 /// # Ok::<(), std::net::AddrParseError>(())
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[expect(clippy::exhaustive_structs, reason = "a 5-tuple is these five and nothing more")]
 pub struct FlowKey {
     /// The source address. An IPv6 flow label and scope are ignored.
@@ -54,6 +55,17 @@ pub struct FlowKey {
     pub dst: SocketAddr,
     /// The transport protocol.
     pub protocol: FlowProtocol,
+}
+
+/// Hashes an IPv4 flow in one write, since every packet looks its flow up.
+impl Hash for FlowKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let (SocketAddr::V4(src), SocketAddr::V4(dst)) = (self.src, self.dst) else {
+            return (self.src, self.dst, self.protocol).hash(state);
+        };
+        let [src, dst] = [src, dst].map(|at| u128::from(at.ip().to_bits()) << 16 | u128::from(at.port()));
+        state.write_u128(src << 56 | dst << 8 | u128::from(self.protocol.0));
+    }
 }
 
 impl FlowKey {
