@@ -2,9 +2,11 @@
 //! partitions and mass deaths, and compares the tables with the ground truth.
 //!
 //! `tables` and `balancer` are one node, `plans` injects events, `look` gathers facts for the invariants in `check`.
+//! `circuit` opens circuits and follows them.
 
 mod balancer;
 mod check;
+mod circuit;
 mod look;
 mod plans;
 mod tables;
@@ -19,7 +21,7 @@ use std::{
 #[cfg(test)]
 use self::balancer::Defect;
 pub(crate) use self::tables::Tables;
-use self::{balancer::SimBalancer, plans::FleetEvent};
+use self::{balancer::SimBalancer, circuit::OpenedCircuit, plans::FleetEvent};
 use crate::{
     NodeId,
     lb::conntrack::FlowKey,
@@ -80,6 +82,7 @@ pub(crate) struct FleetStats {
     pub(crate) troubles: u64,
     pub(crate) drained: u64,
     pub(crate) dead: u64,
+    pub(crate) circuits: u64,
 }
 
 /// The balancers and all that is around them.
@@ -102,7 +105,10 @@ pub(crate) struct SimFleet {
     used: [u64; BACKENDS.len()],
     /// When a backend last had a checker, or no user, in each zone.
     checked: Vec<[u64; BACKENDS.len()]>,
+    circuit: Option<OpenedCircuit>,
     plans: BTreeMap<u64, FleetEvent>,
+    /// The longest time from one fault to the next.
+    pub(crate) gap: Duration,
     pub(crate) seen: FleetStats,
 }
 
@@ -143,7 +149,9 @@ impl SimFleet {
             cancelled: [0; BACKENDS.len()],
             used: [0; BACKENDS.len()],
             checked: vec![[0; BACKENDS.len()]; zones],
+            circuit: None,
             plans: BTreeMap::new(),
+            gap: Duration::from_secs(400),
             seen: FleetStats::default(),
         };
         fleet.run(world, Duration::from_secs(30));
@@ -158,11 +166,14 @@ impl SimFleet {
                 let plan = first.remove();
                 self.stirred = world.now;
                 self.carry_out(world, plan);
+                self.note_hosts(world);
             }
             let pace = if world.now - self.stirred < SETTLED_AFTER { BUSY } else { QUIET };
             let plan = self.plans.first_key_value().map_or(u64::MAX, |(at, _)| *at);
             let next = (world.now / pace.hear + 1) * pace.hear;
-            world.run(Duration::from_micros(next.min(plan.max(world.now + 1)) - world.now));
+            let step = next.min(plan.max(world.now + 1)) - world.now;
+            self.note_delay(world, step);
+            world.run(Duration::from_micros(step));
             self.hear(world);
             if world.now.is_multiple_of(pace.act) {
                 self.act(world);
@@ -187,6 +198,11 @@ impl SimFleet {
                 continue;
             }
             let pid = world.pid_of(&host.id);
+            if let Some(balancer) = host.balancer.as_mut().filter(|balancer| balancer.restarts_in_place) {
+                balancer.restarts_in_place = false;
+                balancer.found.clear();
+                balancer.tables.start(pid, now);
+            }
             let balancer = match &mut host.balancer {
                 Some(balancer) if balancer.tables.pid == pid => balancer,
                 last => {

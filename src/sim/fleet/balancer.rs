@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::Ordering::SeqCst,
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
@@ -12,6 +12,8 @@ use crate::{
     NodeId,
     lb::{
         conntrack::Flow,
+        counters::CounterView,
+        drain::{Carried, DrainView},
         health::{Health, HealthStatus},
         live_nodes::Moment,
         registers::TableWrite,
@@ -41,12 +43,41 @@ pub(super) enum Defect {
     TakesClients,
     /// Ignores membership changes.
     SeesNobodyGo,
+    IgnoresCircuits,
+    NeverClosesCircuits,
+}
+
+/// Copies of a balancer's views, which are read far more often than they change.
+#[derive(Debug, Default, PartialEq)]
+struct CachedViews {
+    is_down: [bool; BACKENDS.len()],
+    drains: [Option<Arc<DrainView>>; BACKENDS.len()],
+    counter: Option<Arc<CounterView>>,
+}
+
+impl CachedViews {
+    fn of(tables: &Tables) -> Self {
+        let (health, drains) = (tables.health.views(), tables.drains.views());
+        let status = |name| health.look(name, |view| view.map(|view| view.status));
+        Self {
+            is_down: BACKENDS.map(|name| status(name) == Some(HealthStatus::Unhealthy)),
+            drains: BACKENDS.map(|name| drains.get(name)),
+            counter: tables.counters.views().get(BALANCERS),
+        }
+    }
 }
 
 pub(crate) struct SimBalancer {
     pub(super) tables: Tables,
+    views: CachedViews,
+    /// Its name in the drain table, if the table counts its connections, as it does for a `Fleet`.
+    counted_as: Option<String>,
+    /// The load that the table was told last.
+    told: [Option<Carried>; BACKENDS.len()],
+    /// Its node has stopped, and will start again in the same process.
+    pub(super) restarts_in_place: bool,
     /// The backends that it has, each with when it is checked next.
-    pub(super) has: BTreeMap<usize, u64>,
+    has: Vec<(usize, u64)>,
     /// Whether it reports only what has changed.
     is_terse: bool,
     /// Checks under way: when each ends, and how.
@@ -54,7 +85,7 @@ pub(crate) struct SimBalancer {
     /// The result of its own checks of each backend, and since when.
     pub(super) found: BTreeMap<usize, (HealthStatus, u64)>,
     /// Connections to each backend, by when they end.
-    pub(super) open: BTreeMap<usize, Vec<u64>>,
+    pub(super) open: [Vec<u64>; BACKENDS.len()],
     pub(super) defect: Option<Defect>,
 }
 
@@ -65,12 +96,16 @@ impl SimBalancer {
             |backend: usize| now + (backend as u64 * 1_700_000 + tables.pid as u64 * 900_000) % 5_000_000;
         let has = list.iter().map(|backend| (*backend, phase(*backend))).collect();
         Self {
+            views: CachedViews::default(),
+            counted_as: tables.pid.is_multiple_of(2).then(|| tables.drains.locals().add("proxy")),
+            told: Default::default(),
+            restarts_in_place: false,
             tables,
             has,
             is_terse,
             checks: BTreeMap::new(),
             found: BTreeMap::new(),
-            open: BTreeMap::new(),
+            open: Default::default(),
             defect: None,
         }
     }
@@ -79,13 +114,46 @@ impl SimBalancer {
         if self.does(Defect::SeesNobodyGo) {
             self.tables.look_away(process);
         }
-        self.tables.hear(process, now)
+        let writes = self.tables.hear(process, now);
+        if std::mem::take(&mut self.tables.is_touched) {
+            self.views = CachedViews::of(&self.tables);
+        }
+        writes
+    }
+
+    /// Renews the copies after a report of its own.
+    fn read_own_reports(&mut self) {
+        let Tables { health, drains, counters, .. } = &self.tables;
+        if health.has_writes() || drains.has_writes() || counters.has_writes() {
+            self.views = CachedViews::of(&self.tables);
+        }
+    }
+
+    /// Prepares for its node's leave. A goodbye says that nothing is open, except what a drain under way has counted.
+    pub(super) fn leave(&mut self, in_place: bool, now: u64) {
+        let is_counted = self.counted_as.is_some() && !self.tables.drains.has_writes();
+        for (open, drain) in self.open.iter_mut().zip(&self.views.drains) {
+            if !is_counted || drain.is_none() {
+                open.clear();
+            }
+        }
+        self.checks.clear();
+        self.restarts_in_place = in_place;
+        self.tables.stop(Duration::from_micros(now));
+    }
+
+    pub(super) fn drain(&self, backend: usize) -> Option<&DrainView> {
+        self.views.drains[backend].as_deref()
+    }
+
+    /// Whether some balancer's breaker for the backend counts here.
+    pub(super) fn sees_breaker(&self, backend: usize) -> bool {
+        let sees = self.tables.circuits.view(BACKENDS[backend]).is_some();
+        (sees && !self.does(Defect::IgnoresCircuits)) || self.does(Defect::NeverClosesCircuits)
     }
 
     pub(super) fn sends_to(&self, backend: usize) -> bool {
-        let view = self.tables.health.views().get(BACKENDS[backend]);
-        let is_down = view.is_some_and(|view| view.status == HealthStatus::Unhealthy);
-        (!is_down || self.does(Defect::IgnoresHealth)) && !self.does(Defect::SendsNothing)
+        (!self.views.is_down[backend] || self.does(Defect::IgnoresHealth)) && !self.does(Defect::SendsNothing)
     }
 
     pub(super) fn does(&self, defect: Defect) -> bool {
@@ -93,7 +161,7 @@ impl SimBalancer {
     }
 
     pub(super) fn open_at(&self, backend: usize) -> usize {
-        self.open.get(&backend).map_or(0, Vec::len)
+        self.open[backend].len()
     }
 
     pub(super) fn act(&mut self, now: u64, backends: [Condition; BACKENDS.len()], rng: &mut fastrand::Rng) {
@@ -101,11 +169,14 @@ impl SimBalancer {
             self.found.clear();
         } else {
             self.check(now, backends);
+            self.read_own_reports();
         }
         if self.tables.is_synced() {
             self.serve(now, rng);
         }
-        self.tell();
+        self.tell(now);
+        self.read_own_reports();
+        debug_assert_eq!(self.views, CachedViews::of(&self.tables));
     }
 
     fn check(&mut self, now: u64, backends: [Condition; BACKENDS.len()]) {
@@ -151,38 +222,53 @@ impl SimBalancer {
 
     /// Opens connections, and ends those whose time has come.
     fn serve(&mut self, now: u64, rng: &mut fastrand::Rng) {
-        for ends in self.open.values_mut() {
+        for ends in &mut self.open {
             ends.retain(|ends| *ends > now);
         }
-        let has: Vec<_> = self.has.keys().copied().collect();
-        let Some(backend) = (!has.is_empty()).then(|| has[rng.usize(..has.len())]) else { return };
-        let views = self.tables.drains.views();
-        let name = BACKENDS[backend];
-        let is_active = views.get(name).is_none();
-        self.tables.drains.asked().look(name, |asked| _ = asked.map(|asked| asked.store(true, SeqCst)));
-        if is_active && self.sends_to(backend) {
+        let (backend, _) = self.has[rng.usize(..self.has.len())];
+        if self.drain(backend).is_some() {
+            let asked = self.tables.drains.asked();
+            asked.look(BACKENDS[backend], |asked| _ = asked.map(|asked| asked.store(true, SeqCst)));
+        } else if self.sends_to(backend) {
             let lasts = if rng.u32(..10) == 0 { rng.u64(1..100) } else { rng.u64(1..5) };
-            self.open.entry(backend).or_default().push(now + lasts * 1_000_000);
+            self.open[backend].push(now + lasts * 1_000_000);
         }
     }
 
     /// Reports drain progress and its part of the counter.
-    fn tell(&mut self) {
-        let quiet = &mut Changes::new(false);
-        let me = self.tables.live.me.clone();
-        let views = self.tables.drains.views();
-        for backend in self.has.keys() {
-            let name = BACKENDS[*backend];
-            let Some(view) = views.get(name) else { continue };
-            let open = if self.does(Defect::HidesConnections) { 0 } else { self.open_at(*backend) as u64 };
-            let done = open == 0 && !self.does(Defect::IsNeverDone);
-            let said = view.nodes.get(&me).map(|said| (said.open, said.done));
-            if said != Some((Some(open), done)) {
-                self.tables.drains.advance(name, open, done, quiet);
-            }
+    fn tell(&mut self, now: u64) {
+        for place in 0..self.has.len() {
+            self.tell_progress(self.has[place].0, now);
         }
-        if self.tables.counters.views().get(BALANCERS).is_none_or(|view| !view.parts.contains_key(&me)) {
+        if !self.counts(&self.tables.live.me) {
             self.tables.counters.set(BALANCERS, 1, &mut Changes::new(false));
+            self.views = CachedViews::of(&self.tables);
+        }
+    }
+
+    fn tell_progress(&mut self, backend: usize, now: u64) {
+        let load = match self.drain(backend) {
+            Some(_) => Carried {
+                open: if self.does(Defect::HidesConnections) { 0 } else { self.open_at(backend) as u64 },
+                obeys: !self.does(Defect::IsNeverDone),
+            },
+            None => Carried::default(),
+        };
+        let (name, drains) = (BACKENDS[backend], &mut self.tables.drains);
+        if let Some(balancer) = &self.counted_as {
+            if self.told[backend].replace(load) != Some(load) {
+                let told =
+                    |(at, _): &(usize, u64)| (BACKENDS[*at].into(), self.told[*at].unwrap_or_default());
+                let carried = self.has.iter().map(told).collect();
+                drains.locals().update(balancer, |view| (view.carried, view.is_silent) = (carried, false));
+                drains.note_locals(None, false, Duration::from_micros(now), &mut Changes::new(false));
+            }
+        } else if let Some(view) = &self.views.drains[backend] {
+            let done = load.open == 0 && load.obeys;
+            let said = view.nodes.get(&self.tables.live.me).map(|said| (said.open, said.done));
+            if said != Some((Some(load.open), done)) {
+                drains.advance(name, load.open, done, &mut Changes::new(false));
+            }
         }
     }
 
@@ -200,7 +286,6 @@ impl SimBalancer {
 
     /// Whether its counter includes the part of `other`.
     pub(super) fn counts(&self, other: &NodeId) -> bool {
-        let view = self.tables.counters.views().get(BALANCERS);
-        view.is_some_and(|view| view.parts.contains_key(other))
+        self.views.counter.as_ref().is_some_and(|view| view.parts.contains_key(other))
     }
 }

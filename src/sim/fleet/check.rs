@@ -79,3 +79,19 @@ pub(crate) fn counted(gone: Duration) -> Result<(), String> {
     }
     Ok(())
 }
+
+/// A circuit must close when its period ends.
+pub(crate) fn open(overdue: Duration) -> Result<(), String> {
+    if overdue > KNOWN_BY {
+        return Err(format!("a circuit is open {overdue:?} after its period"));
+    }
+    Ok(())
+}
+
+/// A circuit that a balancer has seen, or had time to see, must stay open whatever becomes of the one that opened it.
+pub(crate) fn closed(is_known: bool, left: Duration) -> Result<(), String> {
+    if is_known && left > Duration::from_secs(1) {
+        return Err(format!("a circuit is closed with {left:?} of its period left"));
+    }
+    Ok(())
+}

@@ -10,7 +10,6 @@ use crate::{
         drain::DrainState,
         health::HealthStatus,
         live_nodes::{LiveNode, Liveness},
-        table::TableLogic as _,
     },
     sim::{World, micros},
 };
@@ -20,6 +19,7 @@ const REROUTED_AFTER: u64 = 3_000_000;
 
 impl SimFleet {
     pub(super) fn look(&mut self, world: &mut World) {
+        self.note_hosts(world);
         self.note(world);
         self.route(world);
         for host in 0..self.hosts.len() {
@@ -34,6 +34,7 @@ impl SimFleet {
                 })
             });
             let said = said.and_then(|()| self.check_sum(world, host));
+            let said = said.and_then(|()| self.check_circuit(world, host));
             if said.is_err() {
                 world.require(self.hosts[host].id.clone().as_str(), said);
             }
@@ -49,15 +50,19 @@ impl SimFleet {
         acts(world, id) && balancer.as_ref().is_some_and(|balancer| balancer.tables.is_synced())
     }
 
-    /// Records which hosts run, which paths are open, and which backends are used and checked.
-    fn note(&mut self, world: &World) {
-        let now = world.now;
+    /// Records which hosts run. Follows every event, since a process may start and die between two checks.
+    pub(super) fn note_hosts(&mut self, world: &World) {
         for host in &mut self.hosts {
             let is_up = world.is_up(&host.id) && !world.process(&host.id).leaving;
             if host.is_up != is_up {
-                (host.is_up, host.since) = (is_up, now);
+                (host.is_up, host.since) = (is_up, world.now);
             }
         }
+    }
+
+    /// Records which paths are open, and which backends are used and checked.
+    fn note(&mut self, world: &World) {
+        let now = world.now;
         let addresses: Vec<_> = self.hosts.iter().map(|host| world.address_of(&host.id)).collect();
         let active: Vec<_> = self.hosts.iter().map(|host| acts(world, &host.id)).collect();
         for (from, paths) in self.paths.iter_mut().enumerate() {
@@ -72,23 +77,22 @@ impl SimFleet {
             }
         }
         for backend in 0..BACKENDS.len() {
-            let is_checked = |zone: usize| {
-                let mut near = self.running().filter(|(host, _)| host.zone == zone);
-                let has = |(host, _): (&Host, _)| host.list.contains(&backend);
-                near.clone().any(|(_, balancer)| balancer.found.contains_key(&backend)) || !near.any(has)
-            };
-            let checked: Vec<_> = (0..self.checked.len()).map(is_checked).collect();
             if self.running().any(|(_, balancer)| balancer.open_at(backend) > 0) {
                 self.used[backend] = now;
             }
-            for (zone, _) in checked.into_iter().enumerate().filter(|(_, is_checked)| *is_checked) {
-                self.checked[zone][backend] = now;
+            for zone in 0..self.checked.len() {
+                let near = || self.running().filter(|(host, _)| host.zone == zone);
+                if near().any(|(_, balancer)| balancer.found.contains_key(&backend))
+                    || !near().any(|(host, _)| host.list.contains(&backend))
+                {
+                    self.checked[zone][backend] = now;
+                }
             }
         }
     }
 
     /// Balancers whose process runs, though it may hang or leave.
-    fn running(&self) -> impl Iterator<Item = (&Host, &SimBalancer)> + Clone {
+    fn running(&self) -> impl Iterator<Item = (&Host, &SimBalancer)> {
         self.hosts.iter().filter(|host| host.is_up).filter_map(|host| Some((host, host.balancer.as_ref()?)))
     }
 
@@ -162,6 +166,16 @@ impl SimFleet {
         if at < changed && world.now - changed <= micros(check::FOUND_BY) {
             return Ok(());
         }
+        // Only another check can show that a later result is wrong, if its checker has just vanished.
+        let found_later = |(other, path): (&Host, &Path)| {
+            let found = other.balancer.as_ref().and_then(|balancer| balancer.found.get(&backend));
+            let has_vanished = !path.is_open && world.now - path.since <= 2 * micros(check::FOUND_BY);
+            let differs = |(theirs, since): &(_, u64)| *theirs != status && (at..=path.since).contains(since);
+            other.zone == *zone && has_vanished && found.is_some_and(differs)
+        };
+        if self.hosts.iter().zip(&self.paths[host]).any(found_later) {
+            return Ok(());
+        }
         let lasted = Some(Duration::from_micros(world.now - at));
         let is_dead = status == HealthStatus::Unhealthy;
         self.seen.dead += u64::from(is_dead);
@@ -170,7 +184,7 @@ impl SimFleet {
 
     fn check_drain(&mut self, world: &World, host: usize, backend: usize) -> Result<(), String> {
         let Host { balancer, since, .. } = &self.hosts[host];
-        let view = balancer.as_ref().and_then(|it| it.tables.drains.views().get(BACKENDS[backend]));
+        let view = balancer.as_ref().and_then(|it| it.drain(backend));
         let Some(view) = view else { return Ok(()) };
         if view.state != DrainState::Drained {
             let calm = self.troubled.max(self.used[backend]).max(self.ordered[backend]).max(*since);
@@ -182,9 +196,9 @@ impl SimFleet {
         if cancelled > self.ordered[backend] {
             cancelled = cancelled.max(self.troubled); // it may spread only since then
         }
-        for (other, path) in
-            self.hosts.iter().zip(&self.paths[host]).filter(|(other, _)| world.is_up(&other.id))
-        {
+        for (other, path) in self.hosts.iter().zip(&self.paths[host]) {
+            let runs = |it: &&SimBalancer| it.restarts_in_place || world.is_up(&other.id);
+            let open = other.balancer.as_ref().filter(runs).map_or(0, |it| it.open_at(backend));
             // The other host may use the backend again after a cancel that has not arrived here. Partitions are
             // recorded up to one check late.
             let heard = if path.is_open { world.now } else { path.since };
@@ -195,7 +209,12 @@ impl SimFleet {
             if !path.is_open && other.since > path.since {
                 continue;
             }
-            let open = other.balancer.as_ref().map_or(0, |balancer| balancer.open_at(backend));
+            // Nor can a new process wait for one that neither it nor its peers have met.
+            let known = balancer.as_ref().and_then(|it| it.tables.live.nodes.get(&other.id));
+            let is_unmet = || known.is_none_or(|peer| peer.epoch < world.process(&other.id).epoch);
+            if !path.is_open && *since > path.since && is_unmet() {
+                continue;
+            }
             check::drained(open, path.is_open, Duration::from_micros(world.now - path.since))
                 .map_err(|fault| format!("{fault}: {}", other.id))?;
         }

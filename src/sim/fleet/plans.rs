@@ -46,7 +46,11 @@ impl SimFleet {
         match plan {
             FleetEvent::Trouble => {
                 self.strike(world);
-                self.soon(world, 5_000..400_000, FleetEvent::Trouble);
+                self.soon(
+                    world,
+                    5_000..(crate::sim::micros(self.gap) / 1_000).max(5_001),
+                    FleetEvent::Trouble,
+                );
             }
             FleetEvent::Start(host) => {
                 let id = &self.hosts[host].id;
@@ -78,6 +82,10 @@ impl SimFleet {
                 for zone in zones {
                     self.backends[zone][backend] = state;
                     self.changed[zone][backend] = world.now;
+                }
+                if let Some(host) = self.any(world) {
+                    let period = Duration::from_secs(world.rng.u64(10..300));
+                    self.trip(world, host, period);
                 }
                 self.soon(world, 5_000..200_000, FleetEvent::Backend);
             }
@@ -143,7 +151,10 @@ impl SimFleet {
         let one = live[world.rng.usize(..live.len())];
         let id = self.hosts[one].id.clone();
         match world.rng.u32(..6) {
-            0 | 1 => {
+            kind @ (0 | 1) => {
+                if let Some(balancer) = &mut self.hosts[one].balancer {
+                    balancer.leave(kind == 1, world.now);
+                }
                 world.leave(&id);
                 self.soon(world, 3_000..20_000, FleetEvent::Start(one));
             }

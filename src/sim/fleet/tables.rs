@@ -31,6 +31,8 @@ pub(crate) struct Tables {
     live_until: Option<Moment>,
     /// Until the process is synced: the deadline for waiting.
     joining: Option<Moment>,
+    /// Set by every input, timer and write that may have changed a view.
+    pub(super) is_touched: bool,
     pub(crate) health: HealthLogic,
     pub(crate) circuits: Observations<Circuits>,
     pub(crate) drains: Drained,
@@ -58,6 +60,7 @@ impl Tables {
             live: Arc::new(Live::alone(id.clone())),
             live_until: None,
             joining: Some(now + ABSENCE),
+            is_touched: true,
             health: HealthLogic::new(HealthRules::default(), id.clone(), Box::new(turns)),
             circuits: Observations::new(Circuits(CircuitRule::AtLeast(2)), id.clone()),
             drains: Drained::new(id.clone(), ABSENCE),
@@ -70,7 +73,23 @@ impl Tables {
         tables
     }
 
-    fn each(&mut self, act: &mut dyn FnMut(&mut dyn Fed)) {
+    /// Tells the tables that their node has stopped, while the process goes on.
+    pub(super) fn stop(&mut self, now: Moment) {
+        let live = Arc::new(self.live.stopped());
+        self.each(&mut |logic| logic.set_live(Arc::clone(&live), now));
+        self.live = live;
+    }
+
+    /// Attaches stopped tables to the next run of their node.
+    pub(super) fn start(&mut self, pid: Pid, now: Moment) {
+        (self.pid, self.revision, self.joining) = (pid, u64::MAX, Some(now + ABSENCE));
+        self.each(&mut |logic| {
+            logic.run_timers(now);
+            logic.begin_reading(true, now);
+        });
+    }
+
+    fn each(&mut self, act: &mut impl FnMut(&mut dyn Fed)) {
         act(&mut self.health);
         act(&mut self.circuits);
         act(&mut self.drains);
@@ -97,6 +116,7 @@ impl Tables {
         self.revision = revision;
         let news = std::mem::take(&mut process.record.stored);
         let mut writes = Vec::new();
+        let mut is_touched = live.is_some() || !news.is_empty();
         self.each(&mut |logic| {
             if let Some(live) = &live {
                 logic.set_live(Arc::clone(live), now);
@@ -105,8 +125,10 @@ impl Tables {
             if has_joined {
                 logic.end_reading(now);
             }
-            logic.settle(now, &mut writes);
+            is_touched |= logic.run_timers(now);
+            logic.flush(now, &mut writes);
         });
+        self.is_touched |= is_touched || !writes.is_empty();
         writes
     }
 
@@ -130,7 +152,9 @@ trait Fed {
     fn end_reading(&mut self, now: Moment);
     fn set_live(&mut self, live: Arc<Live>, now: Moment);
     fn feed(&mut self, news: &[(StateChange, u64)], now: Moment);
-    fn settle(&mut self, now: Moment, writes: &mut Vec<TableWrite>);
+    /// Returns whether any timer was due.
+    fn run_timers(&mut self, now: Moment) -> bool;
+    fn flush(&mut self, now: Moment, writes: &mut Vec<TableWrite>);
 }
 
 impl<H: TableLogic> Fed for H {
@@ -158,10 +182,16 @@ impl<H: TableLogic> Fed for H {
         }
     }
 
-    fn settle(&mut self, now: Moment, writes: &mut Vec<TableWrite>) {
+    fn run_timers(&mut self, now: Moment) -> bool {
+        let mut was_due = false;
         while self.next_timeout().is_some_and(|next| next <= now) {
             self.handle_timeout(now, &mut Changes::new(false));
+            was_due = true;
         }
+        was_due
+    }
+
+    fn flush(&mut self, now: Moment, writes: &mut Vec<TableWrite>) {
         while self.has_writes() {
             writes.extend(self.take_writes(now));
         }

@@ -24,7 +24,7 @@ fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> 
     fleet.backends[0][0] = Condition::Hangs;
     // A connection that outlasts those of the others at the backend that is drained, whatever the seed.
     let balancer = fleet.hosts[1].balancer.as_mut().expect("it runs");
-    balancer.open.entry(1).or_default().push(world.now + 100_000_000);
+    balancer.open[1].push(world.now + 100_000_000);
     assert!(fleet.order(&mut world, 1));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         if let Some(befalls) = befalls {
@@ -42,6 +42,7 @@ fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> 
 fn each_check_fires() {
     let hangs: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.pause(world, 1, secs(50));
     let dies: fn(&mut SimFleet, &mut World) = |fleet, world| world.crash(&fleet.hosts[2].id);
+    let trips: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.trip(world, 0, secs(30));
     for (defect, befalls, complains) in [
         (Defect::IgnoresHealth, None, "it is in use, and was found dead"),
         (Defect::SendsNothing, None, "it is out of use, and all have found it well"),
@@ -51,6 +52,8 @@ fn each_check_fires() {
         (Defect::IsNeverDone, None, "it still drains"),
         (Defect::TakesClients, None, "owners after"),
         (Defect::SeesNobodyGo, Some(dies), "it has the part of a balancer that is gone"),
+        (Defect::IgnoresCircuits, Some(trips), "a circuit is closed with"),
+        (Defect::NeverClosesCircuits, Some(trips), "after its period"),
     ] {
         let complaint = complaint(defect, befalls);
         assert!(complaint.contains(complains), "{defect:?}: {complaint}");

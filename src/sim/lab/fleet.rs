@@ -20,6 +20,7 @@ pub(super) const COMMAND: Command = Command {
     options: &[
         ("seeds", "0..8", "sim seeds, a range or one"),
         ("span", "1h", "virtual time of each, such as 90s or 1h"),
+        ("gap", "400s", "longest time between faults; 40s makes them overlap"),
         ("threads", "2", "worlds at a time"),
         ("trace", "no", "yes prints every step"),
     ],
@@ -28,13 +29,14 @@ pub(super) const COMMAND: Command = Command {
 
 fn run(args: &Args) -> Result<(), Failure> {
     let seeds: Vec<u64> = args.seeds()?.collect();
-    let (span, trace) = (args.span("span")?, args.text("trace") == "yes");
+    let (span, gap, trace) = (args.span("span")?, args.span("gap")?, args.text("trace") == "yes");
     if !trace {
         std::panic::set_hook(Box::new(|_| {})); // a failure is printed once, at the end
     }
     let begun = clock::monotonic();
-    let runs =
-        crew::work("seeds", args.get("threads")?, &seeds, |seed| (*seed, live_through(*seed, span, trace)));
+    let runs = crew::work("seeds", args.get("threads")?, &seeds, |seed| {
+        (*seed, live_through(*seed, span, gap, trace))
+    });
     let total = |of: fn(&FleetStats) -> u64| {
         runs.iter().filter_map(|(_, run)| run.as_ref().ok()).map(of).sum::<u64>()
     };
@@ -47,6 +49,7 @@ fn run(args: &Args) -> Result<(), Failure> {
     row("restarts, pauses, cuts and deaths", total(|seen| seen.troubles).to_string());
     row("checks of backends found dead", total(|seen| seen.dead).to_string());
     row("checks of completed drains", total(|seen| seen.drained).to_string());
+    row("checks of open circuits", total(|seen| seen.circuits).to_string());
     println!("{}", table.markdown());
     for (seed, why) in &failed {
         println!("seed {seed}: {why}");
@@ -55,22 +58,23 @@ fn run(args: &Args) -> Result<(), Failure> {
         None => Ok(()),
         Some((seed, _)) => Err(format!(
             "{} of {} seeds failed; the first again, with every step: cargo run --release --features sim --example \
-             simulate -- fleet --span {}s --seeds {seed} --trace yes",
+             simulate -- fleet --span {}s --gap {}s --seeds {seed} --trace yes",
             failed.len(),
             runs.len(),
-            span.as_secs()
+            span.as_secs(), gap.as_secs()
         )
         .into()),
     }
 }
 
-fn live_through(seed: u64, span: Duration, trace: bool) -> Result<FleetStats, String> {
-    let mut world = if trace { World::new(seed) } else { World::for_counting(seed) };
+fn live_through(seed: u64, span: Duration, gap: Duration, trace: bool) -> Result<FleetStats, String> {
+    let mut world = World::for_counting(seed);
     if trace {
         world.print_trace();
     }
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         let mut fleet = SimFleet::start(&mut world);
+        fleet.gap = gap;
         fleet.trouble(&mut world);
         fleet.run(&mut world, span);
         fleet.seen
