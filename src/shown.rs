@@ -1,7 +1,7 @@
 //! Formats user-supplied values and paths for messages: on one line, truncated, and hidden if they may be a private
 //! key.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 /// The most characters of a value that a message shows.
 const SHOWN_MAX: usize = 120;
@@ -9,6 +9,8 @@ const SHOWN_MAX: usize = 120;
 pub(crate) const HIDDEN: &str = "(not shown: it may be a key)";
 /// The shortest run of base64 that is examined. The shortest private key, Ed25519 in PKCS#8, has 64 characters.
 const RUN_MIN: usize = 32;
+/// The digits of the shortest bare key, 32 bytes, in hexadecimal.
+const HEX_MIN: usize = 64;
 /// The longest reason sent or kept, in characters.
 pub(crate) const REASON_LEN_MAX: usize = 256;
 
@@ -72,11 +74,45 @@ pub(crate) fn path(path: &Path) -> String {
     text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.into() }).collect()
 }
 
-/// Whether a text certainly contains a private key, in PEM or bare base64.
+/// Whether a text certainly contains a private key, as PEM, as a JWK, or as DER in base64 or hexadecimal.
 pub(crate) fn is_key(text: &str) -> bool {
     // Matches truncated PEM too.
     let is_pem = text.contains("PRIVATE KEY-") || text.contains("-BEGIN ") && text.contains("PRIVATE KEY");
-    is_pem || runs(text).any(|run| is_head_of_key(&decoded(run)))
+    is_pem
+        || text.contains('{') && is_jwk(text)
+        || runs(text).any(|run| is_head_of_key(&decoded(run)))
+        // A hash may begin like DER by chance, but is shorter.
+        || hex_runs(text).iter().any(|bytes| bytes.len() > HEX_MIN / 2 && is_head_of_key(bytes))
+}
+
+/// Whether a text has the members of a private JSON Web Key (RFC 7518 §6), however they are quoted.
+fn is_jwk(text: &str) -> bool {
+    ["kty", "d"].iter().all(|name| words(text).any(|word| word == *name))
+}
+
+/// The runs of base64url characters.
+fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_'))
+}
+
+/// Decodes the runs of at least `HEX_MIN` hexadecimal digits, which may be grouped as in a dump. Skips those that are
+/// labelled as a hash or a container's id.
+fn hex_runs(text: &str) -> Vec<Vec<u8>> {
+    let text =
+        text.replace("\\n", " ").replace("0x", " ").replace("sha256:", "x").replace("containers/", "x");
+    let is_gap = |c: char| c.is_whitespace() || matches!(c, ':' | ',');
+    let mut runs = Vec::new();
+    for stretch in text.split(|c: char| !c.is_ascii_alphanumeric() && !is_gap(c)) {
+        let groups: Vec<_> = stretch.split(is_gap).collect();
+        for run in groups.split(|group| !group.bytes().all(|byte| byte.is_ascii_hexdigit())) {
+            let digits = run.concat();
+            if digits.len() >= HEX_MIN {
+                let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+                runs.push((0..digits.len()).step_by(2).filter_map(byte).collect());
+            }
+        }
+    }
+    runs
 }
 
 /// Whether a text is PEM of any kind, or a bare private key.
@@ -84,10 +120,20 @@ pub(crate) fn is_pem(text: &str) -> bool {
     text.contains("-----BEGIN ") || is_key(text)
 }
 
-/// Whether a text may be all or part of a key: any PEM, or random-looking base64. A false positive only hides a value.
+/// Whether a text may be all or part of a key: any PEM, or random-looking base64 or hexadecimal. A false positive
+/// only hides a value.
 pub(crate) fn may_be_key(text: &str) -> bool {
     let is_dump = text.contains("Private-Key:"); // the output of `openssl pkey -text`
-    is_dump || text.contains("-BEGIN ") || is_key(text) || runs(text).any(is_random)
+    // The `d` of a JWK for a curve of 256, 384 or 521 bits.
+    let is_scalar = |word: &str| matches!(word.len(), 43 | 64 | 88) && is_random(word.as_bytes());
+    let is_varied = |bytes: &Vec<u8>| bytes.iter().collect::<BTreeSet<_>>().len() >= 8;
+    is_dump
+        || text.contains("-BEGIN ")
+        || is_key(text)
+        || is_jwk(text)
+        || runs(text).any(is_random)
+        || words(text).any(is_scalar)
+        || hex_runs(text).iter().any(is_varied)
 }
 
 /// The runs of at least `RUN_MIN` base64 characters.
@@ -218,6 +264,29 @@ mod tests {
             }
             assert!(may_be_key(lines[1]), "a line of it: {}", lines[1]);
         }
+    }
+
+    #[test]
+    fn a_key_in_hexadecimal_or_as_a_jwk_is_never_shown() {
+        let mut random = fastrand::Rng::with_seed(2);
+        let hex =
+            |bytes: &[u8], gap| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(gap);
+        for (_, head) in HEADS.iter().cycle().take(70) {
+            let secret: [u8; 32] = std::array::from_fn(|_| random.u8(..));
+            let d = base64(&secret).replace('+', "-").replace('/', "_");
+            let jwk = format!(r#"{{"kty":"OKP","crv":"Ed25519","d":"{d}"}}"#);
+            let certain = [hex(&[head, &secret[..]].concat(), ""), format!("{jwk:?}"), jwk];
+            assert!(certain.iter().all(|key| is_key(key)), "{certain:?}");
+            let bare = ["", ":", " ", ", 0x", "\n", "\\n"].map(|gap| hex(&secret, gap));
+            assert!(!is_key(&bare[0]), "a tag may hold a hash");
+            for key in certain.iter().chain(&bare).chain([&bare[0].to_uppercase()]) {
+                for value in [key.clone(), format!("0x{key}"), format!("/etc/{key}/a"), format!("{key}:7946")]
+                {
+                    assert_eq!(quoted(&value), HIDDEN);
+                }
+            }
+        }
+        assert!(may_be_key("q7Zr1Kx9Tb4Wm2_Ld8Vf3Hs6Jn0Pc-5Yg7Ra1Ue4Xo9"), "the `d` alone");
     }
 
     #[test]
