@@ -22,6 +22,7 @@ use tokio::{
 use super::{
     Service, answer,
     client::{ControlClient, failure, line},
+    path_lock::PathLock,
     protocol::me,
 };
 use crate::{Error, error::OneLine};
@@ -46,7 +47,7 @@ impl ControlSocket {
     /// # Errors
     /// [`Error::SocketTaken`], [`Error::Socket`].
     pub fn open(path: &Path) -> Result<Self, Error> {
-        let listener = bind(path)?;
+        let (listener, _lock) = bind(path)?;
         let listener = listener.set_nonblocking(true).and_then(|()| UnixListener::from_std(listener));
         let listener = listener.map_err(|error| unusable(path, "it cannot be opened", &error))?;
         // A client that connects before the mode is set still has its credentials checked.
@@ -62,14 +63,13 @@ impl ControlSocket {
     /// See [`open`](Self::open).
     pub fn check(path: &Path) -> Result<(), Error> {
         let made = missing_dir(path);
-        let bound = bind(path);
-        if bound.is_ok() {
+        let bound = bind(path).map(|_locked| {
             let _ = fs::remove_file(path); // an agent would replace it
-        }
+        });
         if let Some(dir) = made {
             let _ = fs::remove_dir(dir); // harmless if it stays
         }
-        bound.map(drop)
+        bound
     }
 
     /// The socket's path.
@@ -128,11 +128,15 @@ impl Drop for ControlSocket {
     }
 }
 
-fn bind(path: &Path) -> Result<net::UnixListener, Error> {
+/// Binds the socket. No other agent touches the path until the lock is dropped.
+fn bind(path: &Path) -> Result<(net::UnixListener, PathLock), Error> {
     if let Some(dir) = missing_dir(path) {
         let made = fs::DirBuilder::new().mode(0o700).create(dir);
+        let made = made.or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) });
         made.map_err(|error| unusable(path, "its directory cannot be made", &error))?;
     }
+    let unopened = |error| unusable(path, "it cannot be opened", &error);
+    let lock = PathLock::take(path).map_err(unopened)?;
     let listener = match net::UnixListener::bind(path) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
             remove_stale(path)?;
@@ -140,7 +144,7 @@ fn bind(path: &Path) -> Result<net::UnixListener, Error> {
         }
         bound => bound,
     };
-    listener.map_err(|error| unusable(path, "it cannot be opened", &error))
+    Ok((listener.map_err(unopened)?, lock))
 }
 
 fn missing_dir(path: &Path) -> Option<&Path> {
@@ -227,6 +231,23 @@ impl LogLimit {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_second_agent_leaves_a_stale_socket_to_the_one_that_is_replacing_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("agent.sock");
+        drop(net::UnixListener::bind(&path).unwrap());
+        let lock = PathLock::take(&path).unwrap();
+        let same = path.clone();
+        let mut second = tokio::task::spawn_blocking(move || ControlSocket::open(&same).map(drop));
+        assert!(timeout(Duration::from_millis(100), &mut second).await.is_err());
+        fs::remove_file(&path).unwrap();
+        let _first = net::UnixListener::bind(&path).unwrap();
+        drop(lock);
+        assert!(matches!(second.await.unwrap(), Err(Error::SocketTaken { .. })));
+        net::UnixStream::connect(&path).unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no lock file stays");
+    }
 
     #[test]
     fn repeated_events_are_logged_at_powers_of_ten() {
