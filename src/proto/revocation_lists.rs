@@ -1,7 +1,8 @@
 //! Distributes certificate revocation lists (CRLs) after a reload.
 //!
 //! A node advertises its lists' numbers and peers request newer ones, so a list reaches each node once and is never
-//! pushed unasked. Lists are opaque here; the host verifies them.
+//! pushed unasked. Lists are opaque here; the host verifies them. A list that does not fit a frame is fetched piece by
+//! piece.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +18,7 @@ use crate::{
     wire::{
         codec::{Malformed, Packet},
         limits,
-        message::{ListHead, ListHeads, NeedList, TheList, kind},
+        message::{ListHead, ListHeads, ListPiece, NeedList, NeedPiece, TheList, kind},
     },
 };
 
@@ -37,6 +38,13 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 const DISTRUST: Duration = Duration::from_secs(60);
 /// Limits repeats of a list to one peer: a request of a few bytes can fetch a megabyte.
 const SERVE_EVERY: Duration = Duration::from_millis(200);
+/// The length of a piece, and their greatest number: 16 MiB, the limit of a CRL file.
+const PIECE_LEN: usize = 256 * 1024;
+const PIECES_MAX: u32 = 64;
+/// The wait before a piece is requested again: its time on a link of 1 Mbit/s.
+const PIECE_WAIT: Duration = Duration::from_secs(2);
+/// The most lists being fetched in pieces, each from another peer.
+const DOWNLOADS_MAX: usize = 4;
 
 /// The host's verdict on a list from a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +64,16 @@ struct Asked {
     first: Time,
     last: Time,
     times: u32,
+    /// The number of pieces received, and their bytes. Each piece renews the request.
+    pieces: u32,
+    bytes: Vec<u8>,
 }
 
 impl Asked {
+    fn new(promised: Bytes, now: Now) -> Self {
+        Self { promised, first: now.time, last: now.time, times: 1, pieces: 0, bytes: Vec::new() }
+    }
+
     /// Whether the answer may still come.
     fn is_open(&self, now: Now) -> bool {
         now.time.since(self.first) < ANSWER_MAX
@@ -71,8 +86,8 @@ pub(super) struct Lists {
     held: BTreeMap<u64, List>,
     asked: BTreeMap<(u64, NodeId), Asked>,
     distrusted: BTreeMap<NodeId, Time>,
-    /// The age of the list last sent to each peer, and when it was sent.
-    served: BTreeMap<(u64, NodeId), (Bytes, Time)>,
+    /// The age of the list last sent to each peer, the index of the piece, and when it was sent.
+    served: BTreeMap<(u64, NodeId), (Bytes, u32, Time)>,
     /// Remaining gossip ticks that repeat the advertisement, in case it was lost.
     ticks: u32,
 }
@@ -143,13 +158,17 @@ impl Protocol {
         let mut again = Vec::new();
         for ((issuer, peer), asked) in &mut lists.asked {
             let is_lacking = held.get(issuer).is_none_or(|held| held.age < asked.promised);
-            if is_lacking && asked.times < TIMES_MAX && now.time.since(asked.last) >= WAIT {
+            let wait = if asked.pieces == 0 { WAIT } else { PIECE_WAIT };
+            if is_lacking && asked.times < TIMES_MAX && now.time.since(asked.last) >= wait {
                 (asked.last, asked.times) = (now.time, asked.times + 1);
-                again.push((*issuer, peer.clone()));
+                again.push((*issuer, peer.clone(), asked.pieces));
             }
         }
-        for (issuer, peer) in again {
-            self.send_part(&peer, kind::NEED_LIST, &NeedList { issuer });
+        for (issuer, peer, index) in again {
+            match index {
+                0 => self.send_part(&peer, kind::NEED_LIST, &NeedList { issuer }),
+                _ => self.send_part(&peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
+            }
         }
     }
 
@@ -195,27 +214,68 @@ impl Protocol {
         {
             return;
         }
-        let asked = Asked { promised: head.age.clone(), first: now.time, last: now.time, times: 1 };
+        let asked = Asked::new(head.age.clone(), now);
         lists.asked.insert((head.issuer, from.clone()), asked);
         self.send_part(from, kind::NEED_LIST, &NeedList { issuer: head.issuer });
     }
 
     pub(super) fn on_need_list(&mut self, from: &NodeId, need: NeedList, now: Now) {
-        let Some(list) = self.lists.held.get(&need.issuer) else { return };
-        let key = (need.issuer, from.clone());
-        let is_repeated = |(age, at): &(Bytes, Time)| *age == list.age && now.time.since(*at) < SERVE_EVERY;
-        if self.lists.served.get(&key).is_some_and(is_repeated) {
+        self.on_need_piece(from, NeedPiece { issuer: need.issuer, index: 0 }, now);
+    }
+
+    /// Sends a piece of a long list, or all of a short one.
+    pub(super) fn on_need_piece(&mut self, from: &NodeId, NeedPiece { issuer, index }: NeedPiece, now: Now) {
+        let Some(List { age, bytes: list, .. }) = self.lists.held.get(&issuer).cloned() else { return };
+        let (key, is_long) = ((issuer, from.clone()), list.len() > limits::LIST_LEN_MAX);
+        let is_repeated = self.lists.served.get(&key).is_some_and(|(sent, piece, at)| {
+            *sent == age && (index <= *piece || !is_long) && now.time.since(*at) < SERVE_EVERY
+        });
+        if is_repeated {
             self.counters.lists_withheld += 1;
             return;
         }
-        if list.bytes.len() > limits::LIST_LEN_MAX {
-            self.counters.lists_withheld += 1; // the operator must install it on each node
+        self.lists.served.insert(key, (age.clone(), index, now.time));
+        self.counters.lists_served += u64::from(index == 0);
+        let mut pieces = list.chunks(PIECE_LEN);
+        if !is_long {
+            self.send_part(from, kind::LIST, &TheList { issuer, list });
+        } else if let Some(piece) = pieces.nth(index as usize) {
+            let (is_last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
+            self.send_part(from, kind::LIST_PIECE, &ListPiece { issuer, age, index, last: is_last, bytes });
+        }
+    }
+
+    /// Collects a requested piece, and requests the next.
+    pub(super) fn on_list_piece(&mut self, from: &NodeId, piece: &ListPiece, now: Now) {
+        let (issuer, key) = (piece.issuer, (piece.issuer, from.clone()));
+        let is_next =
+            self.lists.asked.get(&key).is_some_and(|of| of.is_open(now) && of.pieces == piece.index);
+        let Some(mut asked) = is_next.then(|| self.lists.asked.remove(&key)).flatten() else {
+            self.counters.lists_unasked += 1;
+            return;
+        };
+        if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
+            return self.list_judged(from, ListVerdict::Bad, now);
+        }
+        let mut downloads = self.lists.asked.iter().filter(|(_, other)| other.pieces > 0);
+        let is_busy =
+            downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, peer), _)| peer == from);
+        let is_replaced = piece.age != asked.promised;
+        if is_busy || is_replaced {
+            // A busy node asks again. Otherwise the request lapses, so that the peer cannot start over at will.
+            asked.times = if is_replaced { TIMES_MAX } else { asked.times };
+            self.lists.asked.insert(key, asked);
             return;
         }
-        let answer = TheList { issuer: list.issuer, list: list.bytes.clone() };
-        self.lists.served.insert(key, (list.age.clone(), now.time));
-        self.counters.lists_served += 1;
-        self.send_part(from, kind::LIST, &answer);
+        asked.bytes.extend_from_slice(&piece.bytes);
+        if piece.last || !self.lists.is_newer(issuer, &asked.promised) {
+            return self.pass_list(from, issuer, asked.promised, asked.bytes.into());
+        }
+        let index = piece.index + 1;
+        self.lists
+            .asked
+            .insert(key, Asked { pieces: index, bytes: asked.bytes, ..Asked::new(asked.promised, now) });
+        self.send_part(from, kind::NEED_PIECE, &NeedPiece { issuer, index });
     }
 
     /// Passes a list to the host, but only if it was requested from this peer.
@@ -228,9 +288,13 @@ impl Protocol {
         if offer.list.len() > limits::LIST_LEN_MAX {
             return self.list_judged(from, ListVerdict::Bad, now);
         }
+        self.pass_list(from, offer.issuer, promised, offer.list);
+    }
+
+    fn pass_list(&mut self, from: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
         // Another peer may have sent it meanwhile.
-        if self.lists.is_newer(offer.issuer, &promised) {
-            let list = List { issuer: offer.issuer, age: promised, bytes: offer.list, is_alias: false };
+        if self.lists.is_newer(issuer, &age) {
+            let list = List { issuer, age, bytes, is_alias: false };
             self.outputs.push_back(Output::List { from: from.clone(), list });
         } else {
             self.counters.lists_known += 1;
@@ -241,7 +305,7 @@ impl Protocol {
         let lists = &mut self.lists;
         lists.asked.retain(|_, asked| asked.is_open(now));
         lists.distrusted.retain(|_, at| now.time.since(*at) < DISTRUST);
-        lists.served.retain(|_, (_, at)| now.time.since(*at) < SERVE_EVERY);
+        lists.served.retain(|_, (.., at)| now.time.since(*at) < SERVE_EVERY);
     }
 
     #[cfg(any(test, feature = "sim"))]
