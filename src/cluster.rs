@@ -85,6 +85,9 @@ impl Cluster {
     /// [`Error::NoRuntime`] outside a tokio runtime with I/O and timers; [`Error::Bind`]; [`Error::Identity`] if the
     /// certificate is not currently valid; [`Error::DuplicateNodeId`] if a seed knows a live process with this id;
     /// [`Error::NoThread`]; [`Error::StoppedWhileStarting`]. After any error the node is stopped.
+    ///
+    /// tokio reveals that a runtime lacks I/O or timers only by a panic, which is caught and hidden from panic hooks.
+    /// With `panic = "abort"`, such a runtime ends the process.
     pub async fn start(&self) -> Result<Option<Started>, Error> {
         self.driver().start().await
     }
@@ -510,6 +513,10 @@ impl Cluster {
     /// Writes a batch of records with the versions that they carry; an older version loses to a stored newer one.
     /// Returns how many were accepted, or 0 if the node is not running.
     ///
+    /// A shared record older than `tombstone-ttl-ms` may have been deleted since. It is written only after the
+    /// [initial sync](Self::wait_synced), and not at all if the cluster lacks its key and has forgotten deletions of its
+    /// type. The age is that of a version from [`next_version`](Self::next_version), otherwise that of the timestamp.
+    ///
     /// # Errors
     /// [`Error::ForeignSource`] if a record's source is another node; [`Error::VersionTooHigh`] if a version is too far
     /// ahead of the wall clock; the errors of [`broadcast`](Self::broadcast). After an error nothing was written.
@@ -578,7 +585,8 @@ impl Cluster {
     }
 
     /// Removes a record on all nodes; for a per-node type, the local node's record. Returns it, or `None` if there was
-    /// none or the node is not running.
+    /// none or the node is not running. Before the [initial sync](Self::wait_synced), an older record that has yet to
+    /// arrive is removed when the sync completes.
     ///
     /// With a backend's name as the key, this also removes drain orders given through
     /// [`lb::Drains`](crate::lb::Drains).
@@ -593,7 +601,7 @@ impl Cluster {
         let (state_type, key) = (state_type.into(), key.as_ref());
         self.check_key(&state_type, key)?;
         let remove = |key: &str| {
-            self.driver().command(|protocol, now| protocol.remove(&state_type, key, now)).flatten()
+            self.driver().command(|protocol, now| protocol.remove_or_defer(&state_type, key, now)).flatten()
         };
         let removed = remove(key);
         if removed.is_some() || state_type != StateType::DRAIN {

@@ -1,0 +1,177 @@
+//! Decides on local writes that only the cluster's state can judge, and defers them until the initial sync.
+//!
+//! A record that the program stored for longer than tombstones last may have been deleted meanwhile. If the cluster
+//! lacks its key and has forgotten deletions of its type, it counts as deleted. A cluster that restarted as a whole has
+//! forgotten none, and takes everything back.
+//!
+//! A removal before the initial sync may mean a record that has not arrived yet.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    StateType, SyncableState, Value,
+    proto::{Now, Output, Protocol, store::lamport, time::wall_ms, timers::Timer},
+    wire::{
+        codec::Packet,
+        message::{Collected, kind},
+    },
+};
+
+/// Types are hashed into this many buckets, which bounds what is remembered of types that are gone.
+const BUCKETS: u16 = 4_096;
+/// Deferred writes performed at a time, and the pause in which other work runs.
+const PAGE_LEN: usize = 4_096;
+const PAUSE: Duration = Duration::from_millis(1);
+/// The most deferred writes at which a removal is still added. A node without peers may never be synced.
+const REMOVALS_MAX: usize = 65_536;
+/// 2025-01-01. A version below that time is the program's own count, not one of the version clock.
+const CLOCK_VERSIONS_FROM_MS: u64 = 1_735_689_600_000;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OldWrites {
+    /// The latest deferred write of each key.
+    deferred: BTreeMap<(StateType, String), SyncableState>,
+    /// By bucket of types, the oldest epoch of which some node has collected a tombstone.
+    collected: BTreeMap<u16, u64>,
+}
+
+impl OldWrites {
+    fn note(&mut self, bucket: u16, epoch: u64) {
+        let oldest = self.collected.entry(bucket % BUCKETS).or_insert(epoch);
+        *oldest = epoch.min(*oldest);
+    }
+
+    /// Returns `false` if an equal or later version is deferred already.
+    fn defer(&mut self, record: SyncableState) -> bool {
+        let place = (record.state_type.clone(), record.key.clone());
+        let wins = self.deferred.get(&place).is_none_or(|other| other.version < record.version);
+        if wins {
+            self.deferred.insert(place, record);
+        }
+        wins
+    }
+}
+
+/// Whether a record was written before `limit_ms`. The version decides if it tells a time, because programs often store
+/// only that, and stamp the record again when they load it.
+fn is_before(record: &SyncableState, limit_ms: u64, now: Now) -> bool {
+    if (lamport::least(CLOCK_VERSIONS_FROM_MS)..lamport::least(now.wall_ms + 1)).contains(&record.version) {
+        record.version < lamport::least(limit_ms)
+    } else {
+        (1..limit_ms).contains(&wall_ms(record.timestamp)) // 0 is a placeholder
+    }
+}
+
+/// Local writes.
+impl Protocol {
+    /// Takes the records out of a batch that are deleted, or may be. Returns how many were deferred.
+    pub(super) fn screen_old(&mut self, states: &mut Vec<SyncableState>, now: Now) -> usize {
+        let limit_ms = self.tombstones_reach_ms(now);
+        // Only its owner deletes a per-node record.
+        let is_old = |record: &mut SyncableState| {
+            is_before(record, limit_ms, now) && !record.deleted && !record.state_type.is_per_node()
+        };
+        let old: Vec<_> = states.extract_if(.., is_old).collect();
+        if old.is_empty() {
+            return 0;
+        }
+        self.note_collected();
+        let mut deferred = 0;
+        for record in old {
+            if !self.is_synced() || self.is_purging(&record.state_type) {
+                deferred += usize::from(self.old_writes.defer(record));
+            } else if self.place_of(&record).is_none() && self.has_forgotten(&record.state_type, limit_ms) {
+                self.counters.records_bygone += 1;
+                self.outputs.push_back(Output::Apply(record.gone()));
+            } else {
+                states.push(record);
+            }
+        }
+        self.plan_deferred(now);
+        deferred
+    }
+
+    /// Like `remove`; before the initial sync it also removes an older record that the sync brings.
+    pub(crate) fn remove_or_defer(&mut self, of: &StateType, key: &str, now: Now) -> Option<SyncableState> {
+        let deferred = self.old_writes.deferred.remove(&(of.clone(), key.into()));
+        let removed = self.remove(of, key, now);
+        let has_room = deferred.is_some() || self.old_writes.deferred.len() < REMOVALS_MAX;
+        if removed.is_none() && !self.is_synced() && has_room {
+            self.old_writes.defer(SyncableState {
+                state_type: of.clone(),
+                key: key.into(),
+                value: Value::NIL,
+                version: self.store.next_version(now),
+                source_node: self.me.clone(),
+                timestamp: now.wall(),
+                deleted: true,
+            });
+        }
+        removed.or(deferred.filter(|record| !record.deleted))
+    }
+
+    /// Performs a page of the deferred writes, once the node is synced.
+    pub(in crate::proto) fn write_deferred(&mut self, now: Now) {
+        let page = std::iter::from_fn(|| self.old_writes.deferred.pop_first()).take(PAGE_LEN);
+        let mut page: Vec<_> = page.map(|(_, record)| record).collect();
+        page.retain(|record| {
+            !self.config.disabled.contains(&record.state_type) && (!record.deleted || self.is_live(record))
+        });
+        for of_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
+            if self.check_many(of_type, now).is_err() {
+                self.counters.records_refused += of_type.len() as u64; // the sync has used up the types
+                continue;
+            }
+            self.take_many(of_type.to_vec(), now);
+        }
+        // The provider has received the removed records from peers meanwhile.
+        page.retain(|record| record.deleted && !self.is_live(record));
+        self.outputs.extend(page.into_iter().map(Output::Apply));
+        self.plan_deferred(now);
+    }
+
+    fn plan_deferred(&mut self, now: Now) {
+        if self.is_synced() && !self.old_writes.deferred.is_empty() {
+            self.timers.set_by(Timer::Deferred, now.time + PAUSE);
+        }
+    }
+
+    /// The wall-clock time since which every deletion still has its tombstone.
+    fn tombstones_reach_ms(&self, now: Now) -> u64 {
+        now.wall_ms.saturating_sub(u64::try_from(self.config.tombstone_ttl.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+/// The types with forgotten deletions. This knowledge outlasts the version vector entries and the types themselves.
+impl Protocol {
+    /// An epoch after `limit_ms` can only have lost the short-lived tombstones of expired records.
+    fn has_forgotten(&self, of: &StateType, limit_ms: u64) -> bool {
+        self.old_writes.collected.get(&self.bucket(of)).is_some_and(|epoch| *epoch <= limit_ms)
+    }
+
+    fn bucket(&self, of: &StateType) -> u16 {
+        let [low, high, ..] = self.members.hash_of(of.as_str().as_bytes()).to_le_bytes();
+        u16::from_le_bytes([low, high]) % BUCKETS
+    }
+
+    pub(in crate::proto) fn note_collected(&mut self) {
+        for of in self.store.types().iter().filter(|of| !of.is_per_node()) {
+            if let Some(epoch) = self.store.oldest_collected(of) {
+                self.old_writes.note(self.bucket(of), epoch);
+            }
+        }
+    }
+
+    pub(in crate::proto) fn add_collected(&self, packet: &mut Packet) {
+        if !self.old_writes.collected.is_empty() {
+            let buckets = self.old_writes.collected.iter().map(|(bucket, epoch)| (*bucket, *epoch));
+            packet.push(kind::COLLECTED, &Collected { buckets: buckets.collect() });
+        }
+    }
+
+    pub(in crate::proto) fn on_collected(&mut self, collected: &Collected) {
+        for (bucket, epoch) in collected.buckets.iter().take(BUCKETS.into()) {
+            self.old_writes.note(*bucket, *epoch);
+        }
+    }
+}
