@@ -16,21 +16,36 @@ pub(super) struct IdentityCrypto {
     pub(super) key: Mutex<KeyState>,
 }
 
-/// Tracks signing failures. Signing happens under the core's lock, so changes are logged later.
+/// Tracks signing failures. They are noted under the core's lock, so changes are logged later.
 #[derive(Default)]
 pub(super) struct KeyState {
-    refuses: bool,
+    /// The number of identity reloads.
+    generation: u64,
+    /// The error of the latest attempt.
+    fault: Option<String>,
     /// A change not yet logged: the key has started to fail, or has recovered.
     news: Option<Result<(), String>>,
 }
 
 impl IdentityCrypto {
-    fn note(&self, signed: Result<Bytes, String>) -> Option<Bytes> {
+    pub(super) fn note(&self, signed: Result<Bytes, String>) -> Option<Bytes> {
         let mut key = lock(&self.key);
-        if std::mem::replace(&mut key.refuses, signed.is_err()) != signed.is_err() {
+        if std::mem::replace(&mut key.fault, signed.clone().err()).is_some() != signed.is_err() {
             key.news = Some(signed.as_ref().map(drop).map_err(Clone::clone));
         }
         signed.ok()
+    }
+
+    pub(super) fn fault(&self) -> Option<String> {
+        lock(&self.key).fault.clone()
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        lock(&self.key).generation
+    }
+
+    pub(super) fn note_reload(&self) {
+        lock(&self.key).generation += 1;
     }
 
     pub(super) fn take_news(&self) -> Option<Result<(), String>> {
@@ -47,8 +62,8 @@ impl CoreCrypto for IdentityCrypto {
         self.note(self.in_force.get().signer.sign(message))
     }
 
-    fn sign_later(&self, message: &[u8]) -> Option<Bytes> {
-        self.note(self.in_force.get().signer.sign_later(message)?)
+    fn is_slow(&self) -> bool {
+        self.in_force.get().identity.device().is_some()
     }
 
     fn verify(&self, who: (&NodeId, Option<&str>), chain: &[u8], message: &[u8], signature: &[u8]) -> bool {

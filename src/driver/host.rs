@@ -12,6 +12,7 @@ use crate::{
     driver::{CloseInfo, direct, running::Running},
     error::OneLine,
     net::{Closed, Link, Reply, Taker, TransportHost, Way},
+    proto::Protocol,
     sync::lock,
     wire::{
         CloseCode, Judgement, StreamEvent, StreamId,
@@ -53,6 +54,9 @@ impl TransportHost for RunHost {
             // Not `LEFT`: a peer that has just accepted our dial would conclude that the node is gone.
             return Judgement::Refuse(CloseCode::RESTARTING, "another process has this node".into());
         };
+        if run.read(Protocol::has_signed_claim) == Some(false) {
+            return Judgement::Refuse(CloseCode::RESTARTING, "this node waits for its signing key".into());
+        }
         let now = run.clock.now();
         run.read(|protocol| protocol.judge(peer, now))
             .unwrap_or_else(|| Judgement::Refuse(CloseCode::LEFT, "this node is stopping".into()))

@@ -26,6 +26,7 @@ mod identity_files;
 mod identity_reload;
 mod known_peers;
 mod lifecycle;
+mod link_history;
 mod log;
 mod providers;
 mod reconfigure;
@@ -35,6 +36,7 @@ mod routes;
 mod running;
 mod runtime;
 mod seeds;
+mod signing;
 #[cfg(feature = "srv")]
 mod srv;
 mod state_file;
@@ -45,6 +47,8 @@ mod threads;
 #[cfg(unix)]
 mod upgrade;
 mod view;
+mod waits;
+mod writes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -90,9 +94,8 @@ pub use self::{
 /// The core's types, for `Cluster` and the tables.
 pub(crate) use crate::proto::{Presence, Protocol as Core};
 use crate::{
-    ClusterEvent, Config, Error, EventData, EventKind, Holders, Identity, NodeId, NodeInfo, NodeStatus,
-    Options, SeedSource, Spread, StateChange, StateProvider, StateType, Status, SyncableState, Value, clock,
-    config::Seed,
+    ClusterEvent, Config, Error, EventData, EventKind, Identity, NodeId, NodeInfo, NodeStatus, SeedSource,
+    StateChange, StateProvider, StateType, Status, clock,
     error::OneLine,
     identity::Policy,
     proto::{
@@ -110,12 +113,6 @@ const FIRST_ROUND: Duration = Duration::from_secs(2);
 const READ_MAX: Duration = Duration::from_secs(10);
 /// Time limit of a stop: spreading the leave, draining connections, and slack for a loaded machine.
 const STOP_MAX: Duration = Duration::from_secs(4);
-/// Records written per lock acquisition by a flushed broadcast.
-const FLUSH_LEN: usize = 512;
-/// Records written per lock acquisition by `broadcast_many`: a few milliseconds of work.
-const BATCH_LEN: usize = 4_096;
-/// Pause between two batches. The mutex is not fair, so waiters would starve without it.
-const BATCH_PAUSE: Duration = Duration::from_micros(50);
 /// How long a stop waits for a provider's last call, and for a write of the state file.
 const QUIESCE_MAX: Duration = Duration::from_millis(500);
 
@@ -411,6 +408,7 @@ impl Driver {
     ///
     /// A duplicate node id is an error only if no seed admits us: one bad member must not keep others from starting.
     async fn first_round(self: &Arc<Self>, run: &Arc<Running>) -> Result<(), Error> {
+        run.first_claim().await?;
         let mut others: Vec<_> = {
             let mut sources = lock(&self.sources);
             sources.asked_in = run.run_id();
@@ -555,149 +553,6 @@ impl Driver {
         self.versions.tick(proto::time::wall_ms(clock::wall_now()))
     }
 
-    /// Writes a batch. All records are validated before the first is stored.
-    pub(crate) fn broadcast_many(&self, states: Vec<SyncableState>) -> Result<usize, Error> {
-        if states.len() <= BATCH_LEN {
-            return self.command(|protocol, now| protocol.broadcast_many(states, now)).unwrap_or(Ok(0));
-        }
-        // A million records under one lock would stall probes for seconds, and the node would be declared dead.
-        for slice in states.chunks(BATCH_LEN) {
-            self.command(|protocol, now| protocol.check_many(slice, now)).unwrap_or(Ok(()))?;
-        }
-        self.read(|protocol| protocol.refuse_many(&states)).unwrap_or(Ok(()))?;
-        let (mut states, mut accepted) = (states.into_iter(), 0);
-        while states.len() > 0 {
-            let slice = states.by_ref().take(BATCH_LEN).collect();
-            accepted += self.command(|protocol, now| protocol.take_many(slice, now)).unwrap_or(0);
-            std::thread::park_timeout(BATCH_PAUSE);
-        }
-        Ok(accepted)
-    }
-
-    fn offer(&self, records: Vec<SyncableState>) -> Option<Result<usize, Error>> {
-        if records.first().is_some_and(|record| self.switch_off(&record.state_type).is_some()) {
-            return Some(Ok(0)); // the type is not shared
-        }
-        self.command(|protocol, now| protocol.broadcast_many(records, now))
-    }
-
-    pub(crate) async fn broadcast_confirmed(
-        &self,
-        state_type: &StateType,
-        key: &str,
-        value: Value,
-        limit: Duration,
-    ) -> Result<Spread, Error> {
-        let written =
-            self.command(|protocol, now| protocol.broadcast(state_type, key, value, Options::default(), now));
-        written.ok_or(Error::NotRunning)??;
-        self.holders(state_type, key, limit).await.map(Spread::from)
-    }
-
-    /// Asks which nodes store the record under `key`.
-    pub(crate) async fn holders(
-        &self,
-        state_type: &StateType,
-        key: &str,
-        limit: Duration,
-    ) -> Result<Holders, Error> {
-        let run = self.run().ok_or(Error::NotRunning)?;
-        let holders = run.confirm(state_type, key, limit).ok_or(Error::NotRunning)?;
-        let run_id = run.run_id();
-        drop(run); // do not keep it alive while waiting
-        tokio::select! {
-            holders = holders => holders.map_err(|_| Error::NotRunning),
-            () = self.lifecycle.stopping(run_id) => Err(Error::NotRunning),
-        }
-    }
-
-    /// Writes records as the outbox has room for them, and waits until they have left it.
-    pub(crate) async fn broadcast_many_flushed(
-        self: &Arc<Self>,
-        states: Vec<SyncableState>,
-        limit: Duration,
-    ) -> Result<usize, Error> {
-        let checked = self.command(|protocol, now| protocol.check_many(&states, now));
-        checked.ok_or(Error::NotRunning)??;
-        let (count, taken) = (states.len(), Arc::new(AtomicUsize::new(0)));
-        let (driver, counted) = (Arc::downgrade(self), Arc::clone(&taken));
-        let mut waiting = self.run().ok_or(Error::NotRunning)?.waiting();
-        let flushing = async move {
-            let mut written = 0;
-            for slice in states.chunks(FLUSH_LEN) {
-                loop {
-                    waiting.borrow_and_update();
-                    let write = |protocol: &mut Protocol, now| {
-                        (protocol.broadcast_many(slice.to_vec(), now), protocol.written_and_waiting())
-                    };
-                    let result = driver.upgrade().and_then(|driver| driver.command(write));
-                    match result.ok_or(Error::NotRunning)? {
-                        (Ok(accepted), (last, _)) => {
-                            counted.fetch_add(accepted, SeqCst);
-                            written = last;
-                            break;
-                        }
-                        (Err(Error::Overloaded { .. }), _) => {
-                            waiting.changed().await.map_err(|_| Error::NotRunning)?;
-                        }
-                        (Err(error), _) => return Err(error),
-                    }
-                }
-            }
-            let oldest = waiting.wait_for(|oldest| *oldest > written).await;
-            oldest.map(|_| counted.load(SeqCst)).map_err(|_| Error::NotRunning)
-        };
-        self.within(limit, flushing).await?.unwrap_or_else(|| {
-            let taken = taken.load(SeqCst);
-            let remedy =
-                format!("{taken} were taken and are on their way; write more slowly, or wait longer");
-            Err(Error::Timeout { what: format!("the flush of {count} records"), limit, remedy })
-        })
-    }
-
-    pub(crate) async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
-        let run = self.run().ok_or(Error::NotRunning)?;
-        let mut synced = run.synced();
-        drop(run); // do not keep it alive while waiting
-        let waiting = async move { synced.wait_for(Option::is_some).await.ok().and_then(|peers| *peers) };
-        match self.within(limit, waiting).await? {
-            Some(Some(peers)) => Ok(Synced { peers }),
-            Some(None) => Err(Error::NotRunning),
-            None => Err(Error::Timeout {
-                what: "the first sync with peers".into(),
-                limit,
-                remedy: "check that the seeds answer, or wait longer; the first node of a cluster may go on without"
-                    .into(),
-            }),
-        }
-    }
-
-    /// Awaits `waiting`; `None` after `limit`, and an error as soon as the node begins to stop.
-    ///
-    /// Runs on the node's runtime, since the caller may be on another or on none.
-    pub(crate) async fn within<R: Send + 'static>(
-        &self,
-        limit: Duration,
-        waiting: impl Future<Output = R> + Send + 'static,
-    ) -> Result<Option<R>, Error> {
-        let run = self.run().ok_or(Error::NotRunning)?;
-        let run_id = run.run_id();
-        let mut waiting = AbortOnDrop(run.runtime().spawn(async move { timeout(limit, waiting).await.ok() }));
-        drop(run);
-        tokio::select! {
-            result = &mut waiting.0 => result.map_err(|_| Error::NotRunning),
-            () = self.lifecycle.stopping(run_id) => Err(Error::NotRunning),
-        }
-    }
-
-    pub(crate) async fn join(&self, seeds: Vec<Seed>) -> Result<usize, Error> {
-        let run = self.run().ok_or(Error::NotRunning)?;
-        let runtime = run.runtime().clone();
-        let joining = runtime.spawn(async move { seeds::join(&run, seeds).await });
-        let mut joining = AbortOnDrop(joining);
-        (&mut joining.0).await.map_err(|_| Error::NotRunning)
-    }
-
     pub(crate) fn set_tags(&self, tags: BTreeMap<String, String>) {
         let _guard = lock(&self.updating);
         self.put_tags(tags);
@@ -800,14 +655,5 @@ impl Driver {
 
     pub(crate) fn unregister_provider(&self, state_type: &StateType) -> bool {
         self.providers.unregister(state_type)
-    }
-}
-
-/// Aborts the task when its waiter is dropped.
-struct AbortOnDrop<T>(tokio::task::JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }

@@ -10,7 +10,7 @@ use std::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use tokio::{
@@ -24,11 +24,12 @@ use tracing::level_filters::LevelFilter;
 use crate::{
     Error, Holders, Identity, NodeId, ProbeOutcome, StateType, Status, clock,
     driver::{
-        CloseInfo, ConnectionInfo, Driver, Explanation, Presence, TableInput,
+        Driver, Presence, TableInput,
         core_clock::{self, CoreClock},
         crypto::{IdentityCrypto, term_of},
         identity_reload,
         known_peers::KnownPeers,
+        link_history::LinkHistory,
         log::{self, Probed},
         routes::{self, AddressHints},
     },
@@ -47,12 +48,11 @@ use crate::metrics::Meter;
 const LEAVE_MAX: Duration = Duration::from_millis(2_500);
 /// How long the first sync waits for providers and tables to apply the state.
 const APPLY_MAX: Duration = Duration::from_secs(10);
-/// The most nodes for which the last close and dial error are remembered.
-const HISTORY_MAX: usize = 4_096;
-/// Revocation lists from peers that may wait for verification, at most a megabyte each.
+/// Revocation lists from peers that may wait for verification, at most 16 MiB each.
 const LISTS_WAITING_MAX: usize = 4;
 
 pub(crate) struct Running {
+    pub(super) this: Weak<Self>,
     driver: Weak<Driver>,
     run_id: u64,
     pub(super) clock: CoreClock,
@@ -74,10 +74,10 @@ pub(crate) struct Running {
     synced: Arc<watch::Sender<Option<usize>>>,
     /// The number of the oldest local write still in the outbox. Only updated while it has receivers.
     waiting: watch::Sender<u64>,
-    crypto: Arc<IdentityCrypto>,
+    pub(super) crypto: Arc<IdentityCrypto>,
     /// Revocation lists from peers, which are too slow to verify under the lock.
     lists: mpsc::Sender<(NodeId, List)>,
-    history: Mutex<BTreeMap<NodeId, LinkHistory>>,
+    pub(super) history: Mutex<BTreeMap<NodeId, LinkHistory>>,
     /// The address of another live process with this node's id, according to a seed.
     incumbent: Mutex<Option<String>>,
     /// A seed has admitted this node.
@@ -109,15 +109,6 @@ struct Core {
     /// The peak length of each protocol queue since the last report.
     #[cfg(feature = "metrics")]
     longest: [usize; crate::proto::QUEUES],
-}
-
-/// How the last connection to a node ended, and why the last dial failed.
-#[derive(Clone, Default)]
-pub(super) struct LinkHistory {
-    pub(super) close: Option<CloseInfo>,
-    pub(super) dial_error: Option<String>,
-    /// When the last unanswered dial ended, unless there was a connection since.
-    pub(super) unanswered_at: Option<SystemTime>,
 }
 
 impl Running {
@@ -159,15 +150,6 @@ impl Running {
         let mut protocol = Protocol::new(settings, vouch, clock::entropy(), clock.now());
         protocol.set_listeners(driver.audience());
         protocol.set_clock(driver.versions.share());
-        if protocol.counters().sign_failures > 0 {
-            let why = crypto.take_news().and_then(Result::err).unwrap_or_default();
-            return Err(Error::Identity {
-                what: "signing key".into(),
-                fault: format!("it did not sign this node's membership claim: {why}"),
-                remedy: "check the device and its session, then start again".into(),
-                source: None,
-            });
-        }
         protocol.take_lists(identity_reload::lists_of(identity), clock.now());
         protocol.note_own_term(term_of(identity));
         let (lists, lists_of_peers) = mpsc::channel(LISTS_WAITING_MAX);
@@ -183,7 +165,8 @@ impl Running {
             #[cfg(feature = "metrics")]
             longest: [0; crate::proto::QUEUES],
         };
-        let run = Arc::new(Self {
+        let run = Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             driver: Arc::downgrade(driver),
             run_id,
             clock,
@@ -297,6 +280,7 @@ impl Running {
         let core = slot.as_mut().filter(|core| may(core))?;
         let now = core.now(self.clock);
         let result = input(core, now);
+        self.feed_key(&mut core.protocol, now);
         let lines = self.settle(core);
         #[cfg(feature = "metrics")]
         core.note_queues();
@@ -450,6 +434,11 @@ impl Running {
         self.waiting.subscribe()
     }
 
+    /// Wakes the receivers of `waiting`, because the key has answered or was replaced.
+    pub(super) fn note_progress(&self) {
+        self.waiting.send_modify(|_| ());
+    }
+
     pub(super) fn synced(&self) -> watch::Receiver<Option<usize>> {
         self.synced.subscribe()
     }
@@ -522,36 +511,13 @@ impl Running {
         taken.unwrap_or(0)
     }
 
-    pub(super) fn explain(&self, node: &NodeId) -> Option<Explanation> {
-        let (info, member) =
-            self.read(|protocol| Some((protocol.node(node)?, protocol.explain(node)?)))??;
-        let link = self.transport().and_then(|transport| transport.link(node));
-        let end = lock(&self.history).get(node).cloned().unwrap_or_default();
-        let connection = link.map(|link| ConnectionInfo {
-            remote: link.remote,
-            dialled: link.dialled,
-            rtt: link.rtt,
-            packets_sent: link.packets_sent,
-            packets_lost: link.packets_lost,
-            bytes_sent: link.bytes_sent,
-            bytes_received: link.bytes_received,
-            // The certificate may have been renewed since the handshake.
-            certificate_end: info.certificate_end.unwrap_or(link.not_after),
-        });
-        Some(Explanation {
-            node: info,
-            member,
-            connection,
-            last_close: end.close,
-            last_dial_error: end.dial_error,
-        })
-    }
-
     /// Switches to a new identity, or keeps the old on error. Returns the number of connections closed.
     pub(super) fn reload(&self, identity: &Identity, policy: Policy) -> Result<usize, Error> {
         self.put_in_force(identity, policy, |protocol, now| {
             protocol.note_own_term(term_of(identity));
+            self.crypto.note_reload();
             protocol.on_new_certificate(now);
+            self.note_progress();
         })
     }
 
@@ -587,6 +553,9 @@ impl Running {
         if timeout(LEAVE_MAX, spread.wait_for(|spread| *spread)).await.is_err() {
             tracing::warn!("no peer acknowledged the leave; peers will detect it as a failure");
         }
+        if self.read(Protocol::oldest_to_sign).flatten().is_some() {
+            tracing::warn!("stopping with records that the key has not signed");
+        }
         if let Some(transport) = self.transport() {
             transport.shutdown(CloseCode::LEFT, "left").await;
         }
@@ -621,21 +590,6 @@ impl Running {
 
     pub(super) fn has_retired(&self) -> bool {
         self.has_retired.load(Relaxed)
-    }
-
-    pub(super) fn remember(&self, node: &NodeId, change: impl FnOnce(&mut LinkHistory)) {
-        let mut history = lock(&self.history);
-        if history.len() >= HISTORY_MAX && !history.contains_key(node) {
-            history.pop_first();
-        }
-        change(history.entry(node.clone()).or_default());
-    }
-
-    /// The error and end time of the last unanswered dial, unless there was a connection since.
-    pub(super) fn unanswered_dial(&self, node: &NodeId) -> Option<(String, SystemTime)> {
-        let history = lock(&self.history);
-        let end = history.get(node)?;
-        end.dial_error.clone().zip(end.unanswered_at)
     }
 }
 

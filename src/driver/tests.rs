@@ -1,5 +1,8 @@
 //! Tests of whole nodes, with certificates and QUIC, on the in-memory network and paused time.
 
+mod absences;
+mod slow_key;
+
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},

@@ -8,6 +8,7 @@ mod bundle;
 mod constraints;
 mod crl;
 mod crypto;
+mod device;
 pub(crate) mod examine;
 mod file;
 mod in_force;
@@ -45,6 +46,7 @@ pub(crate) use self::{
     bundle::{FilePaths, Files},
     crl::{ListInForce, RevocationList},
     crypto::{digest, provider},
+    device::{Device, KeyUse},
     in_force::InForce,
     signer::{Signer, is_by},
     spiffe::SpiffeName,
@@ -436,7 +438,7 @@ impl Identity {
         self.own.key.signing()
     }
 
-    fn device(&self) -> Option<&Arc<key::Device>> {
+    pub(crate) fn device(&self) -> Option<&Device> {
         self.own.key.device()
     }
 
@@ -618,6 +620,15 @@ impl Identity {
     /// Keeps the revocation lists of `current` where this identity has none of its own, so that no reload
     /// makes a revoked certificate valid again.
     pub(crate) fn with_lists_of(mut self, current: &Self) -> Self {
+        // Without its issuer a list would be neither passed on nor replaced. Peers may be under the former intermediate.
+        if current.roots.iter().all(|root| self.roots.contains(root)) {
+            let mut former = [&current.own.chain[1..], &current.shown].concat();
+            let has_list = |issuer: &x509::Facts| current.crls.iter().any(|list| list.is_by(issuer));
+            former.retain(|issuer| {
+                !self.signers().contains(&issuer) && x509::facts(issuer).is_ok_and(|facts| has_list(&facts))
+            });
+            self = self.with_authorities(former);
+        }
         let signers = self.signer_facts();
         for list in &*current.crls {
             // Refused: this identity has a newer one.

@@ -13,8 +13,8 @@ use webpki::EndEntityCert;
 use super::{
     CHAIN_LEN_MAX, CHAIN_MAX, Identity, Role, Trust,
     authorities::encoded_len,
+    device::{Device, KeyUse, SignResult},
     file::fault,
-    key::{Device, SignResult},
     spiffe::SpiffeName,
     term,
     x509::{self, Facts},
@@ -44,7 +44,7 @@ const UNFIT: &str = "its signature does not match the certificate";
 pub(crate) struct Signer {
     key: Arc<dyn SigningKey>,
     /// An external key, and the certificate against which its signatures are checked.
-    device: Option<(Arc<Device>, CertificateDer<'static>)>,
+    device: Option<(Device, CertificateDer<'static>)>,
     chain: Bytes,
     /// The authorities of the CA file, whose expiry also limits peers' chains.
     known: Arc<[Facts]>,
@@ -52,7 +52,7 @@ pub(crate) struct Signer {
 
 impl Signer {
     pub(crate) fn new(identity: &Identity) -> Self {
-        let device = identity.device().map(|device| (Arc::clone(device), identity.chain()[0].clone()));
+        let device = identity.device().map(|device| (device.clone(), identity.chain()[0].clone()));
         let known = identity.roots().iter().filter_map(|root| x509::facts(root).ok()).collect();
         Self { key: Arc::clone(identity.signing()), device, chain: encode_chain(identity.chain()), known }
     }
@@ -83,12 +83,18 @@ impl Signer {
         Ok(encode_signature(signer.scheme(), &signature))
     }
 
-    /// Like `sign`, but returns `None` instead of waiting for a device.
-    pub(crate) fn sign_later(&self, message: &[u8]) -> Option<Result<Bytes, String>> {
-        Some(match &self.device {
-            Some((device, leaf)) => checked(leaf, message, device.scheme(), device.sign_later(message)?),
-            None => self.sign(message),
-        })
+    /// Queues a message for the device. Unless that fails, `answer` gets the result of `sign` on the device's thread.
+    pub(crate) fn submit(
+        &self,
+        usage: KeyUse,
+        message: Vec<u8>,
+        answer: impl FnOnce(Result<Bytes, String>) + Send + 'static,
+    ) -> Result<(), String> {
+        let (device, leaf) = self.device.clone().ok_or("it is not in a device")?;
+        let scheme = device.scheme();
+        device
+            .submit(usage, message.clone(), move |signed| answer(checked(&leaf, &message, scheme, signed)))?;
+        Ok(())
     }
 }
 

@@ -1,13 +1,15 @@
 //! The QUIC transport: carries bytes to and from a `NodeId`. It knows no protocol rule, decodes only the hello, and
 //! passes on nothing from a peer before admitting it.
 //!
-//! Set-up: `endpoint`, `tls`, `first` (Initial packets), `hello` (admission), `own_dials`, `reach` (failed dials).
+//! Set-up: `endpoint`, `tls`, `first` (Initial packets), `handshake` and `client_hello` (slow keys), `hello`
+//! (admission), `own_dials`, `reach` (failed dials).
 //!
 //! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `silence`.
 //!
 //! Traffic: `datagram`, `stream` and `direct`, built on `frame`, limited by `budget` and counted in `stats`.
 
 mod budget;
+mod client_hello;
 mod close;
 mod conn;
 mod datagram;
@@ -15,6 +17,7 @@ mod direct;
 mod endpoint;
 mod first;
 mod frame;
+mod handshake;
 mod hello;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod memory;
@@ -148,6 +151,7 @@ pub(crate) struct Shared {
     config: NetConfig,
     host: Arc<dyn TransportHost>,
     tls: Arc<Tls>,
+    server: quinn::ServerConfig,
     client: quinn::ClientConfig,
     /// The client configuration for `Transport::call`.
     caller: quinn::ClientConfig,
@@ -232,11 +236,12 @@ impl Transport {
         let endpoint_config = endpoint::endpoint_config(&identity.get().identity);
         let tls = Tls::new(identity);
         let [client, caller] = endpoint::client_configs(&tls)?;
+        let server = endpoint::server_config(&tls)?;
         let endpoint = Endpoint::new_with_abstract_socket(
             endpoint_config,
-            Some(endpoint::server_config(&tls)?),
+            Some(server.clone()),
             socket,
-            Arc::new(quinn::TokioRuntime),
+            Arc::new(handshake::InterceptingRuntime),
         )
         .map_err(system)?;
         let now = clock::monotonic();
@@ -245,6 +250,7 @@ impl Transport {
             config,
             host,
             tls,
+            server,
             client,
             caller,
             runtime,

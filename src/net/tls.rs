@@ -21,7 +21,7 @@ use rustls::{
 use crate::{
     Error,
     error::OneLine,
-    identity::{self, InForce, Peer, Rejection, RejectionKind, Role},
+    identity::{self, Device, InForce, Peer, Rejection, RejectionKind, Role},
     net::unix_now,
 };
 
@@ -44,6 +44,11 @@ impl Tls {
     #[cfg(all(test, feature = "authority"))]
     pub(crate) fn in_force(&self) -> &InForce {
         &self.in_force
+    }
+
+    /// The current key, if it is in a device.
+    pub(crate) fn device(&self) -> Option<Device> {
+        self.in_force.get().identity.device().cloned()
     }
 
     /// Verifies a chain at the current time.

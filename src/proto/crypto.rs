@@ -30,9 +30,10 @@ pub(crate) trait CoreCrypto: Send + Sync {
     /// Signs `message`; `None` if the key fails, which the implementation logs.
     fn sign(&self, message: &[u8]) -> Option<Bytes>;
 
-    /// Signs without blocking: `None` until a slow key has answered. Call again with the same message to poll.
-    fn sign_later(&self, message: &[u8]) -> Option<Bytes> {
-        self.sign(message)
+    /// Whether the key is too slow to wait for. The core then never calls `sign`: the host polls `claim_to_sign` and
+    /// `record_to_sign` after each input, and drops the answers that are outstanding at `on_new_certificate`.
+    fn is_slow(&self) -> bool {
+        false
     }
 
     /// Whether `chain` is trusted, names the node and permits the zone, and its key signed `message`.

@@ -1,12 +1,9 @@
 //! Tests of external signing keys, working and faulty.
 
-use std::{
-    sync::{
-        Mutex,
-        atomic::{AtomicU64, Ordering::SeqCst},
-        mpsc,
-    },
-    thread,
+use std::sync::{
+    Mutex,
+    atomic::{AtomicU64, Ordering::SeqCst},
+    mpsc,
 };
 
 use super::*;
@@ -26,8 +23,6 @@ enum Then {
     Panics,
     /// Blocks until released.
     Waits(Mutex<mpsc::Receiver<()>>),
-    /// Signs slowly.
-    Takes(Duration),
     /// Signs with another key.
     Errs(Arc<dyn rustls::sign::SigningKey>),
 }
@@ -45,10 +40,6 @@ impl SigningKey for Token {
             Then::Fails => return Err("the token was pulled out".into()),
             Then::Panics => panic!("on purpose"),
             Then::Waits(go) => drop(go.lock().unwrap().recv()),
-            Then::Takes(time) => {
-                let (_kept, never) = mpsc::channel::<()>();
-                let _ = never.recv_timeout(*time);
-            }
             Then::Errs(other) => key = other,
         }
         let signer = key.choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
@@ -118,67 +109,33 @@ fn a_device_that_fails_or_panics_makes_no_signature_and_is_asked_again() {
 }
 
 #[test]
-fn a_device_that_hangs_is_left_alone_and_holds_nobody_up_twice() {
-    let (go, waits) = mpsc::channel();
-    let (_, identity, token) = held(Then::Waits(Mutex::new(waits)));
-    let signer = identity.signing().choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
-    let error = signer.sign(b"m").unwrap_err().to_string();
-    assert!(error.contains("no answer within 500ms"), "{error}");
-    for _ in 0..100 {
-        let error = signer.sign(b"m").unwrap_err().to_string();
-        assert!(error.contains("left alone"), "{error}");
-    }
-    assert_eq!(token.asked.load(SeqCst), 2);
-    drop(go);
-}
-
-#[test]
-fn a_claim_waits_for_a_device_and_holds_nobody_up() {
+fn a_handshake_gives_up_on_a_device_that_hangs_and_a_claim_waits_for_it() {
     let (go, waits) = mpsc::channel();
     let (authority, identity, token) = held(Then::Waits(Mutex::new(waits)));
     let signer = Signer::new(&identity);
-    // A thousand times half a second, if it waited.
-    assert!((0..1_000).all(|_| signer.sign_later(b"I am here").is_none()));
-    go.send(()).unwrap();
-    let signature = loop {
-        if let Some(Ok(signature)) = signer.sign_later(b"I am here") {
-            break signature;
-        }
-        thread::yield_now();
-    };
+    let claim = submitted(&signer, b"I am here");
+    let tls = identity.signing().choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
+    let error = tls.sign(b"m").unwrap_err().to_string();
+    assert!(error.contains("no answer within 4s"), "{error}");
+    drop(go);
+    let signature = claim.recv().unwrap().unwrap();
     let here = trust(&authority.issue(&id("b")).unwrap());
     assert!(here.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
-    assert_eq!(token.asked.load(SeqCst), 2, "once at loading, once for the claim");
-    drop(go);
+    tls.sign(b"m").unwrap();
+    assert_eq!(token.asked.load(SeqCst), 3, "at loading, for the claim, and for the second handshake");
+}
+
+fn submitted(signer: &Signer, message: &[u8]) -> mpsc::Receiver<Result<bytes::Bytes, String>> {
+    let (answer, answered) = mpsc::channel();
+    signer.submit(KeyUse::Claim, message.into(), move |signed| answer.send(signed).unwrap()).unwrap();
+    answered
 }
 
 #[test]
 fn a_wrong_signature_of_a_device_is_never_sent() {
     let other = Arc::clone(authority().issue(&id("a")).unwrap().signing());
-    let (_, identity, token) = held(Then::Errs(other));
-    let signer = Signer::new(&identity);
-    assert!(signer.sign(b"m").unwrap_err().contains("does not match the certificate"));
-    assert_eq!(signer.sign_later(b"m"), None);
-    while token.asked.load(SeqCst) < 4 {
-        assert!(!matches!(signer.sign_later(b"m"), Some(Ok(_))), "nor when it has answered");
-        thread::yield_now();
+    let signer = Signer::new(&held(Then::Errs(other)).1);
+    for signed in [signer.sign(b"m"), submitted(&signer, b"m").recv().unwrap()] {
+        assert!(signed.unwrap_err().contains("does not match the certificate"));
     }
-}
-
-#[test]
-fn handshakes_have_half_of_a_slow_devices_time_and_claims_the_rest() {
-    let (_, identity, _) = held(Then::Takes(Duration::from_millis(250)));
-    let tls = identity.signing().choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
-    let mut signed = 0;
-    let error = loop {
-        match tls.sign(b"m") {
-            Ok(_) => signed += 1,
-            Err(error) => break error.to_string(),
-        }
-        assert!(signed < 10, "handshakes take all of it");
-    };
-    assert!(error.contains("have used up their part of its time"), "{error}");
-    // A second in a row; fewer on a machine under load.
-    assert!((1..=4).contains(&signed), "{signed}");
-    assert!(Signer::new(&identity).sign(b"m").is_ok());
 }

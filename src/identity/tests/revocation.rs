@@ -215,6 +215,24 @@ fn the_list_of_an_issuer_below_the_root_counts() {
     assert!(judged(&here, &[root.leaf(serial(2))]).is_ok(), "another issuer's number");
 }
 
+#[test]
+fn the_list_of_the_former_intermediate_stays_in_force_after_renewals_under_another() {
+    let root = Anything::new("root");
+    let under = |issuer: &Anything| {
+        let (leaf, key) = issuer.leaf_and_key(serial(1));
+        let cert = [&leaf, issuer.0.der()].map(|der| pem::encode("CERTIFICATE", der)).concat();
+        Identity::from_pem(root.0.pem().as_bytes(), cert.as_bytes(), key.serialize_pem().as_bytes()).unwrap()
+    };
+    let (former, next) = (below(&root), below(&root));
+    let first = under(&former).with_crl_pem(list(&former, &[2]).as_bytes()).unwrap();
+    let renewed = under(&next).with_lists_of(&under(&next).with_lists_of(&first));
+    assert_eq!(renewed.lists(), first.lists(), "it is still passed on");
+    let revoked = [former.leaf(serial(2)), former.0.der().clone()];
+    refused(judged(&trust(&renewed), &revoked), RejectionKind::Revoked, 44, &[]);
+    let newer = first.with_crl_pem(made(&former, 8, &[3], None).as_bytes()).unwrap().lists().remove(0);
+    assert!(matches!(told(&renewed, &newer.der, &newer.age), ListOutcome::News(_)));
+}
+
 fn serial(n: u8) -> impl FnOnce(&mut CertificateParams) {
     move |leaf| leaf.serial_number = Some(vec![n].into())
 }

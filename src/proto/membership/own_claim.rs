@@ -17,12 +17,19 @@ use crate::{
     },
 };
 
-/// The first and the longest interval for polling a slow key; it doubles each time.
-const SIGN_AGAIN: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+/// The wait after the key failed to sign.
+const RETRY: Duration = Duration::from_secs(1);
+/// A slow key's silence counts as a failure at this interval.
+const OVERDUE: Duration = Duration::from_secs(3);
 
+/// The claim's progress at a slow key. `Timer::Sign` is set for as long as the current claim is unsigned.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OwnClaim {
-    sign_wait: Duration,
+pub(super) enum OwnClaim {
+    #[default]
+    Idle,
+    Wanted,
+    /// A claim that is outdated meanwhile is still sent, or frequent changes would keep all from spreading.
+    Signing(Box<ClaimBody>),
 }
 
 impl Protocol {
@@ -38,7 +45,12 @@ impl Protocol {
             tags: self.config.tags.clone(),
         };
         let chain = self.vouch.chain();
-        let signed = self.sign(&body, &chain);
+        let signed = if self.vouch.is_slow() {
+            self.publish_claim(now);
+            with_signature(&body, Bytes::new(), &chain)
+        } else {
+            self.sign(&body, &chain)
+        };
         self.members.keep_chain(signed.chain_hash, chain);
         let mut member = Member::new(body, signed, self.members.place_of(&self.me), now.time, now.wall_ms);
         member.cause = "this node".into();
@@ -49,25 +61,56 @@ impl Protocol {
     /// Changes this node's claim and spreads it.
     pub(super) fn update_claim(&mut self, now: Now, change: impl FnOnce(&mut ClaimBody)) {
         self.members.update(&self.me.clone(), now.time, |member| change(&mut member.body));
-        self.swim.own_claim.sign_wait = SIGN_AGAIN.0;
         self.publish_claim(now);
     }
 
     /// Signs and spreads the claim. Until the key answers, peers get the previous one: unsigned would look forged.
     fn publish_claim(&mut self, now: Now) {
-        let me = self.members.me();
-        let (body, before) = (me.body.clone(), me.signed.chain_hash);
-        let encoded = Bytes::from(codec::encode(&body));
-        let message = signed_message(&self.config.cluster, &encoded);
-        let Some(signature) = self.vouch.sign_later(&message) else {
-            self.counters.sign_failures += u64::from(self.swim.own_claim.sign_wait >= SIGN_AGAIN.1);
-            self.timers.set(Timer::Sign, now.time + self.swim.own_claim.sign_wait);
-            self.swim.own_claim.sign_wait = (self.swim.own_claim.sign_wait * 2).min(SIGN_AGAIN.1);
-            return;
+        if !self.vouch.is_slow() {
+            let body = self.members.me().body.clone();
+            let signature = self.vouch.sign(&self.claim_message(&body));
+            return self.spread_own_claim(&body, signature, now);
+        }
+        self.timers.set_by(Timer::Sign, now.time + OVERDUE);
+        if matches!(self.swim.own_claim, OwnClaim::Idle) {
+            self.swim.own_claim = OwnClaim::Wanted;
+        }
+    }
+
+    /// Takes the claim for the host to sign, one at a time. The host answers with `claim_signed`.
+    pub(crate) fn claim_to_sign(&mut self) -> Option<Vec<u8>> {
+        matches!(self.swim.own_claim, OwnClaim::Wanted).then(|| {
+            let body = &self.members.me().body;
+            self.swim.own_claim = OwnClaim::Signing(Box::new(body.clone()));
+            self.claim_message(body)
+        })
+    }
+
+    /// Takes the signature for `claim_to_sign`; `None` if the key failed.
+    pub(crate) fn claim_signed(&mut self, signature: Option<Bytes>, now: Now) {
+        self.enter(now);
+        let OwnClaim::Signing(body) = std::mem::take(&mut self.swim.own_claim) else { return };
+        let is_outdated = signature.is_some() && *body != self.members.me().body;
+        self.spread_own_claim(&body, signature, now);
+        if is_outdated {
+            self.publish_claim(now);
+        }
+        self.continue_leave(now);
+    }
+
+    /// Whether this node has a claim to introduce itself with.
+    pub(crate) fn has_signed_claim(&self) -> bool {
+        !self.members.me().signed.signature.is_empty()
+    }
+
+    fn spread_own_claim(&mut self, body: &ClaimBody, signature: Option<Bytes>, now: Now) {
+        let Some(signature) = signature else {
+            self.counters.sign_failures += 1;
+            return self.timers.set(Timer::Sign, now.time + RETRY);
         };
         self.timers.clear(&Timer::Sign);
-        let chain = self.vouch.chain();
-        let signed = SignedClaim { body: encoded, signature, chain_hash: chain_hash(&chain), chain: None };
+        let (chain, before) = (self.vouch.chain(), self.members.me().signed.chain_hash);
+        let signed = with_signature(body, signature, &chain);
         // The chain is attached only when new; peers that lack it request it.
         let first = body.incarnation == 0 || signed.chain_hash != before;
         let with_chain = SignedClaim { chain: Some(chain.clone()), ..signed.clone() };
@@ -79,22 +122,27 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn retry_signing(&mut self, now: Now) {
+        self.counters.sign_failures += u64::from(matches!(self.swim.own_claim, OwnClaim::Signing(_)));
         self.publish_claim(now);
+        self.continue_leave(now);
+    }
+
+    fn continue_leave(&mut self, now: Now) {
         if self.is_leaving() {
             self.flush(now);
             self.end_leave_if_spread();
         }
     }
 
-    /// Signs a claim, blocking. For the first claim, without which no peer would admit this node.
+    /// Signs a claim at once. The signature is empty if the key fails.
     pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &Bytes) -> SignedClaim {
-        let encoded = Bytes::from(codec::encode(body));
-        let message = signed_message(&self.config.cluster, &encoded);
-        let signature = self.vouch.sign(&message).unwrap_or_else(|| {
-            self.counters.sign_failures += 1;
-            Bytes::new()
-        });
-        SignedClaim { body: encoded, signature, chain_hash: chain_hash(chain), chain: None }
+        let signature = self.vouch.sign(&self.claim_message(body));
+        self.counters.sign_failures += u64::from(signature.is_none());
+        with_signature(body, signature.unwrap_or_default(), chain)
+    }
+
+    fn claim_message(&self, body: &ClaimBody) -> Vec<u8> {
+        signed_message(&self.config.cluster, &codec::encode(body))
     }
 
     /// Notes the validity of this node's certificate.
@@ -106,6 +154,7 @@ impl Protocol {
     pub(crate) fn on_new_certificate(&mut self, now: Now) {
         self.enter(now);
         self.on_roots_changed(now);
+        self.swim.own_claim = OwnClaim::Idle;
         self.update_claim(now, |body| body.incarnation = body.incarnation.saturating_add(1));
         self.re_sign_records(now);
     }
@@ -135,4 +184,8 @@ impl Protocol {
         });
         self.event(EventKind::NodeUpdate, &self.me.clone(), "its address has changed", now);
     }
+}
+
+fn with_signature(body: &ClaimBody, signature: Bytes, chain: &Bytes) -> SignedClaim {
+    SignedClaim { body: codec::encode(body).into(), signature, chain_hash: chain_hash(chain), chain: None }
 }

@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 
+use super::slow_key::SigningQueue;
 use crate::{
     EventData, EventKind, NodeId, StateType,
     proto::{Now, Protocol, Time, membership::members::chain_hash, store::Alike, timers::Timer},
@@ -68,6 +69,7 @@ pub(crate) struct Signatures {
     again: VecDeque<(StateType, u32)>,
     /// The end of the wait after the key failed.
     rests: Option<Time>,
+    pub(super) queue: SigningQueue,
 }
 
 impl Signatures {
@@ -103,56 +105,116 @@ fn signed_message(
 
 /// Signing.
 impl Protocol {
-    /// Signs the local records in a batch that the current certificate has not signed; `false` if the key fails.
-    /// Signing at send time makes values that are overwritten before then free.
+    /// Signs the local records in a batch that the current certificate has not signed. Signing at send time makes
+    /// values that are overwritten before then free.
+    ///
+    /// Returns `false` if records were removed because the key is slow or fails. They are spread once they are signed.
     pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch, now: Now) -> bool {
-        if batch.source != self.me || !self.config.signed.covers(&batch.state_type.name) {
+        if !self.is_to_sign(batch) {
             return true;
         }
-        let known = self.members.me().signed.chain_hash;
-        if self.timers.at(&Timer::Sign).is_some() && chain_hash(&self.vouch.chain()) != known {
-            // The key has changed, and the claim that announces it is not signed yet.
-            self.resend_at(now.time + RETRY);
-            return false;
+        if self.vouch.is_slow() {
+            return self.queue_for_key(batch, false, now);
         }
-        let chain_hash = known;
+        let chain_hash = self.members.me().signed.chain_hash;
         for at in 0..batch.records.len() {
-            let record = &batch.records[at];
-            let before = codec::decode::<Proof>(&record.proof).ok();
-            if before.as_ref().is_some_and(|proof| proof.chain_hash == chain_hash) {
+            let before = codec::decode::<Proof>(&batch.records[at].proof);
+            if before.is_ok_and(|proof| proof.chain_hash == chain_hash) {
                 continue;
             }
-            if let Some(until) = self.signatures.rests.filter(|until| now.time < *until) {
-                self.resend_at(until);
+            if let Err(retry) = self.sign_record(batch, at, now) {
+                self.resend_at(retry);
+                batch.records.retain(|record| !record.proof.is_empty());
                 return false;
             }
-            let value = self.vouch.digest(&record.value);
-            let lease = before.and_then(|proof| proof.lease).or_else(|| {
-                let ends_ms = now.wall_ms.saturating_add(record.ttl_ms?);
-                Some(Lease { ends_ms, value: value.clone() })
-            });
-            let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
-            let mut proof = Proof { chain_hash, lease, signature: Bytes::new() };
-            let message = signed_message(&self.config.cluster, batch, record, &proof, &value);
-            let Some(signature) = self.vouch.sign(&message) else {
-                self.counters.sign_failures += 1;
-                self.signatures.rests = Some(now.time + RETRY);
-                self.resend_at(now.time + RETRY);
-                return false;
-            };
-            proof.signature = signature;
-            let proof = Bytes::from(codec::encode(&proof));
-            let dot = (&batch.source, batch.epoch, record.seq);
-            self.store.set_proof(&StateType::from(&batch.state_type), &record.key, dot, &proof);
-            self.counters.records_signed += 1;
-            batch.records[at].proof = proof;
         }
         true
+    }
+
+    /// Signs a batch from the outbox, and returns whether to spread it now.
+    pub(in crate::proto) fn sign_unspread(
+        &mut self,
+        batch: &mut RecordBatch,
+        urgent: bool,
+        now: Now,
+    ) -> bool {
+        if self.is_to_sign(batch) && self.vouch.is_slow() {
+            self.queue_for_key(batch, urgent, now);
+            return !batch.records.is_empty();
+        }
+        self.sign_batch(batch, now)
+    }
+
+    fn is_to_sign(&self, batch: &RecordBatch) -> bool {
+        batch.source == self.me && self.config.signed.covers(&batch.state_type.name)
+    }
+
+    /// Signs one record at once, or returns when to try again.
+    fn sign_record(&mut self, batch: &mut RecordBatch, at: usize, now: Now) -> Result<(), Time> {
+        self.key_rests_until(now).map_or(Ok(()), Err)?;
+        let (proof, message) = self.draft_proof(batch, &batch.records[at], now);
+        let signature = self.vouch.sign(&message).ok_or_else(|| self.rest_key(now))?;
+        self.attach_proof(batch, at, &Proof { signature, ..proof });
+        Ok(())
+    }
+
+    /// A record's proof without its signature, and the message to sign.
+    pub(super) fn draft_proof(&self, batch: &RecordBatch, record: &WireRecord, now: Now) -> (Proof, Vec<u8>) {
+        let value = self.vouch.digest(&record.value);
+        let lease = codec::decode::<Proof>(&record.proof).ok().and_then(|proof| proof.lease).or_else(|| {
+            let ends_ms = now.wall_ms.saturating_add(record.ttl_ms.filter(|_| !record.deleted)?);
+            Some(Lease { ends_ms, value: value.clone() })
+        });
+        let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
+        let proof = Proof { chain_hash: self.members.me().signed.chain_hash, lease, signature: Bytes::new() };
+        let message = signed_message(&self.config.cluster, batch, record, &proof, &value);
+        (proof, message)
+    }
+
+    /// Sets a record's proof, in the batch and in the store.
+    pub(super) fn attach_proof(&mut self, batch: &mut RecordBatch, at: usize, proof: &Proof) {
+        let record = &mut batch.records[at];
+        record.proof = codec::encode(proof).into();
+        let dot = (&batch.source, batch.epoch, record.seq);
+        self.store.set_proof(&StateType::from(&batch.state_type), &record.key, dot, &record.proof);
+        self.counters.records_signed += 1;
+    }
+
+    /// Counts a failure of the key, and returns when to try again.
+    pub(super) fn rest_key(&mut self, now: Now) -> Time {
+        self.counters.sign_failures += 1;
+        *self.signatures.rests.insert(now.time + RETRY)
+    }
+
+    /// The time before which no record is signed: the key has failed, or the claim that announces it is unsigned.
+    pub(super) fn key_rests_until(&self, now: Now) -> Option<Time> {
+        if self.current_chain_hash() != self.members.me().signed.chain_hash {
+            return Some(now.time + RETRY);
+        }
+        self.signatures.rests.filter(|until| now.time < *until)
+    }
+
+    /// The hash of the certificate in force, which is ahead of the claim's while that waits for its signature.
+    pub(super) fn current_chain_hash(&self) -> u64 {
+        match self.timers.at(&Timer::Sign) {
+            Some(_) => chain_hash(&self.vouch.chain()),
+            None => self.members.me().signed.chain_hash,
+        }
     }
 
     /// After a certificate change: resends local records, and has cached chains verified against the new roots.
     pub(in crate::proto) fn re_sign_records(&mut self, now: Now) {
         if !self.config.signed.is_none() {
+            if self.vouch.is_slow() {
+                self.signatures.queue.take_back();
+                // Records are sent with their old signatures until it is their turn.
+                let former = (self.me.clone(), self.members.me().signed.chain_hash);
+                if let Some(chain) = self.chain_of(&former) {
+                    self.keep_signer(&former, chain);
+                }
+            } else {
+                self.signatures.queue = SigningQueue::default();
+            }
             self.signatures.chains.values_mut().for_each(|(_, issued)| *issued = false);
             self.signatures.rests = None; // the key may have changed
             self.resend_at(now.time);
@@ -168,11 +230,10 @@ impl Protocol {
 
     /// Queues the next page of local records to be signed and sent again.
     pub(in crate::proto) fn resend_page(&mut self, now: Now) {
-        if self.store.unspread_bytes() < AGAIN_ROOM
+        if self.store.unspread_bytes() + self.signatures.queue.bytes() < AGAIN_ROOM
             && let Some((of, first)) = self.signatures.again.pop_front()
         {
-            let chain_hash = self.members.me().signed.chain_hash;
-            if let Some(next) = self.store.resend_page(&of, first, chain_hash) {
+            if let Some(next) = self.store.resend_page(&of, first, self.current_chain_hash()) {
                 self.signatures.again.push_front((of, next));
             }
             self.flush_soon(now);

@@ -1,0 +1,108 @@
+//! Nodes that stop, restart or stay away for long.
+
+use super::*;
+use crate::{DirectFault, lb::CircuitBreakers, lb::CircuitState};
+
+/// Nodes that remember the dead for a minute. The first two are each other's seed, and the first that of the rest.
+async fn forgetful(world: &World, size: u8) -> Vec<Cluster> {
+    let mut fleet = Vec::new();
+    for number in 1..=size {
+        let config = world.config(&format!("n{number}"), number, &[if number == 1 { 2 } else { 1 }]);
+        fleet.push(started(Config { dead_node_reclaim: Duration::from_secs(60), ..config }).await);
+    }
+    until("all see all", || fleet.iter().all(|node| node.cluster_size() == fleet.len())).await;
+    fleet
+}
+
+async fn restart(node: &Cluster) {
+    node.stop().await.unwrap();
+    node.start().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_dead_are_forgotten_although_the_others_restart_in_turn() {
+    let world = world(Weather::default());
+    let mut fleet = forgetful(&world, 3).await;
+    world.network.group(address(3), 1);
+    fleet.pop();
+    until("it is dead", || fleet.iter().all(|node| holds(node, "n3", NodeStatus::Dead))).await;
+    for node in fleet.iter().cycle().take(6) {
+        restart(node).await;
+        sleep(Duration::from_secs(20)).await;
+    }
+    assert!(fleet.iter().all(|node| node.explain(&id("n3")).is_none()));
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "simulates minutes of four nodes with QUIC"]
+async fn a_node_that_was_forgotten_is_taken_back_by_all_even_if_its_seed_restarted() {
+    for seed_restarts in [false, true] {
+        let world = world(Weather::default());
+        let fleet = forgetful(&world, 4).await;
+        world.network.group(address(4), 1);
+        until("it is forgotten", || fleet.iter().map(|node| node.all_nodes().len()).eq([3, 3, 3, 1])).await;
+        sleep(Duration::from_secs(20)).await; // until the last dial has failed
+        if seed_restarts {
+            restart(&fleet[0]).await;
+        }
+        world.network.group(address(4), 0);
+        let took = until("all see all", || fleet.iter().all(|node| node.cluster_size() == 4)).await;
+        assert!(took < Duration::from_secs(120), "{took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn withdrawals_in_the_first_moments_after_a_start_reach_all() {
+    let world = world(Weather::default());
+    let mut fleet = world.fleet(2).await;
+    let seen = CircuitBreakers::attach(&fleet[0]).unwrap();
+    let hour = Duration::from_secs(3_600);
+    CircuitBreakers::attach(&fleet[1]).unwrap().open("earlier", 0.9, hour).unwrap();
+    fleet[1].broadcast("routes", "earlier", &1).unwrap();
+    fleet[0].wait_synced(hour).await.unwrap();
+    until("it is open", || seen.state("earlier") == CircuitState::Open).await;
+    fleet.pop().unwrap().stop().await.unwrap();
+
+    let next = Cluster::new(world.config("n2", 9, &[])).unwrap();
+    let circuits = CircuitBreakers::attach(&next).unwrap();
+    next.start().await.unwrap();
+    circuits.open("fresh", 0.9, hour).unwrap();
+    assert!(circuits.close("fresh") && !circuits.close("earlier"));
+    assert_eq!(next.remove("routes", "earlier").unwrap(), None);
+    next.join(&[address(1).to_string()]).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!([seen.state("fresh"), seen.state("earlier")], [CircuitState::Closed; 2]);
+    assert_eq!(fleet[0].get(&"routes".into(), "earlier"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
+    let (mut unsent, mut in_doubt) = (0, 0);
+    for yields in 0..3 {
+        let fleet = world(Weather::default()).fleet(2).await;
+        let (mut messages, to) = (fleet[1].messages("news").unwrap(), id("n2"));
+        let mut sending = Box::pin(fleet[0].send(&to, "news", "hello"));
+        assert!(sending.as_mut().now_or_never().is_none());
+        for _ in 0..yields {
+            tokio::task::yield_now().await;
+        }
+        match tokio::join!(fleet[0].stop(), sending).1 {
+            Err(Error::NotRunning) => {
+                unsent += 1;
+                assert!(messages.next().now_or_never().is_none());
+            }
+            Err(Error::Direct { fault: DirectFault::Lost { may_have_arrived: true }, .. }) => in_doubt += 1,
+            other => panic!("{other:?}"),
+        }
+    }
+    assert!(unsent > 0 && in_doubt > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_that_a_stop_interrupts_is_dropped_before_the_caller_hears_of_it() {
+    let node = world(Weather::default()).node(1).await;
+    let (sender, waiting) = tokio::sync::oneshot::channel::<()>();
+    let mut wait = Box::pin(node.driver().within(Duration::from_secs(60), waiting));
+    assert!(wait.as_mut().now_or_never().is_none() && node.stop().now_or_never().is_none());
+    assert!(matches!(wait.now_or_never(), Some(Err(Error::NotRunning))) && sender.is_closed());
+}

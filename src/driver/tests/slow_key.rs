@@ -1,0 +1,190 @@
+//! Nodes whose key blocks at a gate. All share one runtime thread, so any wait for the key would stop them all. They use
+//! real sockets, because paused time stands still during a blocked handshake.
+
+use std::sync::Condvar;
+
+use super::*;
+use crate::Value;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+struct Gated {
+    key: Arc<dyn rustls::sign::SigningKey>,
+    gate: Mutex<Gate>,
+    opened: Condvar,
+}
+
+#[derive(PartialEq)]
+enum Gate {
+    Open,
+    Closed,
+    /// Closed, and a signature waits at it.
+    Reached,
+    Broken,
+}
+
+impl Gated {
+    fn set(&self, gate: Gate) {
+        *lock(&self.gate) = gate;
+        self.opened.notify_all();
+    }
+
+    async fn reached(&self) {
+        soon("the key is asked", || *lock(&self.gate) == Gate::Reached).await;
+    }
+}
+
+impl SigningKey for Gated {
+    fn scheme(&self) -> SignatureScheme {
+        SignatureScheme::EcdsaP256Sha256
+    }
+
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+        let mut gate = lock(&self.gate);
+        while *gate != Gate::Open {
+            if *gate == Gate::Broken {
+                return Err("the token was pulled out".into());
+            }
+            *gate = Gate::Reached;
+            gate = self.opened.wait(gate).unwrap();
+        }
+        let signer = self.key.choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]);
+        Ok(signer.ok_or("no P-256 key")?.sign(message)?)
+    }
+}
+
+async fn soon(what: &str, condition: impl FnMut() -> bool) {
+    tokio::time::timeout(LIMIT, until(what, condition)).await.expect(what);
+}
+
+fn gated(authority: &Authority, name: &str) -> (Identity, Arc<Gated>) {
+    let (issued, dir) = (authority.issue(&id(name)).unwrap(), tempfile::tempdir().unwrap());
+    let files = issued.write_to(dir.path()).unwrap();
+    let [ca, cert] = [files.ca, files.cert].map(|path| std::fs::read(path).unwrap());
+    let secret = issued.secret().unwrap().clone_key();
+    let key = crate::identity::provider().key_provider.load_private_key(secret).unwrap();
+    let key = Arc::new(Gated { key, gate: Mutex::new(Gate::Open), opened: Condvar::new() });
+    (Identity::from_signing_key(&ca, &cert, Arc::clone(&key) as _).unwrap(), key)
+}
+
+fn on_loopback(identity: Identity) -> Config {
+    Config {
+        enabled: true,
+        bind_address: Ipv4Addr::LOCALHOST.into(),
+        bind_port: 0,
+        identity: Some(identity),
+        sign_types: ["signed".into()].into(),
+        ..Config::default()
+    }
+}
+
+fn join(dialler: &Cluster, seed: &Cluster) -> tokio::task::JoinHandle<usize> {
+    let (dialler, seed) = (dialler.clone(), seed.local_node().address.to_string());
+    tokio::spawn(async move { dialler.join(&[seed]).await.unwrap() })
+}
+
+fn has(node: &Cluster, of: &str, key: &str) -> bool {
+    node.get(&of.into(), key).is_some()
+}
+
+struct Pair {
+    authority: Authority,
+    slow: Cluster,
+    key: Arc<Gated>,
+    peer: Cluster,
+}
+
+impl Pair {
+    /// Two connected nodes, with the gate closed.
+    async fn new(change: impl FnOnce(&mut Config)) -> Self {
+        let authority = Authority::generate("edge").unwrap();
+        let (identity, key) = gated(&authority, "slow");
+        let mut config = on_loopback(identity);
+        change(&mut config);
+        let slow = started(config).await;
+        let peer = started(on_loopback(authority.issue(&id("peer")).unwrap())).await;
+        assert_eq!(join(&peer, &slow).await.unwrap(), 1);
+        key.set(Gate::Closed);
+        Self { authority, slow, key, peer }
+    }
+
+    async fn exchange_unsigned_records(&self) {
+        self.slow.broadcast("plain", "there", &1).unwrap();
+        self.peer.broadcast("plain", "back", &1).unwrap();
+        soon("both arrive", || has(&self.peer, "plain", "there") && has(&self.slow, "plain", "back")).await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_serves_its_peers_while_a_handshake_in_either_direction_waits_for_the_key() {
+    for dials in [false, true] {
+        let pair = Pair::new(|_| ()).await;
+        let new = started(on_loopback(pair.authority.issue(&id("new")).unwrap())).await;
+        let joining = if dials { join(&pair.slow, &new) } else { join(&new, &pair.slow) };
+        pair.key.reached().await;
+        pair.exchange_unsigned_records().await;
+        assert!(!joining.is_finished());
+        pair.key.set(Gate::Open);
+        assert_eq!(joining.await.unwrap(), 1);
+    }
+}
+
+#[tokio::test]
+async fn only_signed_records_claims_and_their_flush_wait_for_the_key() {
+    let pair = Pair::new(|_| ()).await;
+    let flush = |of: &str| {
+        let slow = pair.slow.clone();
+        let record = SyncableState::new(of, "k", Value::NIL, slow.next_version(), slow.node_id());
+        tokio::spawn(async move { slow.broadcast_many_flushed(vec![record], LIMIT).await.unwrap() })
+    };
+    let is_tagged = || !pair.peer.all_nodes()[&id("slow")].tags.is_empty();
+    let signed = flush("signed");
+    pair.key.reached().await;
+    pair.slow.set_tags([("rack".into(), "r1".into())].into()).unwrap();
+    assert_eq!(flush("plain").await.unwrap(), 1);
+    pair.exchange_unsigned_records().await;
+    assert!(!signed.is_finished() && !has(&pair.peer, "signed", "k") && !is_tagged());
+    pair.key.set(Gate::Open);
+    assert_eq!(signed.await.unwrap(), 1);
+    soon("both arrive", || has(&pair.peer, "signed", "k") && is_tagged()).await;
+}
+
+#[tokio::test]
+async fn a_reload_replaces_a_key_that_hangs() {
+    for is_device in [false, true] {
+        let Pair { authority, slow, key, peer } = Pair::new(|_| ()).await;
+        slow.broadcast("signed", "k", &1).unwrap();
+        key.reached().await;
+        let next =
+            if is_device { gated(&authority, "slow").0 } else { authority.issue(&id("slow")).unwrap() };
+        slow.reload_identity(next).unwrap();
+        soon("the new key signs it", || has(&peer, "signed", "k")).await;
+        key.set(Gate::Open);
+    }
+}
+
+#[tokio::test]
+async fn a_persisted_record_that_was_not_signed_before_a_stop_is_signed_after_the_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let persist =
+        |config: &mut Config| (config.state_dir, config.persist_state) = (Some(dir.path().into()), true);
+    let Pair { slow, key, peer, .. } = Pair::new(persist).await;
+    slow.broadcast("signed", "k", &1).unwrap();
+    slow.stop().await.unwrap();
+    key.set(Gate::Open);
+    slow.start().await.unwrap();
+    soon("it arrives", || has(&peer, "signed", "k")).await;
+}
+
+#[tokio::test]
+async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
+    let (identity, key) = gated(&Authority::generate("edge").unwrap(), "slow");
+    let slow = Cluster::new(on_loopback(identity)).unwrap();
+    let start = async |then| {
+        key.set(Gate::Closed);
+        tokio::join!(slow.start(), key.reached().map(|()| key.set(then))).0
+    };
+    let error = start(Gate::Broken).await.unwrap_err().to_string();
+    assert!(error.contains("the token was pulled out") && !slow.is_running(), "{error}");
+    assert!(start(Gate::Open).await.unwrap().is_some());
+}

@@ -1,0 +1,81 @@
+//! Runs a caller's waits on the node's runtime, and ends them when the node stops.
+
+use std::{
+    future::poll_fn,
+    sync::{Arc, Mutex},
+    task::Poll,
+    time::Duration,
+};
+
+use tokio::time::timeout;
+
+use crate::{
+    Error,
+    config::Seed,
+    driver::{Driver, Synced, seeds},
+    sync::lock,
+};
+
+impl Driver {
+    pub(crate) async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
+        let run = self.run().ok_or(Error::NotRunning)?;
+        let mut synced = run.synced();
+        drop(run); // do not keep it alive while waiting
+        let waiting = async move { synced.wait_for(Option::is_some).await.ok().and_then(|peers| *peers) };
+        match self.within(limit, waiting).await? {
+            Some(Some(peers)) => Ok(Synced { peers }),
+            Some(None) => Err(Error::NotRunning),
+            None => Err(Error::Timeout {
+                what: "the first sync with peers".into(),
+                limit,
+                remedy: "check that the seeds answer, or wait longer; the first node of a cluster may go on without"
+                    .into(),
+            }),
+        }
+    }
+
+    /// Awaits `waiting`; `None` after `limit`, and an error as soon as the node begins to stop.
+    ///
+    /// Runs on the node's runtime, since the caller may be on another or on none. `waiting` makes no progress
+    /// after the return, so the caller can tell how far it got.
+    pub(crate) async fn within<R: Send + 'static>(
+        &self,
+        limit: Duration,
+        waiting: impl Future<Output = R> + Send + 'static,
+    ) -> Result<Option<R>, Error> {
+        let run = self.run().ok_or(Error::NotRunning)?;
+        let run_id = run.run_id();
+        let slot = Arc::new(Mutex::new(Some(Box::pin(waiting))));
+        let shared = Arc::clone(&slot);
+        let waiting = poll_fn(move |cx| {
+            lock(&shared).as_mut().map_or(Poll::Pending, |waiting| waiting.as_mut().poll(cx))
+        });
+        let mut task = AbortOnDrop(run.runtime().spawn(async move { timeout(limit, waiting).await.ok() }));
+        drop(run);
+        let result = tokio::select! {
+            biased;
+            result = &mut task.0 => result.map_err(|_| Error::NotRunning),
+            () = self.lifecycle.stopping(run_id) => Err(Error::NotRunning),
+        };
+        // An abort does not wait for a poll on another thread; this lock does.
+        *lock(&slot) = None;
+        result
+    }
+
+    pub(crate) async fn join(&self, seeds: Vec<Seed>) -> Result<usize, Error> {
+        let run = self.run().ok_or(Error::NotRunning)?;
+        let runtime = run.runtime().clone();
+        let joining = runtime.spawn(async move { seeds::join(&run, seeds).await });
+        let mut joining = AbortOnDrop(joining);
+        (&mut joining.0).await.map_err(|_| Error::NotRunning)
+    }
+}
+
+/// Aborts the task when its waiter is dropped.
+struct AbortOnDrop<T>(tokio::task::JoinHandle<T>);
+
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

@@ -1,0 +1,130 @@
+//! Writes that take several steps of the core: large batches, flushed batches and confirmed writes.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use crate::{
+    Error, Holders, Options, Spread, StateType, SyncableState, Value, driver::Driver, proto::Protocol,
+};
+
+/// Records written per lock acquisition by a flushed broadcast.
+const FLUSH_LEN: usize = 512;
+/// Records written per lock acquisition by `broadcast_many`: a few milliseconds of work.
+const BATCH_LEN: usize = 4_096;
+/// Pause between two batches. The mutex is not fair, so waiters would starve without it.
+const BATCH_PAUSE: Duration = Duration::from_micros(50);
+
+impl Driver {
+    /// Writes a batch. All records are validated before the first is stored.
+    pub(crate) fn broadcast_many(&self, states: Vec<SyncableState>) -> Result<usize, Error> {
+        if states.len() <= BATCH_LEN {
+            return self.command(|protocol, now| protocol.broadcast_many(states, now)).unwrap_or(Ok(0));
+        }
+        // A million records under one lock would stall probes for seconds, and the node would be declared dead.
+        for slice in states.chunks(BATCH_LEN) {
+            self.command(|protocol, now| protocol.check_many(slice, now)).unwrap_or(Ok(()))?;
+        }
+        self.read(|protocol| protocol.refuse_many(&states)).unwrap_or(Ok(()))?;
+        let (mut states, mut accepted) = (states.into_iter(), 0);
+        while states.len() > 0 {
+            let slice = states.by_ref().take(BATCH_LEN).collect();
+            accepted += self.command(|protocol, now| protocol.take_many(slice, now)).unwrap_or(0);
+            std::thread::park_timeout(BATCH_PAUSE);
+        }
+        Ok(accepted)
+    }
+
+    pub(super) fn offer(&self, records: Vec<SyncableState>) -> Option<Result<usize, Error>> {
+        if records.first().is_some_and(|record| self.switch_off(&record.state_type).is_some()) {
+            return Some(Ok(0)); // the type is not shared
+        }
+        self.command(|protocol, now| protocol.broadcast_many(records, now))
+    }
+
+    pub(crate) async fn broadcast_confirmed(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        value: Value,
+        limit: Duration,
+    ) -> Result<Spread, Error> {
+        let written =
+            self.command(|protocol, now| protocol.broadcast(state_type, key, value, Options::default(), now));
+        written.ok_or(Error::NotRunning)??;
+        self.holders(state_type, key, limit).await.map(Spread::from)
+    }
+
+    /// Asks which nodes store the record under `key`.
+    pub(crate) async fn holders(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        limit: Duration,
+    ) -> Result<Holders, Error> {
+        let run = self.run().ok_or(Error::NotRunning)?;
+        let holders = run.confirm(state_type, key, limit).ok_or(Error::NotRunning)?;
+        let run_id = run.run_id();
+        drop(run); // do not keep it alive while waiting
+        tokio::select! {
+            holders = holders => holders.map_err(|_| Error::NotRunning),
+            () = self.lifecycle.stopping(run_id) => Err(Error::NotRunning),
+        }
+    }
+
+    /// Writes records as the outbox has room for them, and waits until they have left it.
+    pub(crate) async fn broadcast_many_flushed(
+        self: &Arc<Self>,
+        states: Vec<SyncableState>,
+        limit: Duration,
+    ) -> Result<usize, Error> {
+        let checked = self.command(|protocol, now| protocol.check_many(&states, now));
+        checked.ok_or(Error::NotRunning)??;
+        let (count, taken) = (states.len(), Arc::new(AtomicUsize::new(0)));
+        let (driver, counted) = (Arc::downgrade(self), Arc::clone(&taken));
+        let mut waiting = self.run().ok_or(Error::NotRunning)?.waiting();
+        let flushing = async move {
+            let mut written = 0;
+            for slice in states.chunks(FLUSH_LEN) {
+                loop {
+                    waiting.borrow_and_update();
+                    let write = |protocol: &mut Protocol, now| {
+                        (protocol.broadcast_many(slice.to_vec(), now), protocol.written_and_waiting())
+                    };
+                    let result = driver.upgrade().and_then(|driver| driver.command(write));
+                    match result.ok_or(Error::NotRunning)? {
+                        (Ok(accepted), (last, _)) => {
+                            counted.fetch_add(accepted, SeqCst);
+                            written = last;
+                            break;
+                        }
+                        (Err(Error::Overloaded { .. }), _) => {
+                            waiting.changed().await.map_err(|_| Error::NotRunning)?;
+                        }
+                        (Err(error), _) => return Err(error),
+                    }
+                }
+            }
+            waiting.wait_for(|oldest| *oldest > written).await.map(drop).map_err(|_| Error::NotRunning)?;
+            // With a key in a device, records of signed types go from the outbox to the key's queue.
+            let last =
+                |protocol: &Protocol| states.iter().find_map(|of| protocol.last_to_sign(&of.state_type));
+            let last = driver.upgrade().and_then(|driver| driver.read(last)).flatten();
+            let oldest = || driver.upgrade()?.read(Protocol::oldest_to_sign);
+            while oldest().ok_or(Error::NotRunning)?.zip(last).is_some_and(|(oldest, last)| oldest <= last) {
+                waiting.changed().await.map_err(|_| Error::NotRunning)?;
+            }
+            Ok(counted.load(SeqCst))
+        };
+        self.within(limit, flushing).await?.unwrap_or_else(|| {
+            let taken = taken.load(SeqCst);
+            let remedy =
+                format!("{taken} were taken and are on their way; write more slowly, or wait longer");
+            Err(Error::Timeout { what: format!("the flush of {count} records"), limit, remedy })
+        })
+    }
+}

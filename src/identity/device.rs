@@ -1,0 +1,280 @@
+//! Runs an external signing key on its own thread, and shares its time among claims, handshakes and records.
+
+use std::{
+    collections::VecDeque,
+    fmt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{
+        Arc, Mutex,
+        mpsc::{Receiver, SyncSender, sync_channel},
+    },
+    thread,
+    time::Duration,
+};
+
+use rustls::{
+    SignatureAlgorithm, SignatureScheme,
+    sign::{Signer, SigningKey as TlsKey},
+};
+
+use crate::{
+    clock,
+    sync::{guarded, lock},
+};
+
+/// The longest wait for a handshake's signature; the peer gives up a second later.
+const SIGN_MAX: Duration = Duration::from_secs(4);
+/// An incoming handshake gets a turn if those ahead of it should be done within this time. A peer that calls a
+/// restarted node waits only a second, so a longer queue would be signed for peers that have given up.
+const TURN_WITHIN: Duration = Duration::from_millis(250);
+/// The most requests queued for each purpose. Each handshake among them occupies a thread.
+const WAITING_MAX: usize = 32;
+/// The most signatures made while a record waits. Handshakes go first, since a node without connections is suspected;
+/// but anyone can start them.
+const OVERTAKEN_MAX: u32 = 4;
+
+pub(super) type SignResult = Result<Vec<u8>, String>;
+type SignFn = dyn Fn(&[u8]) -> SignResult + Send + Sync;
+
+/// The use of a signature, which decides its place in the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyUse {
+    Claim,
+    Handshake,
+    Record,
+}
+
+/// A handle to an external key. Its thread starts with the first signature and ends with the last handle.
+#[derive(Clone)]
+pub(crate) struct Device {
+    scheme: (SignatureScheme, SignatureAlgorithm),
+    key: Arc<SignFn>,
+    queue: Arc<Mutex<Queue>>,
+    worker: Arc<Mutex<Option<Worker>>>,
+}
+
+struct Worker {
+    waker: SyncSender<()>,
+    thread: thread::JoinHandle<()>,
+}
+
+/// An incoming handshake's permission to use the key, until dropped.
+pub(crate) struct KeyTurn(Arc<Mutex<Queue>>);
+
+impl Drop for KeyTurn {
+    fn drop(&mut self) {
+        lock(&self.0).turns -= 1;
+    }
+}
+
+impl Device {
+    pub(super) fn new(scheme: (SignatureScheme, SignatureAlgorithm), key: Arc<SignFn>) -> Self {
+        Self { scheme, key, queue: Arc::default(), worker: Arc::default() }
+    }
+
+    pub(super) fn scheme(&self) -> SignatureScheme {
+        self.scheme.0
+    }
+
+    /// Grants an incoming handshake the key, unless it would have to wait long.
+    pub(crate) fn try_turn(&self) -> Option<KeyTurn> {
+        let mut queue = lock(&self.queue);
+        let ahead = queue.turns.max(queue.handshakes());
+        // Half of the places stay free for this node's own dials.
+        (ahead < WAITING_MAX / 2 && queue.time_for(ahead) <= TURN_WITHIN).then(|| {
+            queue.turns += 1;
+            KeyTurn(Arc::clone(&self.queue))
+        })
+    }
+
+    /// Blocks until the message is signed, as rustls requires.
+    pub(super) fn sign(&self, message: &[u8]) -> SignResult {
+        if lock(&self.queue).is_too_long() {
+            return Err("too many handshakes wait for it".into());
+        }
+        let (answer, answered) = sync_channel(1);
+        let number =
+            self.submit(KeyUse::Handshake, message.to_vec(), move |signed| drop(answer.try_send(signed)))?;
+        answered.recv_timeout(SIGN_MAX).unwrap_or_else(|_| {
+            lock(&self.queue).jobs.retain(|job| job.number != number);
+            Err(format!("no answer within {SIGN_MAX:?}"))
+        })
+    }
+
+    /// Queues a message and returns the job's number. `answer` runs on the key's thread, before the next signature.
+    pub(super) fn submit(
+        &self,
+        usage: KeyUse,
+        message: Vec<u8>,
+        answer: impl FnOnce(SignResult) + Send + 'static,
+    ) -> Result<u64, String> {
+        let mut worker = lock(&self.worker);
+        let worker = match &mut *worker {
+            Some(worker) => worker,
+            none => none.insert(self.start_thread()?),
+        };
+        let mut queue = lock(&self.queue);
+        if queue.waiting(usage) >= WAITING_MAX {
+            return Err("too many signatures wait for it".into());
+        }
+        queue.last_number += 1;
+        let number = queue.last_number;
+        queue.jobs.push_back(Job { number, usage, message, answer: Box::new(answer) });
+        let _ = worker.waker.try_send(()); // one pending wake-up is enough
+        Ok(number)
+    }
+
+    /// Ends the signing thread, so that the program may fork. The next signature starts a new one.
+    pub(super) fn stop_thread(&self) {
+        let Some(Worker { waker, thread }) = lock(&self.worker).take() else { return };
+        drop(waker);
+        let _ = thread.join(); // or a fork could inherit the queue locked
+    }
+
+    fn start_thread(&self) -> Result<Worker, String> {
+        let (waker, woken) = sync_channel(1);
+        let (key, queue) = (Arc::clone(&self.key), Arc::clone(&self.queue));
+        let thread = thread::Builder::new().name("phalanx-signer".into());
+        let begun = thread.spawn(move || serve(&*key, &queue, &woken));
+        begun.map(|thread| Worker { waker, thread }).map_err(|error| format!("no thread for it: {error}"))
+    }
+}
+
+impl fmt::Debug for Device {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Device").field("scheme", &self.scheme.0).finish_non_exhaustive()
+    }
+}
+
+impl TlsKey for Device {
+    fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        offered.contains(&self.scheme.0).then(|| Box::new(self.clone()) as _)
+    }
+
+    fn algorithm(&self) -> SignatureAlgorithm {
+        self.scheme.1
+    }
+}
+
+impl Signer for Device {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
+        Self::sign(self, message).map_err(|fault| rustls::Error::General(format!("the signing key: {fault}")))
+    }
+
+    fn scheme(&self) -> SignatureScheme {
+        self.scheme.0
+    }
+}
+
+struct Job {
+    number: u64,
+    usage: KeyUse,
+    message: Vec<u8>,
+    answer: Box<dyn FnOnce(SignResult) + Send>,
+}
+
+#[derive(Default)]
+struct Queue {
+    jobs: VecDeque<Job>,
+    last_number: u64,
+    /// The use of the latest job, and whether the key still works on it.
+    latest: Option<KeyUse>,
+    is_busy: bool,
+    /// Signatures made since a record began to wait.
+    overtaken: u32,
+    /// The time that the last signature took.
+    pace: Duration,
+    /// The number of live `KeyTurn`s.
+    turns: usize,
+}
+
+impl Queue {
+    fn waiting(&self, usage: KeyUse) -> usize {
+        self.jobs.iter().filter(|job| job.usage == usage).count()
+    }
+
+    fn handshakes(&self) -> usize {
+        self.waiting(KeyUse::Handshake) + usize::from(self.is_busy && self.latest == Some(KeyUse::Handshake))
+    }
+
+    fn time_for(&self, signatures: usize) -> Duration {
+        self.pace.saturating_mul(u32::try_from(signatures).unwrap_or(u32::MAX))
+    }
+
+    /// Whether one more handshake would time out, given that claims and records take some of the time.
+    fn is_too_long(&self) -> bool {
+        self.time_for(self.handshakes()) > SIGN_MAX / 2
+    }
+
+    /// Takes the next job. A claim may be a refutation and goes first, but not twice in a row.
+    fn next(&mut self) -> Option<Job> {
+        let rank = |job: &Job| match job.usage {
+            KeyUse::Claim if self.latest != Some(KeyUse::Claim) => 0,
+            KeyUse::Record if self.overtaken >= OVERTAKEN_MAX => 1,
+            KeyUse::Handshake => 2,
+            KeyUse::Record => 3,
+            KeyUse::Claim => 4,
+        };
+        let (at, _) = self.jobs.iter().enumerate().min_by_key(|(_, job)| rank(job))?;
+        let job = self.jobs.remove(at)?;
+        let overtakes = job.usage != KeyUse::Record && self.waiting(KeyUse::Record) > 0;
+        self.overtaken = if overtakes { self.overtaken + 1 } else { 0 };
+        (self.latest, self.is_busy) = (Some(job.usage), true);
+        Some(job)
+    }
+}
+
+fn serve(key: &SignFn, queue: &Mutex<Queue>, woken: &Receiver<()>) {
+    while woken.recv().is_ok() {
+        for Job { message, answer, .. } in std::iter::from_fn(|| lock(queue).next()) {
+            let begun = clock::monotonic();
+            let signed = catch_unwind(AssertUnwindSafe(|| key(&message)));
+            {
+                let mut queue = lock(queue);
+                (queue.pace, queue.is_busy) = (begun.elapsed(), false);
+            }
+            guarded("a log subscriber", || answer(signed.unwrap_or_else(|_| Err("it panicked".into()))));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{KeyUse::*, *};
+
+    fn job(usage: KeyUse) -> Job {
+        Job { number: 0, usage, message: Vec::new(), answer: Box::new(drop) }
+    }
+
+    /// The order of signatures if each use asks again as soon as it is served.
+    fn order<const N: usize>(uses: &[KeyUse]) -> [KeyUse; N] {
+        let mut queue = Queue { jobs: uses.iter().copied().map(job).collect(), ..Queue::default() };
+        std::array::from_fn(|_| {
+            let usage = queue.next().unwrap().usage;
+            queue.jobs.push_back(job(usage));
+            usage
+        })
+    }
+
+    #[test]
+    fn claims_go_first_and_no_use_of_the_key_starves_another() {
+        assert_eq!(order(&[Record, Handshake, Claim]), [Claim, Handshake, Claim, Handshake, Claim, Record]);
+        assert_eq!(
+            order(&[Record, Handshake]),
+            [Handshake, Handshake, Handshake, Handshake, Record, Handshake]
+        );
+    }
+
+    #[test]
+    fn a_slower_key_takes_fewer_handshakes_at_a_time() {
+        let scheme = (SignatureScheme::ED25519, SignatureAlgorithm::ED25519);
+        let device = Device::new(scheme, Arc::new(|_| Ok(Vec::new())));
+        for (pace, expected) in [(1, 16), (100, 3), (500, 1)] {
+            lock(&device.queue).pace = Duration::from_millis(pace);
+            let turns: Vec<_> = std::iter::from_fn(|| device.try_turn()).collect();
+            assert_eq!(turns.len(), expected, "at {pace} ms");
+        }
+        lock(&device.queue).jobs.extend([Handshake; 5].map(job));
+        assert!(device.sign(b"m").unwrap_err().contains("too many handshakes"));
+    }
+}

@@ -1,0 +1,149 @@
+//! Runs TLS handshakes so that no task of the runtime waits for a key in a device.
+//!
+//! rustls signs synchronously, inside the future that drives a quinn connection. With a key in a device, that future is
+//! therefore polled on the blocking pool until the handshake ends. The future that awaits the handshake is polled with
+//! it, since both take the connection's lock. With a key in memory, quinn runs as usual.
+
+use std::{
+    cell::Cell,
+    io,
+    net::{SocketAddr, UdpSocket},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Wake, Waker},
+    time::{Duration, Instant},
+};
+
+use quinn::{
+    AsyncTimer, AsyncUdpSocket, ClientConfig, ConnectError, Connection, ConnectionError, Endpoint, Incoming,
+    Runtime, TokioRuntime,
+};
+use tokio::{
+    sync::{Notify, oneshot},
+    task::spawn_blocking,
+    time::{error::Elapsed, timeout},
+};
+
+use crate::{
+    net::{Shared, client_hello::HelloGate, tls::SERVER_NAME},
+    wire::limits::HANDSHAKE,
+};
+
+type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
+type Ended = Result<Result<Connection, ConnectionError>, Elapsed>;
+
+tokio::task_local! {
+    /// While set, receives the future that quinn wants to spawn.
+    static INTERCEPTED: Cell<Option<Task>>;
+}
+
+/// Completes an incoming handshake.
+pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
+    let Some(device) = shared.tls.device() else {
+        return timeout(HANDSHAKE, async { incoming.accept()?.await }).await;
+    };
+    let mut config = shared.server.clone();
+    let (gate, mut refusals) = HelloGate::new(Arc::clone(&config.crypto), device);
+    config.crypto = Arc::clone(&gate) as _;
+    let (connecting, driver) = intercept(|| incoming.accept_with(Arc::new(config)));
+    gate.open();
+    let handshake = async move {
+        let connecting = connecting?;
+        tokio::select! {
+            connected = connecting => connected,
+            Some(error) = refusals.recv() => Err(error.into()),
+        }
+    };
+    complete(driver, timeout(HANDSHAKE, handshake)).await
+}
+
+/// Begins an outgoing handshake, which the peer has to answer within `patience`.
+pub(super) fn connect(
+    shared: &Shared,
+    endpoint: &Endpoint,
+    config: &ClientConfig,
+    address: SocketAddr,
+    patience: Duration,
+) -> Result<impl Future<Output = Ended> + use<>, ConnectError> {
+    let begin = || endpoint.connect_with(config.clone(), address, SERVER_NAME);
+    let (connecting, driver) = if shared.tls.device().is_some() { intercept(begin) } else { (begin(), None) };
+    let mut connecting = connecting?;
+    Ok(complete(driver, async move {
+        timeout(patience, connecting.handshake_data()).await.map(drop)?;
+        timeout(HANDSHAKE, connecting).await
+    }))
+}
+
+/// Creates a connection and takes the future that drives it.
+fn intercept<R>(create: impl FnOnce() -> R) -> (R, Option<Task>) {
+    INTERCEPTED.sync_scope(Cell::new(None), || (create(), INTERCEPTED.with(Cell::take)))
+}
+
+/// Awaits a handshake; on the blocking pool if its `driver` was intercepted.
+async fn complete(driver: Option<Task>, handshake: impl Future<Output = Ended> + Send + 'static) -> Ended {
+    let Some(driver) = driver else { return handshake.await };
+    let (mut report, ended) = oneshot::channel();
+    let handshake = Box::pin(async move {
+        tokio::select! {
+            ended = handshake => drop(report.send(ended)),
+            () = report.closed() => {} // dropping the handshake closes the connection
+        }
+    });
+    // Like quinn's own task, it ends when the connection has drained.
+    TokioRuntime.spawn(Box::pin(drive(driver, handshake)));
+    ended.await.unwrap_or(Ok(Err(ConnectionError::LocallyClosed)))
+}
+
+/// Drives a connection: on the blocking pool during its handshake, then as an ordinary task.
+async fn drive(mut driver: Task, mut handshake: Task) {
+    let woken = Arc::new(Woken::default());
+    loop {
+        let waker = Waker::from(Arc::clone(&woken));
+        let polled = spawn_blocking(move || {
+            let mut cx = Context::from_waker(&waker);
+            // The driver first, so that time spent signing does not count as the peer's silence.
+            [driver, handshake].map(|mut task| task.as_mut().poll(&mut cx).is_pending().then_some(task))
+        });
+        match polled.await {
+            Ok([Some(first), Some(second)]) => (driver, handshake) = (first, second),
+            Ok([Some(rest), None] | [None, Some(rest)]) => return rest.await,
+            Ok([None, None]) | Err(_) => return,
+        }
+        woken.0.notified().await;
+    }
+}
+
+#[derive(Default)]
+struct Woken(Notify);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// quinn's adapter to tokio, extended by `intercept`.
+#[derive(Debug)]
+pub(super) struct InterceptingRuntime;
+
+impl Runtime for InterceptingRuntime {
+    fn spawn(&self, task: Task) {
+        let mut task = Some(task);
+        let _ = INTERCEPTED.try_with(|slot| slot.set(task.take())); // usually not set
+        if let Some(task) = task {
+            TokioRuntime.spawn(task);
+        }
+    }
+
+    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        TokioRuntime.new_timer(at)
+    }
+
+    fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        TokioRuntime.wrap_udp_socket(socket)
+    }
+
+    fn now(&self) -> Instant {
+        TokioRuntime.now()
+    }
+}

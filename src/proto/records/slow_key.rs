@@ -1,0 +1,224 @@
+//! Queues local records for a key that the core must not wait for, and spreads each once it is signed.
+//!
+//! The queue has one entry per key. A write that is overwritten while it waits is never signed. One that is overwritten
+//! while it is being signed is still sent, or a key that changes faster than it is signed would never spread.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+
+use crate::{
+    Error, StateType,
+    proto::{
+        Now, Protocol, Time,
+        store::{SendLane, ranges::Ranges},
+    },
+    wire::{
+        codec,
+        message::{Proof, RecordBatch, WireRecord, kind},
+    },
+};
+
+/// Queued bytes above which writes of signed types fail with `Error::Overloaded`.
+const QUEUED_MAX: usize = 16 * 1024 * 1024;
+/// An entry's approximate size without key and value.
+const ENTRY_OVERHEAD: usize = 128;
+/// The most ranges of superseded dots sent with a record. A push-pull covers the rest.
+const CARRIED_MAX: usize = 32;
+
+/// Orders the queue: first signatures before renewed ones, then by lane, then by arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_renewal: bool,
+    lane: SendLane,
+    number: u64,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    of: StateType,
+    epoch: u64,
+    record: WireRecord,
+    /// The time from which the record's time to live counts.
+    read: Time,
+    /// Superseded dots that were never sent.
+    carried: Ranges,
+    urgent: bool,
+}
+
+impl Entry {
+    fn place(&self) -> (StateType, String) {
+        (self.of.clone(), self.record.key.to_string())
+    }
+
+    fn dot(&self) -> (u64, u64) {
+        (self.epoch, self.record.seq)
+    }
+
+    fn size(&self) -> usize {
+        ENTRY_OVERHEAD + self.record.key.len() + self.record.value.len()
+    }
+
+    /// Combines two writes of one key into the later.
+    fn merge(self, other: Self) -> Self {
+        let (mut later, earlier) = if self.dot() >= other.dot() { (self, other) } else { (other, self) };
+        later.urgent |= earlier.urgent;
+        if later.epoch == earlier.epoch {
+            later.carried.union(&earlier.carried);
+            if earlier.dot() != later.dot() && earlier.record.proof.is_empty() {
+                later.carried.insert(earlier.record.seq);
+            }
+            later.carried.truncate(CARRIED_MAX);
+        }
+        later
+    }
+}
+
+/// Local records that wait for their signatures.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SigningQueue {
+    entries: BTreeMap<Rank, Entry>,
+    /// Invariant: maps exactly the keys in `entries` to their ranks.
+    ranks: BTreeMap<(StateType, String), Rank>,
+    last_number: u64,
+    bytes: usize,
+    /// The entry that the host is signing, and its proof without the signature.
+    signing: Option<(Rank, Entry, Proof)>,
+}
+
+impl SigningQueue {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Puts the entry that is being signed back in its place.
+    pub(super) fn take_back(&mut self) {
+        if let Some((rank, entry, _)) = self.signing.take() {
+            self.insert(rank, entry);
+        }
+    }
+
+    fn push(&mut self, entry: Entry) {
+        let signing = self.signing.as_ref().map(|(_, signing, _)| (&signing.of, signing.dot()));
+        if signing != Some((&entry.of, entry.dot())) {
+            self.last_number += 1;
+            let (is_renewal, lane) = (!entry.record.proof.is_empty(), SendLane::of(&entry.of, entry.urgent));
+            self.insert(Rank { is_renewal, lane, number: self.last_number }, entry);
+        }
+    }
+
+    fn insert(&mut self, mut rank: Rank, mut entry: Entry) {
+        let place = entry.place();
+        if let Some((turn, queued)) = self.ranks.get(&place).and_then(|rank| self.entries.remove_entry(rank))
+        {
+            self.bytes -= queued.size();
+            rank = Rank { number: rank.number.min(turn.number), ..rank.min(turn) };
+            entry = queued.merge(entry);
+        }
+        self.bytes += entry.size();
+        self.ranks.insert(place, rank);
+        self.entries.insert(rank, entry);
+    }
+
+    fn pop(&mut self) -> Option<(Rank, Entry)> {
+        let (rank, entry) = self.entries.pop_first()?;
+        self.ranks.remove(&entry.place());
+        self.bytes -= entry.size();
+        Some((rank, entry))
+    }
+
+    /// The number of the oldest entry that was never signed.
+    fn oldest(&self) -> Option<u64> {
+        let first = |lane| self.entries.range(Rank { is_renewal: false, lane, number: 0 }..).next();
+        let firsts = [SendLane::Urgent, SendLane::State, SendLane::Bulk].into_iter().filter_map(first);
+        let ranks = firsts.map(|(rank, _)| rank).chain(self.signing.iter().map(|(rank, ..)| rank));
+        ranks.filter(|rank| !rank.is_renewal).map(|rank| rank.number).min()
+    }
+}
+
+impl Protocol {
+    /// The number of the latest record queued for the key, if records of this type go there.
+    pub(crate) fn last_to_sign(&self, of: &StateType) -> Option<u64> {
+        self.config.signed.covers(of.as_str()).then_some(self.signatures.queue.last_number)
+    }
+
+    /// The number of the oldest record that waits for its first signature.
+    pub(crate) fn oldest_to_sign(&self) -> Option<u64> {
+        self.signatures.queue.oldest()
+    }
+
+    /// Refuses a write of a signed type while too much waits for the key. Urgent ones are never refused.
+    pub(super) fn refuse_key_overload(&self, of: &StateType, urgent: bool) -> Result<(), Error> {
+        let waiting = self.signatures.queue.bytes;
+        if waiting > QUEUED_MAX
+            && self.config.signed.covers(of.as_str())
+            && SendLane::of(of, urgent) != SendLane::Urgent
+        {
+            return Err(Error::Overloaded { waiting, limit: QUEUED_MAX });
+        }
+        Ok(())
+    }
+
+    /// Queues the records of a local batch that the current certificate has not signed, and removes those without any
+    /// signature. Returns whether the batch is still whole.
+    pub(super) fn queue_for_key(&mut self, batch: &mut RecordBatch, urgent: bool, now: Now) -> bool {
+        let (of, epoch, len) = (StateType::from(&batch.state_type), batch.epoch, batch.records.len());
+        let chain_hash = self.current_chain_hash();
+        for record in &batch.records {
+            if codec::decode::<Proof>(&record.proof).is_ok_and(|proof| proof.chain_hash == chain_hash) {
+                continue;
+            }
+            let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
+            let (of, record) = (of.clone(), record.clone());
+            self.signatures.queue.push(Entry { of, epoch, record, read: now.time, carried, urgent });
+        }
+        batch.records.retain(|record| !record.proof.is_empty());
+        batch.records.len() == len
+    }
+
+    /// Takes the next record for the host to sign, one at a time. The host answers with `record_signed`.
+    pub(crate) fn record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
+        let queue = &self.signatures.queue;
+        if queue.entries.is_empty() || queue.signing.is_some() || self.key_rests_until(now).is_some() {
+            return None;
+        }
+        loop {
+            let (rank, entry) = self.signatures.queue.pop()?;
+            // Skipped if a peer's record has won meanwhile, or this node has raised its epoch.
+            if self.store.register_epoch(&entry.of, &entry.record.key, &self.me) == Some(entry.epoch) {
+                let batch = self.batch_of(&entry, now);
+                let (proof, message) = self.draft_proof(&batch, &batch.records[0], now);
+                self.signatures.queue.signing = Some((rank, entry, proof));
+                return Some(message);
+            }
+        }
+    }
+
+    /// Takes the signature for `record_to_sign`; `None` if the key failed.
+    pub(crate) fn record_signed(&mut self, signature: Option<Bytes>, now: Now) {
+        self.enter(now);
+        let Some(signature) = signature else {
+            self.rest_key(now);
+            return self.signatures.queue.take_back();
+        };
+        let Some((_, entry, proof)) = self.signatures.queue.signing.take() else { return };
+        let mut batch = self.batch_of(&entry, now);
+        self.attach_proof(&mut batch, 0, &Proof { signature, ..proof });
+        self.counters.records_spread += 1;
+        self.note_news(&entry.of, &batch.source, entry.epoch, now);
+        self.spread_part(kind::RECORDS, &batch, entry.urgent, now);
+        self.end_leave_if_spread();
+    }
+
+    fn batch_of(&self, entry: &Entry, now: Now) -> RecordBatch {
+        let left = |ttl| Duration::from_millis(ttl).saturating_sub(now.time.since(entry.read));
+        let ttl_ms = entry.record.ttl_ms.map(|ttl| u64::try_from(left(ttl).as_millis()).unwrap_or(ttl));
+        RecordBatch {
+            state_type: (&entry.of).into(),
+            source: self.me.clone(),
+            epoch: entry.epoch,
+            records: vec![WireRecord { ttl_ms, ..entry.record.clone() }],
+            carried: entry.carried.to_wire(),
+        }
+    }
+}
