@@ -12,7 +12,7 @@ use crate::{
     EventKind,
     proto::{ChainTerm, Now, Protocol, timers::Timer},
     wire::{
-        codec, limits,
+        limits,
         message::{ClaimBody, SignedClaim, kind},
     },
 };
@@ -47,7 +47,7 @@ impl Protocol {
         let chain = self.vouch.chain();
         let signed = if self.vouch.is_slow() {
             self.publish_claim(now);
-            with_signature(&body, Bytes::new(), &chain)
+            self.with_signature(&body, Bytes::new(), &chain)
         } else {
             self.sign(&body, &chain)
         };
@@ -110,7 +110,7 @@ impl Protocol {
         };
         self.timers.clear(&Timer::Sign);
         let (chain, before) = (self.vouch.chain(), self.members.me().signed.chain_hash);
-        let signed = with_signature(body, signature, &chain);
+        let signed = self.with_signature(body, signature, &chain);
         // The chain is attached only when new; peers that lack it request it.
         let first = body.incarnation == 0 || signed.chain_hash != before;
         let with_chain = SignedClaim { chain: Some(chain.clone()), ..signed.clone() };
@@ -138,11 +138,20 @@ impl Protocol {
     pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &Bytes) -> SignedClaim {
         let signature = self.vouch.sign(&self.claim_message(body));
         self.counters.sign_failures += u64::from(signature.is_none());
-        with_signature(body, signature.unwrap_or_default(), chain)
+        self.with_signature(body, signature.unwrap_or_default(), chain)
+    }
+
+    fn with_signature(&self, body: &ClaimBody, signature: Bytes, chain: &Bytes) -> SignedClaim {
+        SignedClaim {
+            body: body.encode(self.config.versions.1),
+            signature,
+            chain_hash: chain_hash(chain),
+            chain: None,
+        }
     }
 
     fn claim_message(&self, body: &ClaimBody) -> Vec<u8> {
-        signed_message(&self.config.cluster, &codec::encode(body))
+        signed_message(&self.config.cluster, &body.encode(self.config.versions.1))
     }
 
     /// Notes the validity of this node's certificate.
@@ -184,8 +193,4 @@ impl Protocol {
         });
         self.event(EventKind::NodeUpdate, &self.me.clone(), "its address has changed", now);
     }
-}
-
-fn with_signature(body: &ClaimBody, signature: Bytes, chain: &Bytes) -> SignedClaim {
-    SignedClaim { body: codec::encode(body).into(), signature, chain_hash: chain_hash(chain), chain: None }
 }
