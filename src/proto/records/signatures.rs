@@ -383,9 +383,9 @@ impl Protocol {
     ) -> Result<(), Fault> {
         let sent = self.vouch.digest(&record.value);
         let value = match &proof.lease {
-            None if record.ttl_ms.is_some() => return Err(Fault::Forged),
+            None if !record.deleted && record.ttl_ms.is_some() => return Err(Fault::Forged),
             None => &sent,
-            Some(_) if record.deleted == record.ttl_ms.is_some() => return Err(Fault::Forged),
+            Some(_) if !record.deleted && record.ttl_ms.is_none() => return Err(Fault::Forged),
             Some(lease) if !record.deleted && lease.value != sent => return Err(Fault::Forged),
             Some(lease) => &lease.value,
         };
@@ -396,7 +396,7 @@ impl Protocol {
         }
         let Some(lease) = &proof.lease else { return Ok(()) };
         let left = lease.ends_ms.saturating_sub(now.wall_ms);
-        if let Some(sent) = &mut record.ttl_ms {
+        if let Some(sent) = record.ttl_ms.as_mut().filter(|_| !record.deleted) {
             // A relay must not change the expiry. If the writer's clock is behind, the record still lives for its full
             // span. If it is ahead, the record lives longer, because peers would refuse an earlier tombstone.
             *sent = (*sent).min(lease.ends_ms.saturating_sub(record.timestamp_ms)).max(left);
