@@ -212,7 +212,9 @@ impl Protocol {
 
     fn batch_of(&self, entry: &Entry, now: Now) -> RecordBatch {
         let left = |ttl| Duration::from_millis(ttl).saturating_sub(now.time.since(entry.read));
-        let ttl_ms = entry.record.ttl_ms.map(|ttl| u64::try_from(left(ttl).as_millis()).unwrap_or(ttl));
+        // Nodes of wire version 1 take a signed tombstone with a time for forged.
+        let ttl_ms = entry.record.ttl_ms.filter(|_| !entry.record.deleted);
+        let ttl_ms = ttl_ms.map(|ttl| u64::try_from(left(ttl).as_millis()).unwrap_or(ttl));
         RecordBatch {
             state_type: (&entry.of).into(),
             source: self.me.clone(),
