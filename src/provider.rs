@@ -95,6 +95,9 @@ pub trait StateProvider: Send + Sync + 'static {
     /// Called at registration, at each start, and before a push-pull when
     /// [`state_digest`](Self::state_digest) has changed, so that changes spread even without a broadcast. Records that
     /// do not fit into the send queue are accepted as it drains.
+    ///
+    /// Keep each record's version and timestamp when you store it. An [old record](crate::Cluster::broadcast_many) that
+    /// was deleted while this node was off is then not written again, and the provider receives its removal.
     fn sync_state(&self) -> Vec<SyncableState>;
 
     /// Returns the version of each of this node's keys. Called before each push-pull: while the digest is unchanged and

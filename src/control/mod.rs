@@ -26,6 +26,7 @@ pub mod json;
 mod latency;
 mod limits;
 mod open;
+mod path_lock;
 #[doc(hidden)]
 pub mod protocol;
 mod socket;

@@ -75,6 +75,8 @@ pub(super) struct Registers<V> {
     reading: u64,
     /// Whether a store has been attached, which confirms this node's writes.
     linked: bool,
+    /// The store has been read up to the initial sync, so no report of an earlier run is still to come.
+    is_complete: bool,
     unreadable: Unreadable,
 }
 
@@ -127,6 +129,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             withdrawn: BTreeSet::new(),
             reading: 0,
             linked: false,
+            is_complete: false,
             unreadable: Unreadable::default(),
         }
     }
@@ -242,7 +245,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     /// Starts a full read. If the store `is_new`, this node's reports are written again.
     pub(super) fn begin_reading(&mut self, is_new: bool) {
         self.reading += 1;
-        self.linked = true;
+        (self.linked, self.is_complete) = (true, false);
         if is_new {
             self.dirty.extend(self.mine.keys().cloned());
         }
@@ -250,6 +253,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     /// Ends a full read, drops the reports that it did not include, and returns their keys.
     pub(super) fn end_reading(&mut self) -> Vec<Arc<str>> {
+        self.is_complete = true;
         self.withdrawn.retain(|key| self.dirty.contains(key));
         let (me, mine, reading) = (&self.me, &self.mine, self.reading);
         let mut changed = Vec::new();
@@ -308,6 +312,11 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     /// Withdraws this node's report, and returns the key if there was one.
     pub(super) fn withdraw(&mut self, key: &str) -> Option<Arc<str>> {
+        /// Bounds the table of a node that never starts.
+        const EARLY_MAX: usize = 4_096;
+        if !self.is_complete && self.withdrawn.len() < EARLY_MAX {
+            self.withdrawn.insert(key.into()); // the report may yet come from the store or from peers
+        }
         let key = self.remove(key, &self.me.clone())?;
         self.forget_mine(&key);
         if self.linked {

@@ -29,8 +29,7 @@ use crate::{
         Closed, Shared, close,
         conn::{Admission, Conn},
         frame::{self, FrameFault},
-        reach, stream,
-        tls::SERVER_NAME,
+        handshake, reach, stream,
     },
     sync::lock,
     wire::{
@@ -74,7 +73,10 @@ async fn admit(
     incoming: Incoming,
     unvalidated: Option<OwnedSemaphorePermit>,
 ) -> Result<NodeId, Closed> {
-    let connection = handshake(incoming).await?;
+    let connection = handshake::accept(shared, incoming)
+        .await
+        .map_err(|_| Closed::ours(CloseCode::TOO_SLOW, "the handshake did not end within 5 s"))?
+        .map_err(|error| Closed::from_quinn(&error))?;
     if unvalidated.is_some() {
         lock(&shared.gate).prove(connection.remote_address().ip(), clock::monotonic());
     }
@@ -110,15 +112,6 @@ fn close_span(shared: &Shared, span: &Span, ended: &Result<NodeId, Closed>) {
 /// How a handshake ended, as one of a fixed set of names.
 fn result<T>(ended: &Result<T, Closed>) -> &'static str {
     ended.as_ref().map_or_else(|closed| closed.cause.label(), |_| "admitted")
-}
-
-async fn handshake(incoming: Incoming) -> Result<Connection, Closed> {
-    let lost = |error: ConnectionError| Closed::from_quinn(&error);
-    let connecting = incoming.accept().map_err(lost)?;
-    match timeout(HANDSHAKE, connecting).await {
-        Ok(result) => result.map_err(lost),
-        Err(_) => Err(Closed::ours(CloseCode::TOO_SLOW, "the handshake did not end within 5 s")),
-    }
 }
 
 async fn welcome(shared: &Arc<Shared>, connection: &Connection) -> Result<NodeId, Closed> {
@@ -336,8 +329,8 @@ async fn ask_incumbent(
 
 /// Asks the process at `address` for its node id and epoch.
 async fn ask_at(shared: &Arc<Shared>, node: &NodeId, address: SocketAddr) -> Option<(NodeId, u64)> {
-    let connecting = shared.endpoint()?.connect_with(shared.client.clone(), address, SERVER_NAME).ok()?;
-    let connection = connecting.await.ok()?;
+    let connecting = handshake::connect(shared, &shared.endpoint()?, &shared.client, address, HANDSHAKE);
+    let connection = connecting.ok()?.await.ok()?.ok()?;
     let answer = match identify(shared, &connection, Role::Dialled) {
         Ok((peer, _)) if peer.node.as_ref().is_none_or(|proved| proved == node) => {
             stream::ask_echo(&connection).await
@@ -389,13 +382,8 @@ async fn dial_once(
         return Err(Closed::lost(obstacle.text));
     }
     let config = if patience < HANDSHAKE { &shared.caller } else { &shared.client };
-    let mut connecting = endpoint
-        .connect_with(config.clone(), address, SERVER_NAME)
+    let handshake = handshake::connect(shared, &endpoint, config, address, patience)
         .map_err(|error| Closed::lost(error.to_string()))?;
-    let handshake = async {
-        timeout(patience, connecting.handshake_data()).await.map(drop)?;
-        timeout(HANDSHAKE, connecting).await
-    };
     let connection = answer(shared, address, patience, handshake)
         .await
         .map_err(Closed::lost)?

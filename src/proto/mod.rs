@@ -66,7 +66,7 @@ use self::{
     dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
     membership::{Swim, members::Members},
     push_pull::{PushPull, bootstrap::Bootstrap},
-    records::{retirement::Retirement, signatures::Signatures},
+    records::{old_writes::OldWrites, retirement::Retirement, signatures::Signatures},
     revocation_lists::Lists,
     store::{Store, StoreConfig},
     timers::{Timer, Timers},
@@ -100,6 +100,7 @@ pub(crate) struct Protocol {
     store: Store,
     retirement: Retirement,
     signatures: Signatures,
+    old_writes: OldWrites,
     unknown: UnknownRoots,
     spreader: Spreader,
     gossip: Gossip,
@@ -148,6 +149,7 @@ impl Protocol {
             bootstrap: Bootstrap::default(),
             lists: Lists::default(),
             signatures: Signatures::default(),
+            old_writes: OldWrites::default(),
             unknown: UnknownRoots::default(),
             #[cfg(feature = "metrics")]
             samples: Vec::new(),
@@ -216,6 +218,7 @@ impl Protocol {
             Timer::Leave => self.end_leave(),
             Timer::Expire => self.expire(now),
             Timer::Purge => self.purge(now),
+            Timer::Deferred => self.write_deferred(now),
             Timer::Resend => self.resend_page(now),
             Timer::Sweep => self.sweep(now),
         }
@@ -236,6 +239,7 @@ impl Protocol {
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
         self.store.collect(now);
+        self.note_collected();
         self.retire_epochs(now);
         self.sweep_lists(now);
     }

@@ -152,7 +152,7 @@ impl Protocol {
         if self.config.signed.covers(of.as_str()) {
             // Peers would refuse records from before the type required signatures.
             batch.records.retain(|record| {
-                let fits = !record.proof.is_empty();
+                let fits = !record.proof.is_empty() || batch.source == self.me; // signed when sent
                 left.extend((!fits).then_some(record.seq));
                 fits
             });

@@ -56,6 +56,8 @@ pub(crate) enum Timer {
     Purge,
     /// Re-sign the next page of local records.
     Resend,
+    /// The next page of writes that waited for the initial sync.
+    Deferred,
     Sweep,
 }
 

@@ -39,8 +39,8 @@ pub(crate) const CLAIM_LEN_MAX: usize = 8 * 1024;
 /// The longest proof of a record, in bytes: an RSA-8192 signature and the other fields.
 pub(crate) const PROOF_LEN_MAX: usize = 1_200;
 
-/// The longest revocation list that nodes exchange, in bytes: about 29,000 entries of 35 bytes (with 16-byte serial
-/// numbers). A list must fit one frame of the message stream.
+/// The longest revocation list that is sent whole, in bytes: about 29,000 entries of 35 bytes (with 16-byte serial
+/// numbers). A longer one does not fit a frame, and is sent in pieces.
 pub(crate) const LIST_LEN_MAX: usize = FRAME_LEN_MAX - 1024;
 // Rate limits are (per second, burst). Reading pauses while a peer is over a budget. Datagrams have no flow control, so
 // a lasting excess of them closes the connection.

@@ -53,6 +53,9 @@ pub(crate) mod kind {
     pub(crate) const LACKED: u8 = 135;
     pub(crate) const SPENT: u8 = 140;
     pub(crate) const ABSENCE: u8 = 141;
+    pub(crate) const COLLECTED: u8 = 150;
+    pub(crate) const NEED_PIECE: u8 = 151;
+    pub(crate) const LIST_PIECE: u8 = 152;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(test)]
@@ -392,6 +395,29 @@ pub(crate) struct NeedList {
 pub(crate) struct TheList {
     pub(crate) issuer: u64,
     pub(crate) list: Bytes,
+}
+
+/// Requests a further piece of a long revocation list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NeedPiece {
+    pub(crate) issuer: u64,
+    pub(crate) index: u32,
+}
+
+/// A piece of a list that is too long for [`TheList`]. The first answers [`NeedList`], the others [`NeedPiece`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListPiece {
+    pub(crate) issuer: u64,
+    pub(crate) age: Bytes,
+    pub(crate) index: u32,
+    pub(crate) last: bool,
+    pub(crate) bytes: Bytes,
+}
+
+/// The types with collected tombstones: a 12-bit hash of each name, and the oldest epoch that wrote one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Collected {
+    pub(crate) buckets: Vec<(u16, u64)>,
 }
 
 /// The core's part of a hello.

@@ -331,6 +331,10 @@ fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
     check(many(list_head).prop_map(|heads| ListHeads { heads }));
     check(number().prop_map(|issuer| NeedList { issuer }));
     check((number(), bytes()).prop_map(|(issuer, list)| TheList { issuer, list }));
+    check((number(), any::<u32>()).prop_map(|(issuer, index)| NeedPiece { issuer, index }));
+    let piece = |(issuer, age, (index, last), bytes)| ListPiece { issuer, age, index, last, bytes };
+    check((number(), bytes(), any::<(u32, bool)>(), bytes()).prop_map(piece));
+    check(any::<Vec<(u16, u64)>>().prop_map(|buckets| Collected { buckets }));
 }
 
 #[test]

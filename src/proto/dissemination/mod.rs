@@ -262,8 +262,8 @@ impl Protocol {
             else {
                 break;
             };
-            if !self.sign_batch(&mut batch, now) {
-                break; // resent when the key recovers
+            if !self.sign_unspread(&mut batch, first, now) {
+                break; // spread once the key has signed it
             }
             urgent |= first;
             has_local_writes = true;

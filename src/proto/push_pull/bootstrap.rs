@@ -127,6 +127,7 @@ impl Protocol {
         for peer in exchanged {
             self.send_part(&peer, kind::SYNCED, &SyncStatus { synced: true });
         }
+        self.write_deferred(now);
         self.outputs.push_back(Output::Synced { peers });
         self.event_data(EventKind::Synced, None, EventData::Synced { peers }, now);
         let next = self.regular_interval(now);

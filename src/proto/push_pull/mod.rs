@@ -480,6 +480,7 @@ impl Protocol {
                 }
                 kind::ABSENCE => self.on_absence(codec::decode(&body)?, now),
                 kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
+                kind::COLLECTED => self.on_collected(&codec::decode(&body)?),
                 kind::SYNCED => self.on_opener_synced(stream, codec::decode(&body)?),
                 kind::DONE => {
                     self.settle_bygone(peer, stream, now);

@@ -41,6 +41,8 @@ pub(super) struct TypeDelta {
     /// The last dot sent per source epoch.
     sent: BTreeMap<(NodeId, u64), u64>,
     bygone: Slices,
+    /// No record was left out for want of a signature.
+    is_whole: bool,
     /// For a full comparison: the peer's stored dots and the next slot to compare.
     pub(super) held: Option<(Holdings, u32)>,
 }
@@ -152,6 +154,7 @@ impl Protocol {
         }
         self.add_absence(&mut packet);
         self.add_lists(&mut packet);
+        self.add_collected(&mut packet);
         self.frame(stream, packet);
         self.progress(stream, now);
     }
@@ -357,6 +360,7 @@ impl Protocol {
                     first,
                     sent: BTreeMap::new(),
                     bygone: Slices::None,
+                    is_whole: true,
                     held,
                 });
             }
@@ -439,11 +443,7 @@ impl Protocol {
             }
             let Some(mut plan) = exchange.plan.take() else { break };
             let peer = exchange.peer.clone();
-            let Some(frames) = self.next_frames(&peer, &mut plan, now) else {
-                // Otherwise the coverage would include records that could not be signed and sent.
-                self.reset_exchange(stream);
-                return;
-            };
+            let frames = self.next_frames(&peer, &mut plan, now);
             let done = frames.is_empty();
             for packet in frames {
                 self.frame(stream, packet);
@@ -473,8 +473,8 @@ impl Protocol {
         }
     }
 
-    /// The frames of the plan's next slice, empty at its end; `None` if the key fails to sign.
-    fn next_frames(&mut self, peer: &NodeId, plan: &mut Plan, now: Now) -> Option<Vec<Packet>> {
+    /// The frames of the plan's next slice, empty at its end.
+    fn next_frames(&mut self, peer: &NodeId, plan: &mut Plan, now: Now) -> Vec<Packet> {
         let mut packet = Packet::new();
         for forget in plan.forgets.drain(..) {
             packet.push(kind::FORGET, &forget);
@@ -487,23 +487,26 @@ impl Protocol {
             }
         }
         if !packet.is_empty() {
-            return Some(vec![packet]);
+            return vec![packet];
         }
-        let Some(mut part) = plan.types.pop_front() else { return Some(Vec::new()) };
-        let more = self.add_delta(peer, &mut part, &mut plan.chains, &mut packet, now)?;
+        let Some(mut part) = plan.types.pop_front() else { return Vec::new() };
+        let more = self.add_delta(peer, &mut part, &mut plan.chains, &mut packet, now);
+        if !more && !part.is_whole {
+            return vec![packet]; // the coverage would include the records that were left out
+        }
         if more
             || self.add_bygone(&mut part, &mut packet)
             || self.add_divergent(peer, &mut part, &mut packet, now)
         {
             // The next slice starts from the peer's updated vector, so it includes writes made meanwhile.
             plan.types.push_front(part);
-            return Some(vec![packet]);
+            return vec![packet];
         }
         // The coverage goes with the last slice, so that nothing changes in between.
-        Some(self.add_covers(&part, packet))
+        self.add_covers(&part, packet)
     }
 
-    /// Adds the next slice of the delta and returns whether more remains; `None` if the key fails to sign.
+    /// Adds the next slice of the delta and returns whether more remains.
     fn add_delta(
         &mut self,
         peer: &NodeId,
@@ -511,28 +514,26 @@ impl Protocol {
         sent: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
         now: Now,
-    ) -> Option<bool> {
+    ) -> bool {
         if !self.config.signed.covers(part.of.as_str()) {
             let (batches, more) = self.store.delta_in_place(&part.of, &part.theirs, FRAME_LEN, now);
             for batch in &batches {
                 part.note_sent(&self.store, batch);
                 packet.push_long(kind::RECORDS, batch, FRAME_LEN);
             }
-            return Some(more);
+            return more;
         }
         let (mut batches, more) = self.store.delta(&part.of, &part.theirs, SIGNED_FRAME_LEN, now);
-        if !batches.iter_mut().all(|batch| self.sign_batch(batch, now)) {
-            return None;
-        }
         if self.version_with(peer) < 2 {
             batches.iter_mut().for_each(undate_tombstones);
         }
-        for batch in &batches {
-            self.add_chains(batch, sent, packet);
+        for batch in &mut batches {
             part.note_sent(&self.store, batch);
+            part.is_whole &= self.sign_batch(batch, now);
+            self.add_chains(batch, sent, packet);
             packet.push(kind::RECORDS, batch);
         }
-        Some(more)
+        more
     }
 
     /// Adds the next bygone dots if the peer may have missed a collected tombstone. Returns whether it did.

@@ -58,6 +58,7 @@ impl Protocol {
     ) -> Result<SyncableState, Error> {
         self.enter(now);
         self.refuse_overload(SendLane::of(state_type, options.urgent))?;
+        self.refuse_key_overload(state_type, options.urgent)?;
         self.refuse_types([state_type])?;
         let mut effects = Vec::new();
         let bytes = value.into_bytes();
@@ -79,11 +80,11 @@ impl Protocol {
     }
 
     /// Writes validated records regardless of the backlog. Returns how many won.
-    pub(crate) fn take_many(&mut self, states: Vec<SyncableState>, now: Now) -> usize {
+    pub(crate) fn take_many(&mut self, mut states: Vec<SyncableState>, now: Now) -> usize {
         self.enter(now);
         let mut effects = Vec::new();
         self.store.prefetch(&states);
-        let (mut accepted, mut noted) = (0, None);
+        let (mut accepted, mut noted) = (self.screen_old(&mut states, now), None);
         for record in states {
             let state_type = record.state_type.clone();
             if self.store.put_as(record, now, &mut effects) {
@@ -101,6 +102,7 @@ impl Protocol {
 
     /// Refuses a batch if the backlog is too large.
     pub(crate) fn refuse_many(&self, states: &[SyncableState]) -> Result<(), Error> {
+        states.iter().try_for_each(|record| self.refuse_key_overload(&record.state_type, false))?;
         let lanes = states.iter().map(|record| SendLane::of(&record.state_type, false));
         self.refuse_overload(lanes.max().unwrap_or(SendLane::Urgent))
     }

@@ -62,7 +62,11 @@ impl Protocol {
 
     /// Adopts records of this node's earlier epochs. Call only after an exchange, when no deletion can be outstanding.
     pub(in crate::proto) fn adopt_records(&mut self, now: Now) {
-        if !self.is_synced() || self.is_leaving() || self.store.has_unspread() {
+        if !self.is_synced()
+            || self.is_leaving()
+            || self.store.has_unspread()
+            || self.oldest_to_sign().is_some()
+        {
             return;
         }
         let out_of_reach = |status| matches!(status, NodeStatus::Suspect | NodeStatus::Dead);

@@ -193,6 +193,12 @@ impl Store {
         floors.any(|below| below)
     }
 
+    /// The oldest epoch of which a tombstone has been collected, here or by a peer.
+    pub(crate) fn oldest_collected(&self, state_type: &StateType) -> Option<u64> {
+        let floors = self.tables.get(state_type)?.floors();
+        floors.filter(|(.., floor)| *floor > 0).map(|(_, epoch, ..)| epoch).min()
+    }
+
     pub(crate) fn floor(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> u64 {
         self.tables.get(state_type).map_or(0, |table| table.floor(source, epoch))
     }

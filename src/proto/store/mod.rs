@@ -152,7 +152,6 @@ impl Store {
         self.clock = clock;
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn next_version(&self, now: Now) -> u64 {
         self.clock.tick(now.wall_ms)
     }

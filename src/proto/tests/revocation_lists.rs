@@ -10,7 +10,7 @@ use crate::{
     },
     wire::{
         codec, limits,
-        message::{ListHead, ListHeads, NeedList, TheList, kind},
+        message::{ListHead, ListHeads, ListPiece, NeedList, TheList, kind},
     },
 };
 
@@ -66,7 +66,7 @@ fn a_reloaded_crl_is_advertised_to_all_and_sent_on_request() {
     let long = List { age: vec![8].into(), bytes: vec![0; limits::LIST_LEN_MAX + 1].into(), ..list(8) };
     a.take_lists(vec![long], at(2_000));
     a.handle_message(&id("b"), &message(kind::NEED_LIST, &NeedList { issuer: 1 }), at(2_000));
-    assert_eq!(told(&drain(&mut a), kind::LIST).len(), 0, "too long to travel");
+    assert_eq!(told(&drain(&mut a), kind::LIST).len(), 0, "too long for one frame");
 }
 
 #[test]
@@ -159,4 +159,46 @@ fn more_heads_than_there_are_issuers_end_the_connection() {
         assert!(drain(&mut a).iter().any(|output| matches!(output, Output::Close { .. })));
         assert_eq!(a.counters().malformed, 1);
     }
+}
+
+#[test]
+fn a_crl_longer_than_a_frame_arrives_in_pieces_although_one_is_lost() {
+    let (mut a, mut b) = (core("a"), core("b"));
+    connect(&mut a, &mut b, at(0));
+    let bytes: Vec<_> = (0..=250).collect();
+    let long = List { bytes: bytes.repeat(12_000).into(), ..list(8) };
+    a.take_lists(vec![long.clone()], at(0));
+    let mut pieces = 0;
+    let arrived = (0..5_000).find_map(|ms| {
+        for (_, bytes) in sent(&drain(&mut a)) {
+            let is_piece = bytes.len() > limits::DATAGRAM_LEN_MAX;
+            pieces += u32::from(is_piece);
+            assert!(bytes.len() <= limits::FRAME_LEN_MAX);
+            if !is_piece || pieces != 3 {
+                b.handle_message(&id("a"), &bytes, at(ms));
+            }
+        }
+        b.handle_timeout(at(ms));
+        let outputs = drain(&mut b);
+        for (_, bytes) in sent(&outputs) {
+            a.handle_message(&id("b"), &bytes, at(ms));
+        }
+        handed(&outputs).pop()
+    });
+    assert!(arrived == Some(long) && pieces == 13, "{pieces} pieces");
+}
+
+#[test]
+fn pieces_of_a_crl_are_refused_if_unrequested_of_another_edition_or_endless() {
+    let piece = |age: u8, index, last| {
+        let (age, bytes) = (vec![age].into(), vec![0; 10].into());
+        message(kind::LIST_PIECE, &ListPiece { issuer: 1, age, index, last, bytes })
+    };
+    let mut a = of_three();
+    a.handle_message(&id("b"), &heads(&[(1, 8)]), at(1));
+    a.handle_message(&id("c"), &piece(8, 0, true), at(2));
+    a.handle_message(&id("b"), &piece(8, 1, true), at(2));
+    a.handle_message(&id("b"), &piece(9, 0, true), at(2));
+    (0..=64).for_each(|index| a.handle_message(&id("b"), &piece(8, index, false), at(3)));
+    assert_eq!((handed(&drain(&mut a)).len(), a.counters().lists_unasked, a.counters().lists_bad), (0, 2, 1));
 }

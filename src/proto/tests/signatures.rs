@@ -21,24 +21,26 @@ use crate::{
         StreamEvent, StreamId,
         codec::{self, Packet},
         message::{
-            Accusation, Chain, ExchangeOpen, Lease, NeedChain, Proof, RecordBatch, Span, SpreadHead,
-            WireRecord, kind,
+            Chain, ExchangeOpen, Lease, NeedChain, Proof, RecordBatch, Span, SpreadHead, WireRecord, kind,
         },
     },
 };
 
 /// Certificates that can be renewed, and that count what they are asked to verify.
-struct Renewable {
+pub(super) struct Renewable {
     seal: Seal,
     generation: AtomicU64,
     verified: AtomicU64,
     judged: AtomicU64,
     refuses: AtomicU64,
-    /// Non-blocking signing has no answer yet.
-    thinks: AtomicU64,
+    slow: AtomicU64,
 }
 
 impl Renewable {
+    pub(super) fn renew(&self) {
+        self.generation.fetch_add(1, SeqCst);
+    }
+
     fn name(&self) -> String {
         format!("{}#{}", self.seal.0, self.generation.load(SeqCst))
     }
@@ -54,8 +56,8 @@ impl CoreCrypto for Renewable {
         willing.then(|| Bytes::copy_from_slice(&seal(&self.name(), message).to_be_bytes()))
     }
 
-    fn sign_later(&self, message: &[u8]) -> Option<Bytes> {
-        if self.thinks.load(SeqCst) == 0 { self.sign(message) } else { None }
+    fn is_slow(&self) -> bool {
+        self.slow.load(SeqCst) > 0
     }
 
     fn verify(&self, who: (&NodeId, Option<&str>), chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
@@ -96,7 +98,7 @@ fn renewable_in(cluster: &str, name: &str, signed: Signed) -> (Protocol, Arc<Ren
         verified: AtomicU64::new(0),
         judged: AtomicU64::new(0),
         refuses: AtomicU64::new(0),
-        thinks: AtomicU64::new(0),
+        slow: AtomicU64::new(0),
     };
     let keys = Arc::new(keys);
     let mut config = config(name);
@@ -107,19 +109,25 @@ fn renewable_in(cluster: &str, name: &str, signed: Signed) -> (Protocol, Arc<Ren
     (Protocol::new(config, Arc::clone(&keys) as Arc<dyn CoreCrypto>, 7, at(0)), keys)
 }
 
-fn signing(name: &str) -> Protocol {
+pub(super) fn with_slow_key(name: &str) -> (Protocol, Arc<Renewable>) {
+    let (core, keys) = renewable(name, Signed::All);
+    keys.slow.store(1, SeqCst);
+    (Protocol::new(core.config, Arc::clone(&keys) as _, 7, at(0)), keys)
+}
+
+pub(super) fn signing(name: &str) -> Protocol {
     renewable(name, Signed::All).0
 }
 
-fn routes() -> StateType {
+pub(super) fn routes() -> StateType {
     StateType::shared("routes")
 }
 
-fn put(core: &mut Protocol, key: &str, number: u64, ms: u64) {
+pub(super) fn put(core: &mut Protocol, key: &str, number: u64, ms: u64) {
     core.broadcast(&routes(), key, Value::encode(&number).unwrap(), Options::default(), at(ms)).unwrap();
 }
 
-fn number(core: &Protocol, key: &str) -> Option<u64> {
+pub(super) fn number(core: &Protocol, key: &str) -> Option<u64> {
     core.get(&routes(), key).map(|record| record.value.decode().unwrap())
 }
 
@@ -676,61 +684,17 @@ fn a_key_that_refuses_is_asked_once_a_second_whatever_there_is_to_sign() {
 }
 
 #[test]
-fn a_claim_waits_for_its_signature_and_the_one_before_counts_till_then() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::None), renewable("b", Signed::None).0);
-    connect(&mut a, &mut b, at(0));
-    wire(&mut a, &mut b, &[]).run(0, 50);
-    let life = a.local_node();
-    keys.thinks.store(1, SeqCst);
-    a.set_tags([("rack".into(), "r1".into())].into(), at(50));
-    wire(&mut a, &mut b, &[]).run(50, 1_000);
-    let tags = |b: &Protocol| b.node(&id("a")).unwrap().tags;
-    assert!(tags(&b).is_empty());
-    assert_eq!((a.counters().sign_failures, b.counters().claims_forged), (0, 0), "it is not told unsigned");
-    // Accused meanwhile, it answers once it can.
-    let accusation = Accusation {
-        node_id: id("a"),
-        epoch: life.epoch,
-        incarnation: life.incarnation,
-        dead: false,
-        accuser: id("b"),
-    };
-    a.handle_message(&id("b"), &message(kind::ACCUSATION, &accusation), at(1_000));
-    wire(&mut a, &mut b, &[]).run(1_000, 5_000);
-    assert!(a.counters().sign_failures > 0, "a key that takes so long is counted");
-    keys.thinks.store(0, SeqCst);
-    wire(&mut a, &mut b, &[]).run(5_000, 6_100);
-    assert!(tags(&b).contains_key("rack"));
-    assert_eq!(b.node(&id("a")).unwrap().incarnation, a.local_node().incarnation);
-    assert!(a.local_node().incarnation > life.incarnation, "which refutes the accusation");
-}
-
-#[test]
-fn a_leave_waits_for_its_signature() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::None), renewable("b", Signed::None).0);
-    connect(&mut a, &mut b, at(0));
-    wire(&mut a, &mut b, &[]).run(0, 50);
-    keys.thinks.store(1, SeqCst);
-    a.leave(at(50));
-    wire(&mut a, &mut b, &[]).run(50, 300);
-    assert!(!a.has_left() && b.node(&id("a")).unwrap().status == crate::NodeStatus::Alive);
-    keys.thinks.store(0, SeqCst);
-    wire(&mut a, &mut b, &[]).run(300, 1_000);
-    assert!(a.has_left() && b.node(&id("a")).unwrap().status == crate::NodeStatus::Left);
-}
-
-#[test]
 fn a_new_key_signs_no_record_before_the_claim_that_names_it() {
     let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
     keys.generation.fetch_add(1, SeqCst);
-    keys.thinks.store(1, SeqCst);
+    keys.refuses.store(1, SeqCst);
     a.on_new_certificate(at(50));
     put(&mut a, "x", 5, 51);
     wire(&mut a, &mut b, &[]).run(51, 500);
     assert_eq!((number(&b, "x"), b.counters().records_forged), (None, 0));
-    keys.thinks.store(0, SeqCst);
+    keys.refuses.store(0, SeqCst);
     wire(&mut a, &mut b, &[]).run(500, 3_000);
     assert_eq!((number(&b, "x"), b.counters().records_forged), (Some(5), 0));
 }
