@@ -176,7 +176,7 @@ impl Store {
             records,
             carried: Vec::new(),
         });
-        (batch, gone)
+        (batch.map(|batch| self.for_any_version(batch)), gone)
     }
 }
 
@@ -191,6 +191,12 @@ impl Store {
                 None => ours.min().is_some_and(|first| first <= floor),
             });
         floors.any(|below| below)
+    }
+
+    /// The oldest epoch of which a tombstone has been collected, here or by a peer.
+    pub(crate) fn oldest_collected(&self, state_type: &StateType) -> Option<u64> {
+        let floors = self.tables.get(state_type)?.floors();
+        floors.filter(|(.., floor)| *floor > 0).map(|(_, epoch, ..)| epoch).min()
     }
 
     pub(crate) fn floor(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> u64 {
@@ -326,6 +332,7 @@ impl Store {
                 });
             }
         }
+        unheld.batches = unheld.batches.into_iter().map(|batch| self.for_any_version(batch)).collect();
         unheld
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of whole clusters in the simulator, most over several sim seeds.
 
+mod ages;
 mod byzantine;
 mod checkers;
 mod dials;
@@ -18,6 +19,7 @@ mod sync;
 mod tables;
 mod upgrade;
 mod world;
+mod years;
 mod zones;
 
 use std::time::Duration;

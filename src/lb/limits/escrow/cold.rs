@@ -1,0 +1,147 @@
+//! The buckets of keys that get by on the home share: a fingerprint, and the time at which the bucket is full again.
+//!
+//! A full bucket needs no entry. The time does not depend on the home share, so a change of membership touches nothing.
+//! The table probes linearly, since among a million keys the second cache miss of a Swiss table dominates a check.
+
+use super::terms::BucketTerms;
+use crate::lb::limits::rate::LimitMode;
+
+/// The entries that fit in a table of 2,048 places, a quarter of which stay empty.
+pub(super) const ENTRIES_MAX: usize = 1_536;
+/// The time between searches of a table that is full, in seconds.
+const SWEEP_PAUSE: f64 = 0.1;
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Entry {
+    /// 0 for an empty place.
+    fingerprint: u64,
+    /// In seconds.
+    full_at: f64,
+    /// The rounding error of `full_at`, which is worth whole tokens at a high rate after months of uptime.
+    residue: f32,
+    /// The fraction of the bucket that was in use at the last request.
+    pressure: f32,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ColdKeys {
+    /// The length is zero or a power of two. Only a rebuild empties a place.
+    places: Box<[Entry]>,
+    len: usize,
+    next_sweep: f64,
+    overflows: u64,
+}
+
+impl ColdKeys {
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The keys that were evicted or refused for lack of room.
+    pub(super) const fn overflows(&self) -> u64 {
+        self.overflows
+    }
+
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        size_of_val(&*self.places)
+    }
+
+    /// The tokens that the whole bucket would lack if all of it were as empty as this node's share.
+    pub(super) fn used(&self, fingerprint: u64, terms: &BucketTerms, now: f64) -> f64 {
+        let entry = self.find(fingerprint).map(|place| &self.places[place]);
+        entry.map_or(0.0, |entry| (entry.full_at - now + f64::from(entry.residue)).max(0.0) * terms.rate)
+    }
+
+    /// Stores the figure that [`used`](Self::used) returns. Returns `false` if there is no room.
+    #[expect(clippy::cast_possible_truncation, reason = "neither needs more precision")]
+    pub(super) fn store(&mut self, fingerprint: u64, terms: &BucketTerms, used: f64, now: f64) -> bool {
+        if used <= 0.0 {
+            self.remove(fingerprint);
+            return true;
+        }
+        let wait = used / terms.rate;
+        let full_at = now + wait;
+        let (residue, pressure) = ((wait - (full_at - now)) as f32, (used / terms.size) as f32);
+        let new = Entry { fingerprint, full_at, residue, pressure };
+        if let Some(place) = self.find(fingerprint) {
+            self.places[place] = new;
+        } else if self.has_room() || self.make_room(terms.limit.mode, now) {
+            self.insert(new);
+        } else {
+            self.overflows += 1;
+            return false;
+        }
+        true
+    }
+
+    pub(super) fn remove(&mut self, fingerprint: u64) {
+        if let Some(place) = self.find(fingerprint) {
+            self.places[place] = Entry { fingerprint, ..Entry::default() };
+        }
+    }
+
+    /// Drops full buckets, and frees their memory.
+    pub(super) fn sweep(&mut self, now: f64) {
+        let kept = self.in_use(now);
+        if kept.is_empty() {
+            (self.places, self.len) = (Box::default(), 0);
+        } else if kept.len() < self.len {
+            self.rebuild(kept);
+        }
+    }
+
+    /// Rebuilds the table without full buckets. At its greatest size, a fair table also evicts the keys that are farthest
+    /// from their limits, so that a flood of new keys does not free a limited one. A strict table evicts nothing.
+    fn make_room(&mut self, mode: LimitMode, now: f64) -> bool {
+        const KEPT_MAX: usize = ENTRIES_MAX * 3 / 4;
+        if now < self.next_sweep {
+            return false;
+        }
+        let mut kept = self.in_use(now);
+        if kept.len() > KEPT_MAX && mode == LimitMode::Fair {
+            kept.select_nth_unstable_by(KEPT_MAX, |a, b| {
+                b.pressure.total_cmp(&a.pressure).then(b.full_at.total_cmp(&a.full_at))
+            });
+            self.overflows += kept.drain(KEPT_MAX..).len() as u64;
+        } else if kept.len() > KEPT_MAX {
+            self.next_sweep = now + SWEEP_PAUSE;
+        }
+        self.rebuild(kept);
+        self.has_room()
+    }
+
+    fn has_room(&self) -> bool {
+        self.len < self.places.len() * 3 / 4
+    }
+
+    fn in_use(&self, now: f64) -> Vec<Entry> {
+        self.places.iter().copied().filter(|entry| entry.full_at > now).collect()
+    }
+
+    fn rebuild(&mut self, entries: Vec<Entry>) {
+        let places = (2 * entries.len()).next_power_of_two().clamp(16, ENTRIES_MAX * 4 / 3);
+        (self.places, self.len) = (vec![Entry::default(); places].into(), 0);
+        for entry in entries {
+            self.insert(entry);
+        }
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        if let Some(place) = self.probe(entry.fingerprint) {
+            self.places[place] = entry;
+            self.len += 1;
+        }
+    }
+
+    fn find(&self, fingerprint: u64) -> Option<usize> {
+        self.probe(fingerprint).filter(|place| self.places[*place].fingerprint != 0)
+    }
+
+    /// The place that has the fingerprint, or else the empty one where it belongs.
+    fn probe(&self, fingerprint: u64) -> Option<usize> {
+        let (first, count) = ((fingerprint & 0xffff) as usize, self.places.len());
+        let mut places = (first..first + count).map(|place| place & (count - 1));
+        places.find(|place| [fingerprint, 0].contains(&self.places[*place].fingerprint))
+    }
+}
