@@ -61,8 +61,14 @@ pub(crate) enum Timer {
     Sweep,
 }
 
+/// The length of `Timers::few`: enough for a node of a healthy cluster.
+const FEW: usize = 16;
+
+/// Invariant: a timer is in `few` or in `due`, never in both.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Timers {
+    /// Sorted, the earliest last. Most inputs move a timer, which costs less in a short list than in two trees.
+    few: Vec<(Time, Timer)>,
     due: BTreeSet<(Time, Timer)>,
     /// Invariant: holds exactly the pairs of `due`.
     at: BTreeMap<Timer, Time>,
@@ -70,10 +76,15 @@ pub(crate) struct Timers {
 
 impl Timers {
     pub(crate) fn set(&mut self, timer: Timer, at: Time) {
-        if let Some(before) = self.at.insert(timer.clone(), at) {
-            self.due.remove(&(before, timer.clone()));
+        self.clear(&timer);
+        let entry = (at, timer);
+        if self.few.len() < FEW {
+            let later = self.few.iter().rposition(|other| *other > entry);
+            self.few.insert(later.map_or(0, |later| later + 1), entry);
+        } else {
+            self.at.insert(entry.1.clone(), at);
+            self.due.insert(entry);
         }
-        self.due.insert((at, timer));
     }
 
     /// Sets a timer unless it is already due earlier.
@@ -84,22 +95,32 @@ impl Timers {
     }
 
     pub(crate) fn clear(&mut self, timer: &Timer) {
-        if let Some(at) = self.at.remove(timer) {
+        if let Some(place) = self.place(timer) {
+            self.few.remove(place);
+        } else if let Some(at) = self.at.remove(timer) {
             self.due.remove(&(at, timer.clone()));
         }
     }
 
     pub(crate) fn at(&self, timer: &Timer) -> Option<Time> {
-        self.at.get(timer).copied()
+        self.place(timer).map(|place| self.few[place].0).or_else(|| self.at.get(timer).copied())
+    }
+
+    fn place(&self, timer: &Timer) -> Option<usize> {
+        self.few.iter().rposition(|(_, other)| other == timer)
     }
 
     pub(crate) fn next(&self) -> Option<Time> {
-        self.due.first().map(|(at, _)| *at)
+        self.few.last().into_iter().chain(self.due.first()).map(|(at, _)| *at).min()
     }
 
     pub(crate) fn pop_due(&mut self, now: Time) -> Option<Timer> {
         if self.next()? > now {
             return None;
+        }
+        if let Some((_, timer)) = self.few.pop_if(|last| self.due.first().is_none_or(|first| *last < *first))
+        {
+            return Some(timer);
         }
         let (_, timer) = self.due.pop_first()?;
         self.at.remove(&timer);
@@ -109,8 +130,8 @@ impl Timers {
     /// Postpones the matching timers.
     pub(crate) fn put_off(&mut self, delay: Duration, which: impl Fn(&Timer) -> bool) {
         let moved: Vec<_> =
-            self.at.iter().filter(|(timer, _)| which(timer)).map(|(t, at)| (t.clone(), *at)).collect();
-        for (timer, at) in moved {
+            self.few.iter().chain(&self.due).filter(|(_, timer)| which(timer)).cloned().collect();
+        for (at, timer) in moved {
             self.set(timer, at + delay);
         }
     }
@@ -136,6 +157,23 @@ mod tests {
         assert_eq!(timers.pop_due(ms(9)), Some(Timer::Period));
         assert_eq!(timers.pop_due(ms(9)), Some(Timer::Gossip));
         assert_eq!(timers.pop_due(ms(9)), None);
+    }
+
+    #[test]
+    fn many_timers_behave_like_one_map() {
+        let (mut timers, mut model) = (Timers::default(), BTreeMap::new());
+        let mut rng = fastrand::Rng::with_seed(1);
+        for _ in 0..5_000 {
+            let (timer, at) = (Timer::Seed(rng.u64(..4 * FEW as u64)), ms(rng.u64(..20)));
+            assert_eq!(timers.at(&timer), model.get(&timer).copied());
+            if rng.u8(..3) > 0 {
+                timers.set(timer.clone(), at);
+                model.insert(timer, at);
+            } else if let Some((at, first)) = model.iter().map(|(timer, at)| (*at, timer.clone())).min() {
+                model.remove(&first);
+                assert_eq!((timers.next(), timers.pop_due(at)), (Some(at), Some(first)));
+            }
+        }
     }
 
     #[test]

@@ -20,12 +20,18 @@ impl DriftClock {
 
     /// The reading at a world time.
     pub(crate) fn at(&self, world: u64) -> u64 {
+        if self.fast_ppm == 0 {
+            return self.shown + world.saturating_sub(self.world); // 128-bit division is slow
+        }
         let passed = i128::from(world.saturating_sub(self.world));
         self.shown + u64::try_from(passed * (MILLION + i128::from(self.fast_ppm)) / MILLION).unwrap_or(0)
     }
 
     /// The first world time at which the reading is at least `shown`.
     pub(crate) fn when(&self, shown: u64) -> u64 {
+        if self.fast_ppm == 0 {
+            return self.world.saturating_add(shown.saturating_sub(self.shown));
+        }
         let rate = MILLION + i128::from(self.fast_ppm);
         let wait = (i128::from(shown.saturating_sub(self.shown)) * MILLION + rate - 1) / rate;
         self.world.saturating_add(u64::try_from(wait).unwrap_or(u64::MAX))

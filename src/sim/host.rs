@@ -202,15 +202,14 @@ impl World {
         let process = &mut self.procs[pid];
         process.core.handle_timeout(now);
         let due = process.core.poll_timeout();
-        let name = process.id.clone();
-        self.require(name.as_str(), Checker::timers(due.map(Time::as_micros), now.time.as_micros()));
+        self.require_of(pid, Checker::timers(due.map(Time::as_micros), now.time.as_micros()));
         if self.checked {
             self.check_members(pid); // before its outputs are sent or stop it
         }
         let mut outputs = 0;
         while let Some(output) = self.procs[pid].core.poll_output() {
             outputs += 1;
-            self.require(name.as_str(), Checker::outputs(outputs));
+            self.require_of(pid, Checker::outputs(outputs));
             self.perform(pid, output);
             if !self.procs[pid].running {
                 return;

@@ -268,6 +268,13 @@ impl World {
         }
     }
 
+    /// Ends the run if a check of a process has failed.
+    fn require_of(&mut self, pid: Pid, checked: Result<(), String>) {
+        if checked.is_err() {
+            self.require(self.procs[pid].id.clone().as_str(), checked);
+        }
+    }
+
     /// A world for experiments: it has no trace, and skips the expensive checks.
     pub(crate) fn for_counting(seed: u64) -> Self {
         let mut world = Self::new(seed);

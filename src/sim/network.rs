@@ -204,8 +204,7 @@ impl World {
             due = due.max(through);
         }
         if matches!(parcel, Parcel::Frame(_)) {
-            let name = self.procs[from].id.clone();
-            self.require(name.as_str(), Checker::frames(waiting));
+            self.require_of(from, Checker::frames(waiting));
         }
         let lane = self.lanes.entry(key).or_default();
         due = due.max(lane.last_due);
@@ -231,6 +230,9 @@ impl World {
             return self.at(RETRY, Step::Parcel(*key));
         }
         let Some(parcel) = self.lanes.get_mut(key).and_then(|lane| lane.parcels.pop_front()) else { return };
+        if matches!(parcel, Parcel::Finish | Parcel::Reset) && self.lanes[key].parcels.is_empty() {
+            self.lanes.remove(key);
+        }
         self.conns[conn].heard[1 - from] = self.now;
         let peer = self.procs[from_pid].id.clone();
         if let Parcel::Message(bytes) = parcel {

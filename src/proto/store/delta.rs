@@ -1,9 +1,8 @@
 //! Version vectors, digests, and the delta that a push-pull sends. Read-only.
 
-use std::{collections::BTreeSet, hash::Hasher as _};
+use std::collections::BTreeSet;
 
 use bytes::BytesMut;
-use siphasher::sip::SipHasher13;
 
 use super::{
     PAGE, RECORD_OVERHEAD, RecordTable, Store, Vector,
@@ -75,12 +74,7 @@ impl Store {
             .iter()
             .filter(|(of, table)| table.digest() != 0 && !except.contains(*of))
             .filter(|(of, _)| !self.config.disabled.contains(*of));
-        types.fold(0, |all: u64, (state_type, table)| {
-            let mut hasher = SipHasher13::new_with_keys(self.config.hash_key.0, self.config.hash_key.1);
-            hasher.write(state_type.as_str().as_bytes());
-            hasher.write(&table.digest().to_le_bytes());
-            all.wrapping_add(hasher.finish())
-        })
+        types.fold(0, |all: u64, (of, table)| all.wrapping_add(table.named_digest(of.as_str())))
     }
 
     /// The next slice of the records that `theirs` lacks, in dot order, and whether more remain. The cost depends on

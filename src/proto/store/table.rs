@@ -7,6 +7,7 @@ mod entries;
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::Hasher as _,
+    sync::OnceLock,
     time::Duration,
 };
 
@@ -106,6 +107,8 @@ pub(super) struct RecordTable {
     /// Invariant: the sum of the hashes of the vector's ranges and of the records with `Fate::Stays`. Other records end
     /// at different moments on each node, so only their dots count.
     digest: u64,
+    /// Caches `named_digest`. Invariant: emptied whenever `digest` changes.
+    named: OnceLock<u64>,
     live: usize,
 }
 
@@ -240,12 +243,26 @@ impl RecordTable {
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
             digest: 0,
+            named: OnceLock::new(),
             live: 0,
         }
     }
 
     pub(super) fn digest(&self) -> u64 {
         self.digest
+    }
+
+    /// The digest hashed with the name of this table's type. Cached, since every ping and ack needs it.
+    pub(super) fn named_digest(&self, name: &str) -> u64 {
+        let hash = || {
+            let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
+            hasher.write(name.as_bytes());
+            hasher.write(&self.digest.to_le_bytes());
+            hasher.finish()
+        };
+        let named = *self.named.get_or_init(hash);
+        debug_assert_eq!(named, hash());
+        named
     }
 
     pub(super) fn live(&self) -> usize {
@@ -363,6 +380,7 @@ impl RecordTable {
     ) -> R {
         let number = self.entry_number(source, epoch) as usize;
         let SourceEpoch { known, dots, .. } = &mut self.entries[number];
+        self.named.take();
         let (key, digest) = ((self.hash_key, source, epoch), &mut self.digest);
         let mut learner = Learner { known, held: dots.len(), key, digest, last: None };
         let learnt = learn(&mut learner);
@@ -375,6 +393,7 @@ impl RecordTable {
         let entry = &mut self.entries[number];
         entry.floor = 0;
         for range in std::mem::take(&mut entry.known).iter() {
+            self.named.take();
             self.digest = self.digest.wrapping_sub(range_hash((self.hash_key, source, epoch), range));
         }
     }
@@ -652,6 +671,7 @@ impl RecordTable {
         self.live += usize::from(!matches!(fate, Fate::Ended(_)));
         let entry = &mut self.entries[entry];
         entry.dots.insert(seq, number, sum);
+        self.named.take();
         (self.digest, entry.stays) = (self.digest.wrapping_add(hash), entry.stays.wrapping_add(hash));
         if let Some(signer) = signer {
             *entry.signers.entry(signer).or_default() += 1;
@@ -666,6 +686,7 @@ impl RecordTable {
         self.live -= usize::from(!matches!(fate, Fate::Ended(_)));
         let entry = &mut self.entries[entry];
         entry.dots.remove(seq, number, sum);
+        self.named.take();
         (self.digest, entry.stays) = (self.digest.wrapping_sub(hash), entry.stays.wrapping_sub(hash));
         if let Some(signer) = signer {
             let count = entry.signers.entry(signer).or_default();
