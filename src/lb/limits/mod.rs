@@ -6,7 +6,8 @@ mod rate;
 mod registrar;
 pub(super) mod rules;
 mod service;
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
+#[cfg(feature = "testing")]
 mod tests;
 
 use std::{
@@ -66,7 +67,7 @@ use crate::{Cluster, Error};
 /// |---|---|---|
 /// | A partition | once the others are declared dead, the bound holds for each side | the bound holds for all sides together |
 /// | A dead node's share and leases | are free once it is declared dead | are free once it restarts or is [forgotten](Cluster::forget) |
-/// | A node that starts | has its share at once, and is a side of its own until it has met its peers | borrows for two seconds: see [`wait_ready`](Self::wait_ready) |
+/// | A node that starts | has its share at once, and is a side of its own until it has met its peers | borrows until two seconds after it is synced: see [`wait_ready`](Self::wait_ready) |
 /// | A share of less than four requests, or one lease | each node may be one request ahead, so a first request passes | is never exceeded, so a first request may need [`check_within`](Self::check_within) |
 /// | Over 1.5 million keys in use at a node | the least used keys are forgotten | new keys are denied |
 ///
@@ -78,6 +79,7 @@ use crate::{Cluster, Error};
 /// a fleet of its own. And the share of a node that leaves just as a partition begins can be used twice if nodes then join.
 ///
 /// A node borrows for 16,384 keys at a time, or 131,072 / n in a fleet of over 8. Further keys are held to its own share.
+/// A fast limit is used in full if its burst has room for about six requests for each node.
 #[derive(Clone)]
 pub struct Limits(Arc<LimitService>);
 

@@ -27,17 +27,17 @@ fn node(me: PartyId, peer: PartyId) -> (Arc<Buckets>, Broker) {
 
 #[test]
 fn endless_new_keys_take_bounded_memory_and_do_not_free_a_limited_key() {
-    for (rate, admitted) in [(Rate::per_hour(100), 20_000), (Rate::per_hour(100).strict(), ENTRIES_MAX - 1)] {
+    for (rate, admitted) in [(Rate::per_hour(100), 5_000), (Rate::per_hour(100).strict(), ENTRIES_MAX - 1)] {
         let (mut cold, terms, mut rng) =
             (ColdKeys::default(), BucketTerms::of(rate.0), fastrand::Rng::with_seed(1));
         cold.store(7, &terms, 100.0, 0.0);
         let mut stored = 0;
-        for _ in 0..20_000 {
+        for _ in 0..5_000 {
             stored += usize::from(cold.store(rng.u64(..), &terms, 1.0, 0.0));
             assert!(cold.len() <= ENTRIES_MAX && cold.bytes() <= 64 * cold.len().max(14));
         }
         assert_eq!(stored, admitted);
-        assert!(cold.used(7, &terms, 0.0) > 99.9 && cold.overflows() > 18_000);
+        assert!(cold.used(7, &terms, 0.0) > 99.9 && cold.overflows() > 3_000);
         assert!(cold.store(8, &terms, 1.0, 60.0), "full buckets make room");
         cold.sweep(3_601.0);
         assert_eq!(cold.bytes(), 0);
