@@ -81,6 +81,8 @@ pub(super) struct Position {
     /// Its demand as a fraction of the rate, or the further leases that it would like.
     pub(super) demand: f64,
     pub(super) urgency: Urgency,
+    /// Whether it keeps its fraction of a token, since it denies requests and will soon have a whole one.
+    pub(super) is_saving: bool,
     /// A number that changes whenever the demand changes by more than chance.
     pub(super) revision: u8,
 }
@@ -88,6 +90,11 @@ pub(super) struct Position {
 impl Position {
     pub(super) fn is_active(&self) -> bool {
         self.floor > 0.0 || self.demand > 0.0
+    }
+
+    /// The tokens that the node would give up for a request that waits.
+    pub(super) fn free(&self) -> f64 {
+        if self.is_saving { 0.0 } else { self.level.max(0.0) }
     }
 
     pub(super) fn debt(&self) -> f64 {

@@ -6,7 +6,7 @@ use super::{
     account::BidStub,
     message::{Draw, PartyId, Portion, Position, Urgency},
     seats::Division,
-    terms::{BucketTerms, TERM_MIN, covers},
+    terms::{BucketTerms, TERM_MIN},
 };
 use crate::lb::live_nodes::Moment;
 
@@ -167,7 +167,7 @@ impl KeyPeers {
         self.sums = self.known.iter().fold(Elsewhere::default(), |sum, peer| Elsewhere {
             home: sum.home + peer.position.home,
             level: sum.level + peer.position.level,
-            free: sum.free + free_tokens(&peer.position),
+            free: sum.free + peer.position.free(),
             debt: sum.debt + peer.position.debt(),
             open: sum.open + peer.position.floor,
             is_active: sum.is_active || peer.position.is_active(),
@@ -175,10 +175,4 @@ impl KeyPeers {
             is_awaited: sum.is_awaited || peer.is_awaited,
         });
     }
-}
-
-/// The tokens that a node would give up. One that denies requests is saving up for the next.
-pub(super) fn free_tokens(position: &Position) -> f64 {
-    let is_saving = position.urgency == Urgency::Denying && !covers(position.level, position.floor);
-    if is_saving { 0.0 } else { position.level.max(0.0) }
 }

@@ -6,7 +6,7 @@ use super::HotKey;
 use crate::lb::{
     limits::escrow::{
         message::{Award, Bid, Draw, PartyId, Portion, Position, Urgency},
-        peers::{OpenBid, PAUSE_MIN, free_tokens},
+        peers::{OpenBid, PAUSE_MIN},
         plan::LoanPlan,
         seats::Division,
         terms::{SLACK, TERM_MIN, covers},
@@ -115,7 +115,7 @@ impl HotKey {
             let (draw, tokens) = if self.is_pooled() {
                 (Draw::Even, room)
             } else if self.waiting > 0 && all_spare < 2.0 * missing {
-                (Draw::Any, missing.min(room) * free_tokens(&position) / all_free)
+                (Draw::Any, missing.min(room) * position.free() / all_free)
             } else if self.wants_tokens {
                 (Draw::Spare, room * spare(&position) / all_spare)
             } else {
@@ -138,7 +138,7 @@ impl HotKey {
         match bid.draw {
             Draw::Even => (own.level - theirs.level) * own.home,
             _ if own.urgency == Urgency::Waiting && !precedence => own.level - self.waiting as f64,
-            Draw::Any => free_tokens(&own),
+            Draw::Any => own.free(),
             Draw::Spare if !covers(self.account.capacity(), theirs.floor) && !own.is_active() => own.level,
             Draw::Spare if theirs.urgency == Urgency::Served => {
                 own.level - theirs.level.max(theirs.floor).max(reserve)
@@ -167,8 +167,10 @@ impl HotKey {
         } else {
             (cost, self.demand.rate() / terms.rate)
         };
-        let level = self.account.level();
-        Position { home, level, floor, demand, urgency: self.urgency(), revision: self.revision }
+        let (level, urgency) = (self.account.level(), self.urgency());
+        let is_fast = terms.rate * SAVING_FOR.as_secs_f64() >= floor;
+        let is_saving = urgency == Urgency::Denying && is_fast && !covers(level, floor);
+        Position { home, level, floor, demand, urgency, is_saving, revision: self.revision }
     }
 
     fn urgency(&self) -> Urgency {
