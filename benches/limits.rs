@@ -43,6 +43,9 @@ fn main() -> Fallible<()> {
         time("Counters add + sum, 10000 keys", 10_000, |key| {
             black_box((counters.add(key, 1, Duration::from_secs(10)).is_ok(), counters.sum(key)));
         });
+        drop(counters);
+        let (limits, rate) = (&fleet.nodes[0].limits, Rate::per_minute(40));
+        time("check, 10000 keys over their limit", 10_000, |key| _ = black_box(limits.check(key, rate)));
     }
     Ok(())
 }
@@ -152,7 +155,7 @@ impl Load {
     fn run(&mut self, fleet: &Fleet, what: &str, favourite: usize, ms: u64) {
         let (begun, nodes, mut sent) = (Instant::now(), fleet.nodes.len(), 0.0);
         while begun.elapsed() < Duration::from_millis(ms) {
-            std::thread::sleep(Duration::from_micros(500));
+            fleet.network.block_on(async { tokio::time::sleep(Duration::from_micros(500)).await });
             while sent < begun.elapsed().as_secs_f64() * DEMAND {
                 let offset = if self.rng.u8(..10) > 0 { 0 } else { self.rng.usize(1..nodes) };
                 let limits = &fleet.nodes[(favourite + offset) % nodes].limits;
@@ -182,7 +185,7 @@ struct Fleet {
     relays: Arc<[Relay]>,
     /// The nodes behind the cut, as bits.
     cut: Arc<AtomicU16>,
-    _network: Runtime,
+    network: Runtime,
 }
 
 /// The address that a node advertises, and the port on which it listens.
@@ -200,13 +203,8 @@ impl Fleet {
         for to in 0..=NODES {
             network.spawn(relay(Arc::clone(&relays), to, Arc::clone(&cut)));
         }
-        let mut fleet = Self {
-            nodes: Vec::new(),
-            authority: Authority::generate("bench")?,
-            relays,
-            cut,
-            _network: network,
-        };
+        let mut fleet =
+            Self { nodes: Vec::new(), authority: Authority::generate("bench")?, relays, cut, network };
         (0..NODES).try_for_each(|_| fleet.add())?;
         let (waiter, limit) = (runtime()?, Duration::from_secs(30));
         if !fleet.nodes.iter().all(|node| waiter.block_on(node.limits.wait_ready(limit))) {
