@@ -72,9 +72,9 @@ impl ProxyHttp for Proxy {
     async fn request_filter(&self, session: &mut Session, _: &mut Ctx) -> Result<bool> {
         let Self(.., rules, limits) = self;
         let client = session.client_addr().and_then(|at| at.as_inet()).map(|at| at.ip().to_canonical());
-        let Some(ip) = client.map(|ip| ip.to_string()) else { return Ok(false) };
-        for (name, rule) in rules.matching(&ip) {
-            if let lb::Decision::Denied { retry_after } = limits.check(rule.bucket(&name, &ip), rule.rate) {
+        let Some(key) = client.map(|ip| format!("edge/remote_address={ip}")) else { return Ok(false) };
+        for (name, rule) in rules.matching(&key) {
+            if let lb::Decision::Denied { retry_after } = limits.check(rule.bucket(&name, &key), rule.rate) {
                 return refuse(session, retry_after).await.map(|()| true);
             }
         }
@@ -141,7 +141,7 @@ fn home(session: &Session) -> Option<&str> {
 }
 
 /// This process's node of the cluster, with a socket for `phalanx drain` and the like.
-struct Node(Cluster, Fleet);
+struct Node(Cluster, Fleet, lb::LimitRules);
 
 #[async_trait]
 impl BackgroundService for Node {
@@ -151,7 +151,8 @@ impl BackgroundService for Node {
         while !self.1.is_current() && !*shutdown.borrow() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let _control = control::serve(&self.0, Some(&self.1), "phalanx.sock").await.expect("a free socket");
+        let control = control::Control::new(&self.0).with_fleet(&self.1).with_limit_rules(&self.2);
+        let _control = control.serve("phalanx.sock").await.expect("a free socket");
         ready.notify_ready();
         _ = shutdown.changed().await;
         _ = self.0.stop().await;
@@ -172,7 +173,7 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     let fleet = Fleet::attach(&cluster)?;
     let balancer = background_service("balancer", balancer(&fleet));
     let (rules, limits) = (lb::LimitRules::attach(&cluster)?, lb::Limits::attach(&cluster)?);
-    let proxy = Proxy(balancer.task(), fleet.clone(), rules, limits);
+    let proxy = Proxy(balancer.task(), fleet.clone(), rules.clone(), limits);
     let mut proxy = http_proxy_service(&server.configuration, proxy);
     if options.contains(&"--no-tls") {
         proxy.add_tcp(listen);
@@ -183,7 +184,7 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     }
 
     // Sync with the fleet, then take over the old process's sockets, then serve.
-    let node = server.add_service(background_service("node", Node(cluster, fleet)));
+    let node = server.add_service(background_service("node", Node(cluster, fleet, rules)));
     let balancer = server.add_service(balancer);
     let sockets = server.bootstrap_as_a_service();
     balancer.add_dependency(&node);
