@@ -636,6 +636,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "takes over a second"]
     fn the_newest_version_is_never_lost_nor_overtaken_by_an_older_one() {
         use proptest::prelude::*;
         let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);

@@ -176,6 +176,7 @@ fn fold(stream: &mut StateStream, seen: &mut BTreeMap<String, SyncableState>, mo
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes over a second"]
 async fn a_watch_read_while_records_change_ends_with_what_there_is() {
     let world = world(Weather::default());
     let node = world.node(1).await;

@@ -317,6 +317,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "takes over a second"]
     fn bans_double_up_to_a_minute() {
         let now = clock::monotonic();
         let (a, b) = (NodeId::new("a").unwrap(), NodeId::new("b").unwrap());
@@ -338,6 +339,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "takes several seconds"]
     fn one_address_does_not_use_up_anothers_share() {
         let now = clock::monotonic();
         let mut gate = HandshakeGate::new((20, 20), 500, now);

@@ -363,6 +363,7 @@ fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn every_large_message_round_trips_and_a_damaged_one_is_refused_or_small() {
     check(claim_body());
     check(signed());

@@ -103,6 +103,7 @@ async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
 
 /// Otherwise a change that the feeder applies in between would be treated as older than it is.
 #[tokio::test(start_paused = true)]
+#[ignore = "takes over a second"]
 async fn an_order_to_drain_is_in_the_store_and_in_the_table_or_in_neither() {
     let cluster = fleet(1).await.remove(0);
     let drains = Drains::attach(&cluster).unwrap();

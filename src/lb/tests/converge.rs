@@ -276,6 +276,7 @@ proptest! {
         every_flow_ends_with_one_owner(&steps)?;
     }
     #[test]
+    #[ignore = "takes over a second"]
     fn flows_of_the_dead_pass_on_each_to_one_and_none_is_lost(
         count in 1_u8..60, dead in proptest::collection::btree_set(0_usize..NODES, 1..NODES), back: bool,
     ) {

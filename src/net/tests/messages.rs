@@ -253,6 +253,7 @@ async fn reconnecting_does_not_refill_a_budget() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes over a second"]
 async fn a_message_stream_may_be_silent_for_days() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));

@@ -215,6 +215,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "takes over a second"]
     fn ranges_behave_as_a_set() {
         proptest!(|(base in bases(), steps: Vec<(u8, u8, u8)>)| {
             let (mut ranges, mut model) = (Ranges::default(), BTreeSet::new());

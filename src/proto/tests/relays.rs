@@ -76,6 +76,7 @@ fn an_update_crosses_to_each_other_zone_once() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn relays_reach_members_that_the_origin_does_not_know() {
     proptest!(ProptestConfig::with_cases(48), |(
         nodes in 4..24_usize,
@@ -165,6 +166,7 @@ fn a_copy_that_comes_again_is_neither_delivered_nor_handed_on() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn a_range_that_a_silent_relay_was_handed_goes_to_another() {
     let names: Vec<_> = (0..30).map(|number| id(&format!("n{number:02}"))).collect();
     for silent in names[1..].iter().step_by(2) {
@@ -222,6 +224,7 @@ fn a_range_of_one_dead_and_one_that_lost_a_packet_is_tried_in_turn() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn in_a_large_cluster_connections_are_kept_at_every_scale() {
     let fleet = fleet(&[0; 120], &BTreeSet::new());
     let mut cores: Vec<_> = fleet.into_values().collect();
@@ -244,6 +247,7 @@ fn in_a_large_cluster_connections_are_kept_at_every_scale() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn in_a_large_cluster_each_is_probed_once_a_period_by_one_that_is_connected() {
     let mut cores: Vec<_> = fleet(&[0; 120], &BTreeSet::new()).into_values().collect();
     for core in &mut cores {

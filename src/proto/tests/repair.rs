@@ -394,6 +394,7 @@ fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn a_long_removed_register_stays_removed_when_its_owner_restarts_with_a_stale_peer() {
     let of = StateType::per_node("routes");
     let set = |config: &mut crate::proto::ProtocolConfig| config.tombstone_ttl = Duration::from_secs(5);

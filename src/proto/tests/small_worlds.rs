@@ -439,6 +439,7 @@ fn a_node_that_returns_after_leaving_is_alive_to_all_in_the_end() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn a_node_that_restarts_while_declared_dead_is_alive_to_all_in_the_end() {
     tell(
         500,

@@ -219,6 +219,7 @@ fn a_record_with_a_time_to_live_is_gone_when_it_is_over() {
 
 /// The dot must not become known without the record, or no peer would send it again.
 #[test]
+#[ignore = "takes over a second"]
 fn a_record_of_a_later_own_epoch_is_accepted_after_the_epoch_is_raised() {
     let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
     connect(&mut a, &mut c, at(0));

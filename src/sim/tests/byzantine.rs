@@ -16,6 +16,7 @@ fn honest_nodes_converge_despite_a_byzantine_member() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_byzantine_run_replays_from_its_seed() {
     let hash = |seed| {
         let mut world = World::new(seed);

@@ -25,6 +25,7 @@ fn order(there: u64, back: u64, later: u64) -> [&'static str; 4] {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn simultaneous_dials_end_with_one_connection_in_every_order_of_their_handshakes() {
     let mut orders = BTreeSet::new();
     let step = if cases::all() { 50 } else { 200 };

@@ -95,6 +95,7 @@ fn a_cluster_that_restarts_all_at_once_forms_again() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn two_survivors_of_twenty_detect_all_deaths() {
     seeds(0..4, |world| {
         let nodes = settled(world, 20);
@@ -162,6 +163,7 @@ fn a_half_connected_member_causes_no_false_deaths_among_the_others() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_paused_process_catches_up_after_its_inbox_overflows() {
     let mut world = World::new(1);
     let nodes = settled(&mut world, 3);

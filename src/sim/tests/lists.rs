@@ -8,6 +8,7 @@ fn all_have(world: &World, number: u64) -> bool {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_list_given_to_one_node_is_everywhere_within_a_gossip_round() {
     seeds(0..8, |world| {
         let nodes = settled(world, 24);

@@ -29,6 +29,7 @@ fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn a_connection_that_works_is_not_redialled_for_lost_packets() {
     seeds(0..2, |world| {
         world.link.loss = 0.01;

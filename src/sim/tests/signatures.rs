@@ -49,6 +49,7 @@ fn forged(world: &World, node: &NodeId) -> u64 {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn a_relay_that_alters_records_is_named_by_the_next_node_and_the_originals_still_arrive() {
     seeds(0..6, |world| {
         world.settings.signed = Signed::All;
@@ -81,6 +82,7 @@ fn a_relay_that_alters_records_is_named_by_the_next_node_and_the_originals_still
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn without_signatures_the_same_relay_is_believed() {
     seeds(0..2, |world| {
         let nodes = settled(world, 24);

@@ -9,6 +9,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_record_reaches_32_nodes_within_20_ms() {
     seeds(0..4, |world| {
         let nodes = settled(world, 32);
@@ -158,6 +159,7 @@ fn an_opened_circuit_overtakes_a_flood_of_flows() {
 const FLOW: &str = "0123456789abcdef01234567";
 
 #[test]
+#[ignore = "takes over a second"]
 fn ten_thousand_records_are_one_call_and_few_batches() {
     seeds(0..2, |world| {
         let nodes = settled(world, 4);

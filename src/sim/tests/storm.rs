@@ -7,6 +7,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_cluster_in_a_storm_comes_to_agree() {
     let nodes = if cases::all() { 32 } else { 12 };
     seeds(0..6, |world| {

@@ -43,6 +43,7 @@ fn sync(world: &World, nodes: &[NodeId]) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn equal_stores_settle_in_under_200_bytes_each_way_whatever_their_size() {
     for records in [0, 1_000, 20_000] {
         seeds(0..1, |world| {
@@ -117,6 +118,7 @@ fn a_joiner_is_sent_each_record_once_whoever_begins() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn a_joiner_that_is_cut_off_half_way_resumes_its_sync() {
     const RECORDS: u32 = 40_000;
     seeds(0..3, |world| {

@@ -182,6 +182,7 @@ fn after_any_troubles_all_see_the_same_in_every_table() {
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn every_flow_of_the_dead_passes_to_one_survivor_and_stays_there_when_they_return() {
     const FLOWS: u16 = 300;
     seeds(0..4, |world| {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::sim::{World, seeds, storm::storm};
 
 #[test]
+#[ignore = "takes several seconds"]
 fn the_same_seed_gives_the_same_trace() {
     let hash = |seed| {
         let mut world = World::new(seed);

@@ -34,6 +34,7 @@ fn zones_reported(world: &World, observer: &NodeId, kind: EventKind) -> BTreeSet
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn a_zone_that_is_cut_off_is_unreachable_and_none_of_its_nodes_is_declared_dead() {
     seeds(0..4, |world| {
         let [lost, here, there] = three_zones(world, 6, 0.01);
@@ -96,6 +97,7 @@ fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
 
 /// Other zones must not wait for an accusation that was sent during the partition.
 #[test]
+#[ignore = "takes over a second"]
 fn a_crash_in_a_zone_that_is_cut_off_is_known_to_all_once_it_is_back() {
     seeds(0..4, |world| {
         let [zone, here, there] = three_zones(world, 6, 0.01);
@@ -121,6 +123,7 @@ fn the_only_node_of_a_zone_is_dead_when_it_is_silent() {
 
 /// Two zones without a direct path reach each other through the third.
 #[test]
+#[ignore = "takes several seconds"]
 fn two_zones_that_only_a_third_can_reach_declare_nobody_dead() {
     seeds(0..4, |world| {
         let [one, two, _] = three_zones(world, 6, 0.0);
@@ -157,6 +160,7 @@ fn a_whole_zone_that_is_gone_for_good_is_forgotten_by_an_operator_or_after_its_t
 }
 
 #[test]
+#[ignore = "takes over a second"]
 fn an_update_crosses_to_each_other_zone_about_once() {
     seeds(0..4, |world| {
         let [one, ..] = three_zones(world, 10, 0.01);

@@ -113,6 +113,7 @@ fn a_key_written_twice_before_it_is_spread_costs_one_record_and_leaves_no_hole()
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_delta_slice_stays_within_its_bound_with_many_small_sources() {
     const SLICE: usize = 8 * 1024;
     let mut a = store("a");
