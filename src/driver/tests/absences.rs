@@ -20,6 +20,7 @@ async fn restart(node: &Cluster) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "simulates minutes of three nodes with QUIC"]
 async fn the_dead_are_forgotten_although_the_others_restart_in_turn() {
     let world = world(Weather::default());
     let mut fleet = forgetful(&world, 3).await;

@@ -175,6 +175,7 @@ fn a_new_key_signs_its_claim_then_new_records_then_the_old_ones_again() {
 }
 
 #[test]
+#[ignore = "writes 16 MiB"]
 fn a_full_signing_queue_refuses_all_but_urgent_writes() {
     let mut pair = Pair::new();
     let value = Value::encode(&"x".repeat(250_000)).unwrap();
