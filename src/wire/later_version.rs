@@ -20,13 +20,13 @@ fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
         out.extend(header);
         return (0..children).for_each(|_| extend(plain, named, out));
     }
-    let (mut fields, mut names) = (Vec::new(), Vec::new());
+    let (mut fields, mut keys) = (Vec::new(), Vec::new());
     for _ in 0..children {
-        names.push(str::from_utf8(&take(named).0[1..]).unwrap());
+        keys.push(str::from_utf8(&take(named).0[1..]).unwrap());
         extend(plain, named, &mut fields);
     }
     // Only the last field can be omitted.
-    let omitted: &[u8] = match names[..] {
+    let omitted: &[u8] = match keys[..] {
         [.., "ttl_ms", "value"] => b"\xc4\x00",
         ["claim", .., "disabled"] => b"\xa1n",
         _ => b"",

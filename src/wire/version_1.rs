@@ -10,7 +10,7 @@ use crate::wire::{
 
 /// The first byte of a claim of version 1: an array of seven, in its shortest form.
 const SEVEN_FIELDS: u8 = 0x97;
-/// The same array header with a 16-bit length.
+/// The header of an array of seven, with a 16-bit length.
 const SEVEN_FIELDS_WIDE: [u8; 3] = [0xdc, 0, 7];
 
 impl ClaimBody {
