@@ -1,5 +1,6 @@
 //! A private certificate authority that issues, renews and revokes identities. Running nodes never need it.
 
+mod format;
 mod inspect;
 mod ledger;
 mod make;

@@ -2,7 +2,7 @@
 //!
 //! `ca.pem` decides which roots are in use, the issuing one first. `ca.key` is the root's key; during a rotation it is
 //! the old root's, and `next.key` the new one's. Keys are matched to roots by public key, so an interrupted rename is
-//! harmless. `crl.pem` has each root's list, `issued/` the ledger.
+//! harmless. `crl.pem` has each root's list, `issued/` the ledger, `ca.format` the format mark.
 
 use std::{
     fs::{self, File},
@@ -15,7 +15,7 @@ use rcgen::{KeyPair, PublicKeyData};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 
 use super::{
-    Authority,
+    Authority, format,
     ledger::IssueLedger,
     make::key_pair,
     root::{Root, cluster_of, lists_of},
@@ -39,13 +39,14 @@ impl Authority {
     /// rotation `next.key`.
     ///
     /// # Errors
-    /// [`Error::File`] if a file cannot be read; [`Error::Identity`] if one is invalid, the files do not match, or
-    /// other users may read the key.
+    /// [`Error::File`] if a file cannot be read; [`Error::Identity`] if one is invalid, the files do not match,
+    /// other users may read the key, or `ca.format` names a later format.
     ///
     /// # Examples
     /// See [`Authority`].
     pub fn load(dir: impl AsRef<Path>) -> Result<Self, Error> {
         let dir = dir.as_ref();
+        format::check(dir)?;
         let (ca, list) = (dir.join(CA), dir.join(LISTS));
         let (ca_name, list_name) = (named("CA file", &ca), named("revocation list", &list));
         let certificates = roots(&file::read(&ca, "CA file", PEM_LEN_MAX)?, &ca_name)?;
@@ -74,8 +75,10 @@ impl Authority {
         Ok(Self { cluster, current, previous, dropped: Vec::new(), issued })
     }
 
-    /// Writes `ca.pem`, `crl.pem`, `ca.key` (readable only by its owner) and `issued/` into `dir`, creating it if
-    /// needed. Each file is replaced atomically: a concurrent reader or a crash sees the old authority or the new one.
+    /// Writes `ca.pem`, `crl.pem`, `ca.key` (readable only by its owner), `ca.format` and `issued/` into `dir`,
+    /// creating it if needed.
+    ///
+    /// Each file is replaced atomically: a concurrent reader or a crash sees the old authority or the new one.
     ///
     /// # Errors
     /// [`Error::File`] if the directory cannot be written; [`Error::Identity`] if it holds another authority,
@@ -86,6 +89,7 @@ impl Authority {
     /// See [`Authority`].
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
         let dir = dir.as_ref();
+        format::check(dir)?;
         let ledger = self.ledger().clone();
         if self.is_in(dir) {
             return ledger.write_to(dir);
@@ -95,6 +99,7 @@ impl Authority {
         file::step();
         let stored = Stored::read(dir);
         self.refuse_to_destroy(dir, &stored)?;
+        format::mark(dir)?;
         // A certificate is on record before anybody can have it.
         ledger.write_to(dir)?;
         let (ca, lists) = (self.ca_pem(), self.crl_pem());
