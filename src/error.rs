@@ -1,5 +1,7 @@
 //! The crate's error types. Each message names the fault, the value, the remedy and the resulting state.
 
+mod kind;
+
 use std::{
     fmt::{self, Display, Write as _},
     net::SocketAddr,
@@ -7,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+pub use self::kind::ErrorKind;
 use crate::{NodeId, NodeStatus, shown};
 
 /// The cause of an error, kept for `source()`.
@@ -14,7 +17,8 @@ pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error of any operation in this crate.
 ///
-/// Nothing was changed unless a variant says otherwise. Messages are for people; programs should match on variants.
+/// Nothing was changed unless a variant says otherwise. Messages are for people; programs should match on
+/// [`kind`](Self::kind), or on variants with `..`.
 ///
 /// # Examples
 /// ```
@@ -266,6 +270,7 @@ pub enum Error {
     },
     /// The value is unreadable for its type's table in [`lb`](crate::lb). Nothing was written.
     #[error("record {state_type}/{key:?}: no load balancer can read its value ({fault}); write {expected}")]
+    #[non_exhaustive]
     Unreadable {
         /// The type.
         state_type: String,
@@ -281,6 +286,7 @@ pub enum Error {
         "state type {state_type} would be one more than the {limit} that a cluster keeps, those without records included; \
          use an existing type with distinct keys"
     )]
+    #[non_exhaustive]
     TooManyTypes {
         /// The type.
         state_type: String,
@@ -335,6 +341,7 @@ pub enum Error {
     },
     /// The control socket cannot be opened.
     #[error("socket {}: {fault}", shown::path(path))]
+    #[non_exhaustive]
     Socket {
         /// The socket's path.
         path: PathBuf,
@@ -346,6 +353,7 @@ pub enum Error {
         "socket {0}: an agent answers there already; stop it with `phalanx leave --socket {0}`, or name another path",
         shown::path(path)
     )]
+    #[non_exhaustive]
     SocketTaken {
         /// The socket's path.
         path: PathBuf,

@@ -198,6 +198,27 @@ pub struct ClusterEvent {
 }
 
 impl ClusterEvent {
+    /// The member that the event describes, whichever variant of [`EventData`] carries it.
+    #[must_use]
+    pub fn member(&self) -> Option<&NodeInfo> {
+        if let EventData::Member { info, .. } = &self.data { Some(info) } else { None }
+    }
+
+    /// The record that the event describes, whichever variant carries it.
+    #[must_use]
+    pub fn record(&self) -> Option<&SyncableState> {
+        if let EventData::State { record, .. } = &self.data { Some(record) } else { None }
+    }
+
+    /// The cause of the event, for people to read, whichever variant carries it.
+    #[must_use]
+    pub fn reason(&self) -> Option<&str> {
+        match &self.data {
+            EventData::Member { cause: reason, .. } | EventData::Reason(reason) => Some(reason),
+            _ => None,
+        }
+    }
+
     pub(crate) const fn new(
         kind: EventKind,
         node_id: Option<NodeId>,

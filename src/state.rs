@@ -345,7 +345,7 @@ impl SyncableState {
     }
 }
 
-/// Options for broadcasting a record.
+/// Options for broadcasting a record. Its fields are final; [`WriteOptions`] can gain more.
 ///
 /// # Examples
 /// ```
@@ -361,6 +361,49 @@ pub struct Options {
     pub ttl: Option<Duration>,
     /// Sends the record ahead of others, through two relays for each range of nodes. Default: false.
     pub urgent: bool,
+}
+
+/// Options for [`Cluster::write`](crate::Cluster::write). Unlike [`Options`], it can gain settings.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+/// use phalanx::{Options, WriteOptions};
+///
+/// let ttl = Duration::from_secs(30);
+/// let lease = WriteOptions::new().with_ttl(ttl).urgent();
+/// assert_eq!(lease, Options { ttl: Some(ttl), urgent: true }.into());
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct WriteOptions {
+    pub(crate) base: Options,
+}
+
+impl WriteOptions {
+    /// The defaults: no expiry, and not urgent.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Lets the record expire: see [`Options::ttl`].
+    pub fn with_ttl(mut self, ttl: Duration) -> Self {
+        self.base.ttl = Some(ttl);
+        self
+    }
+
+    /// Sends the record ahead of others: see [`Options::urgent`].
+    pub fn urgent(mut self) -> Self {
+        self.base.urgent = true;
+        self
+    }
+}
+
+impl From<Options> for WriteOptions {
+    fn from(base: Options) -> Self {
+        Self { base }
+    }
 }
 
 /// A change reported by [`watch`](crate::Cluster::watch).
@@ -393,7 +436,8 @@ pub enum StateChange {
 
 impl StateChange {
     /// The new, removed or expired record.
-    pub(crate) const fn record(&self) -> Option<&SyncableState> {
+    #[must_use]
+    pub const fn record(&self) -> Option<&SyncableState> {
         match self {
             Self::Put { new: record, .. } | Self::Removed { old: record } | Self::Expired { old: record } => {
                 Some(record)

@@ -13,6 +13,9 @@ use crate::{Config, NetStats, NodeId, NodeInfo, NodeStatus, ProtoCounters, Statu
 /// A node's statistics: see [`Cluster::stats`](crate::Cluster::stats). Serialises with serde.
 ///
 /// Protocol and transport counters restart with each start, and are zero while the node is stopped.
+///
+/// Only the counters that `docs/metrics.md` lists as stable keep their name and meaning. The others describe the
+/// implementation, and may be deprecated and then removed in a breaking release.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Stats {

@@ -18,10 +18,11 @@ use std::{
 
 use futures_util::Stream;
 use phalanx::{
-    Applied, Authority, Cluster, ClusterEvent, Config, Error, EventData, EventKind, EventStream, Explanation,
-    Identity, IdentityStats, ListStats, NodeId, NodeInfo, NodeStatus, Options, Paths, ProbeOutcome,
-    SignatureScheme, SigningKey, Spread, Started, StateChange, StateKey, StateProvider, StateStream,
-    StateType, Stats, Status, Subscription, SyncableState, Synced, TlsConfig, Validity, Value,
+    Applied, Authority, Cluster, ClusterEvent, Config, DirectFault, Error, ErrorKind, EventData, EventKind,
+    EventStream, Explanation, Identity, IdentityStats, ListStats, NodeId, NodeInfo, NodeStatus, Options,
+    Paths, ProbeOutcome, SignatureScheme, SigningKey, Spread, Started, StateChange, StateKey, StateProvider,
+    StateStream, StateType, Stats, Status, Subscription, SyncableState, Synced, TlsConfig, TlsOptions,
+    Validity, Value, WriteOptions,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -67,6 +68,7 @@ fn methods(cluster: &Cluster, id: &NodeId, of: &StateType, identity: Identity) {
     let _: Option<Explanation> = cluster.explain(id);
     let _: Fallible<()> = cluster.forget(id);
     let _: Fallible<Option<SyncableState>> = cluster.broadcast_with(of, "key", &1, Options::default());
+    let _: Fallible<Option<SyncableState>> = cluster.write(of, "key", &1, WriteOptions::new());
     returns::<Fallible<Spread>>(cluster.broadcast_confirmed("type", "key", &1, Duration::ZERO));
     let _: StateStream = cluster.watch(of);
 }
@@ -98,6 +100,7 @@ fn constructors(id: &NodeId, identity: &Identity, authority: &Authority) {
     let _: SyncableState = SyncableState::new("type", "key", value, 1, id.clone());
     let _: Fallible<Config> = Config::from_toml("");
     let _: Fallible<Config> = Config::load("path");
+    let _: fn(&mut Config, TlsOptions) = Config::set_tls;
     let _: Fallible<Identity> = Identity::from_pem_files("ca", "cert", "key");
     let _: Fallible<Identity> = Identity::from_pem(&[], &[], &[]);
     let load = |key: Arc<dyn SigningKey>| Identity::from_signing_key(&[], &[], key);
@@ -314,4 +317,35 @@ fn a_name_of_the_users_own_is_a_shared_type() {
         assert!(!StateType::from(name).is_per_node(), "{name}");
         assert!(StateType::per_node(name).is_per_node(), "{name}");
     }
+}
+
+#[test]
+fn the_stable_counters_exist_and_alerts_use_no_others() {
+    let page = include_str!("../docs/metrics.md");
+    let list = page.split_once("## Stability").unwrap().1.split("\n\n").nth(2).unwrap();
+    let stable: Vec<_> =
+        list.split('`').skip(1).step_by(2).map(|name| format!("phalanx_{name}_total")).collect();
+    for name in &stable {
+        assert!(page.contains(&format!("| `{name}")), "{name} is promised");
+    }
+    let words = include_str!("../contrib/alerts.yml").split(|c: char| !c.is_alphanumeric() && c != '_');
+    for name in words.filter(|word| word.starts_with("phalanx_") && word.ends_with("_total")) {
+        assert!(stable.contains(&name.into()), "an alert uses {name}: list it as stable in docs/metrics.md");
+    }
+}
+
+#[test]
+fn events_and_errors_are_read_without_naming_a_variant() {
+    let info = Cluster::new(Config::default()).unwrap().local_node();
+    let record = SyncableState::new("type", "key", Value::default(), 1, info.node_id.clone());
+    let [member, state] = [
+        (EventKind::NodeJoin, EventData::Member { info: info.clone().into(), cause: "why".into() }),
+        (EventKind::StateChanged, EventData::State { record: record.clone().into(), removed: false }),
+    ]
+    .map(|(kind, data)| ClusterEvent { kind, node_id: None, timestamp: SystemTime::UNIX_EPOCH, data });
+    assert_eq!((member.member(), member.record(), member.reason()), (Some(&info), None, Some("why")));
+    assert_eq!((state.member(), state.record(), state.reason()), (None, Some(&record), None));
+    assert_eq!(StateChange::Expired { old: record.clone() }.record(), Some(&record));
+    let busy = Error::Direct { node_id: info.node_id, channel: "jobs".into(), fault: DirectFault::Busy };
+    assert_eq!([busy.kind(), Error::Overloaded { waiting: 2, limit: 1 }.kind()], [ErrorKind::Overloaded; 2]);
 }

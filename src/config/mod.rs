@@ -9,6 +9,7 @@ mod misplaced;
 mod nearest;
 mod seeds_file;
 mod syntax;
+mod tls_options;
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +21,6 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-pub use self::changes::Updated;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::nearest::distance;
 pub(crate) use self::{
@@ -28,6 +28,7 @@ pub(crate) use self::{
     check::{Checked, add_unreported, read_bounded},
     seeds_file::{SEEDS_FILE_LEN_MAX, SeedLine, seeds_in},
 };
+pub use self::{changes::Updated, tls_options::TlsOptions};
 use crate::{Identity, identity::Policy, shown};
 
 /// The settings of a node.
@@ -372,7 +373,7 @@ pub enum Sign {
 /// A node's PEM files and TLS policy. `ca`, `cert` and `key` must be set together.
 ///
 /// In a file: `tls.ca = "ca.pem"` under `[cluster]`, or a table `[cluster.tls]`.
-/// In code, end a literal with `..TlsConfig::default()`: later versions may add to it.
+/// Its fields are final. In code, prefer [`TlsOptions`], which can gain settings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 #[expect(

@@ -1,0 +1,91 @@
+//! A builder for the TLS settings, which can gain settings without breaking programs.
+
+use std::{path::PathBuf, time::Duration};
+
+use super::{Config, TlsConfig};
+
+/// A node's PEM files and TLS policy, for [`Config::set_tls`]. Unlike [`TlsConfig`], it can gain settings.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+/// use phalanx::{Config, TlsOptions};
+///
+/// let tls = TlsOptions::from_files("ca.pem", "cert.pem", "key.pem").with_crl("crl.pem");
+/// let mut config = Config::default();
+/// config.set_tls(tls.watch_every(Duration::from_secs(60)));
+/// assert!(config.tls.watch);
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct TlsOptions {
+    base: TlsConfig,
+}
+
+impl TlsOptions {
+    /// Names the trust roots, the node's certificate and its key. With [`Config::identity`], start from `default`.
+    pub fn from_files(ca: impl Into<PathBuf>, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        let (ca, cert, key) = (Some(ca.into()), Some(cert.into()), Some(key.into()));
+        TlsConfig { ca, cert, key, ..TlsConfig::default() }.into()
+    }
+
+    /// Names the file of revocation lists: see [`TlsConfig::crl`].
+    pub fn with_crl(mut self, crl: impl Into<PathBuf>) -> Self {
+        self.base.crl = Some(crl.into());
+        self
+    }
+
+    /// Refuses peers whose authority has no revocation list: see [`TlsConfig::crl_required`].
+    pub fn require_crl(mut self) -> Self {
+        self.base.crl_required = true;
+        self
+    }
+
+    /// Admits a certificate that names no node: see [`TlsConfig::shared_certificate`].
+    pub fn allow_shared_certificate(mut self) -> Self {
+        self.base.shared_certificate = true;
+        self
+    }
+
+    /// Checks the files at this interval and reloads them when they change: see [`TlsConfig::watch`].
+    pub fn watch_every(mut self, interval: Duration) -> Self {
+        (self.base.watch, self.base.watch_interval) = (true, interval);
+        self
+    }
+}
+
+impl From<TlsConfig> for TlsOptions {
+    fn from(base: TlsConfig) -> Self {
+        Self { base }
+    }
+}
+
+impl Config {
+    /// Replaces all TLS settings.
+    ///
+    /// # Examples
+    /// See [`TlsOptions`].
+    pub fn set_tls(&mut self, options: TlsOptions) {
+        let TlsOptions { base } = options;
+        self.tls = base;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_builder_reaches_every_setting() {
+        let (mut config, watch_interval) = (Config::default(), Duration::from_secs(1));
+        let files = TlsOptions::from_files("ca", "cert", "key").with_crl("crl");
+        config.set_tls(files.require_crl().allow_shared_certificate().watch_every(watch_interval));
+        let [ca, cert, key, crl] = ["ca", "cert", "key", "crl"].map(|name| Some(name.into()));
+        let (crl_required, shared_certificate, watch) = (true, true, true);
+        assert_eq!(
+            config.tls,
+            TlsConfig { ca, cert, key, crl, crl_required, shared_certificate, watch, watch_interval }
+        );
+    }
+}
