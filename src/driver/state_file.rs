@@ -2,6 +2,8 @@
 //! atomically and read once per start. Faults are reported, and the node runs without it.
 
 mod format;
+#[cfg(test)]
+mod tests;
 
 use std::{
     fs::{self, File},
@@ -18,10 +20,10 @@ pub(super) use self::format::{SavedState, parse};
 use self::format::{StateSummary, StateWriter};
 use crate::{
     EventData, EventKind, NodeId, clock,
-    driver::{Driver, running::Running},
+    driver::{Driver, core_clock, running::Running},
     durable,
     proto::{
-        self, Protocol,
+        self, Now, Protocol,
         snapshot::{Refused, Slice, Written},
     },
     sync::lock,
@@ -31,8 +33,10 @@ use crate::{
 const EVERY: Duration = Duration::from_secs(10);
 /// The pause after a write is at least this many times its duration.
 const PAUSE_FACTOR: u32 = 30;
-/// How often last-seen times are saved when nothing else has changed.
-const SEEN_MS: u64 = 3_600 * 1_000;
+/// How often the file is written when only its ages have changed.
+const REFRESH: Duration = Duration::from_secs(3_600);
+/// The file is also written when the wall clock has been set by this much: its date would misstate the downtime.
+const CLOCK_STEP: Duration = Duration::from_secs(10);
 
 /// The state that a run starts from: read from disk, or handed over by another process.
 #[derive(Default)]
@@ -137,8 +141,9 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     }
     // Last, so that the clock covers all records and a run that ends meanwhile leaves no valid file.
     let (epoch, clock) = run.read(Protocol::epoch_and_clock).ok_or_else(over)?;
-    let (cluster, peers) = (run.cluster().into(), run.peers.all());
-    out.finish(&StateSummary { cluster, epoch, clock, written_ms, peers })
+    let seen = |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
+    let peers = run.peers.all().into_iter().map(|(peer, absence)| (peer, seen(absence))).collect();
+    out.finish(&StateSummary { cluster: run.cluster().into(), epoch, clock, written_ms, peers })
 }
 
 impl SavedState {
@@ -161,19 +166,21 @@ impl SavedState {
 impl Running {
     /// Adopts an earlier process's peers. This node's downtime does not count towards forgetting them.
     pub(super) fn expect_peers(&self, summary: &StateSummary) {
-        let now_ms = proto::time::wall_ms(clock::wall_now());
-        let off = now_ms.saturating_sub(summary.written_ms);
-        self.peers.see(summary.peers.iter().map(|(peer, seen)| (*peer, seen.saturating_add(off))), now_ms);
+        let absence = |seen| Duration::from_millis(summary.written_ms.saturating_sub(seen));
+        self.peers.adopt(summary.peers.iter().map(|(peer, seen)| (*peer, absence(*seen))));
     }
 
     /// Remembers the current peers for the next run, and forgets those that left: they have no state to offer.
     pub(super) fn note_peers(&self) {
-        let now_ms = proto::time::wall_ms(clock::wall_now());
         let Some((peers, left)) = self.read(|core| (core.peer_addresses(), core.left_addresses())) else {
             return;
         };
         self.peers.remove(|peer| left.contains(peer));
-        self.peers.see(peers.into_iter().map(|peer| (peer, now_ms)), now_ms);
+        self.peers.see(&peers, self.run_id(), self.uptime());
+    }
+
+    fn uptime(&self) -> Duration {
+        self.clock.now().time.since(proto::Time::ZERO)
     }
 }
 
@@ -187,16 +194,16 @@ pub(super) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>)
         alive.note_peers();
         let Some(hashes) = alive.read(Protocol::hashes) else { return };
         wait = EVERY;
-        let seen = proto::time::wall_ms(clock::wall_now()) / SEEN_MS;
-        let contents = (hashes.0, if file.with_records { hashes.1 } else { 0 }, seen);
-        if written == Some(contents) {
+        let now = alive.clock.now();
+        let contents = (hashes.0, if file.with_records { hashes.1 } else { 0 });
+        if written.is_some_and(|(saved, at)| saved == contents && !is_outdated(at, now)) {
             continue;
         }
         let begun = clock::monotonic();
         let result = write(alive, file.clone()).await;
         wait = EVERY.max(begun.elapsed() * PAUSE_FACTOR);
         match result {
-            Ok(()) => (written, reported) = (Some(contents), false),
+            Ok(()) => (written, reported) = (Some((contents, now)), false),
             Err(error) if reported || error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 reported = true;
@@ -206,6 +213,14 @@ pub(super) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>)
             }
         }
     }
+}
+
+/// Whether the ages and the date in a file need a refresh.
+fn is_outdated(written: Now, now: Now) -> bool {
+    let (age, wall) = (now.time.since(written.time), |of: Now| Duration::from_millis(of.wall_ms));
+    // On paused time the two clocks always differ.
+    age >= REFRESH
+        || core_clock::paused().is_none() && (wall(written) + age).abs_diff(wall(now)) >= CLOCK_STEP
 }
 
 /// Writes the file on the blocking pool.
@@ -236,26 +251,5 @@ impl Driver {
     pub(super) fn report_state_file_fault(&self, fault: String) {
         tracing::warn!(fault, "cannot use the state file");
         self.publish_own(EventKind::StateFileFault, EventData::Reason(fault));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = StateFile::of(dir.path(), &NodeId::new("lb-1").unwrap(), true, &Arc::default());
-        assert!(file.read("edge").1.is_none(), "none is no fault");
-        let summary = StateSummary { cluster: "core".into(), ..StateSummary::default() };
-        let other = StateWriter::new(Vec::new()).unwrap().finish(&summary).unwrap();
-        for (contents, words) in [(&b"phalanx state 1\ntorn"[..], "damaged"), (&other, "\"core\"")] {
-            fs::write(&file.path, contents).unwrap();
-            let (saved, fault) = file.read("edge");
-            assert!(saved.slices.is_empty() && fault.unwrap().contains(words));
-            assert_eq!(fs::read(dir.path().join("lb-1.damaged")).unwrap(), contents);
-            assert!(!file.path.exists());
-        }
     }
 }

@@ -1,0 +1,184 @@
+//! Tests of whole nodes that return from their state files, on the in-memory network and paused time.
+
+use bytes::Bytes;
+use tempfile::TempDir;
+use tokio::time::advance;
+
+use super::*;
+use crate::{
+    Authority, Cluster, Config, WriteOptions,
+    driver::tests::{address, started, until},
+    net::memory::{self, Network, Weather},
+    proto::testing::support::{at, core, id},
+    wire::codec::Packet,
+};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const WEEKEND_MS: i64 = 60 * 3_600 * 1_000;
+
+/// Three nodes with a state directory.
+struct Site {
+    network: Arc<Network>,
+    authority: Authority,
+    dir: TempDir,
+}
+
+impl Site {
+    fn new() -> Self {
+        let network = Network::new(7, Weather::default());
+        memory::enter(&network);
+        Self { network, authority: Authority::generate("edge").unwrap(), dir: tempfile::tempdir().unwrap() }
+    }
+
+    async fn formed() -> (Self, Vec<Cluster>) {
+        let site = Self::new();
+        let fleet = site.start(&[1]).await;
+        meet(&fleet).await;
+        fleet[0].write("routes", "lease", &1, WriteOptions::new().with_ttl(HOUR)).unwrap();
+        fleet[1].broadcast("routes", "kept", &1).unwrap();
+        fleet[2].broadcast("routes", "deleted", &1).unwrap();
+        fleet[2].remove("routes", "deleted").unwrap();
+        sleep(2 * EVERY).await;
+        (site, fleet)
+    }
+
+    async fn start(&self, seeds: &[u8]) -> Vec<Cluster> {
+        vec![self.node(1, seeds).await, self.node(2, seeds).await, self.node(3, seeds).await]
+    }
+
+    async fn node(&self, number: u8, seeds: &[u8]) -> Cluster {
+        let config = Config {
+            enabled: true,
+            bind_address: address(number).ip(),
+            seeds: seeds.iter().map(|seed| address(*seed).to_string()).collect(),
+            identity: Some(self.authority.issue(&id(&format!("n{number}"))).unwrap()),
+            state_dir: Some(self.dir.path().into()),
+            persist_state: true,
+            ..Config::default()
+        };
+        started(config).await
+    }
+
+    /// Ends all nodes without a leave, and dates their files back.
+    async fn cut_power(&self, fleet: Vec<Cluster>, off_ms: i64) {
+        drop(fleet);
+        sleep(EVERY).await;
+        for number in 1..=3 {
+            let SavedState { mut summary, slices } =
+                parse(&fs::read(self.path(number)).unwrap().into()).unwrap();
+            for time in summary.peers.iter_mut().map(|(_, seen)| seen).chain([&mut summary.written_ms]) {
+                *time = time.saturating_add_signed(-off_ms);
+            }
+            let mut writer = StateWriter::new(File::create(self.path(number)).unwrap()).unwrap();
+            for slice in &slices {
+                writer.slice(slice).unwrap();
+            }
+            writer.finish(&summary).unwrap();
+        }
+    }
+
+    fn path(&self, number: u8) -> PathBuf {
+        self.dir.path().join(format!("n{number}.state"))
+    }
+
+    fn set_switch(&self, is_on: bool) {
+        for number in 1..=3 {
+            self.network.group(address(number), if is_on { 0 } else { number });
+        }
+    }
+}
+
+async fn meet(fleet: &[Cluster]) {
+    until("all see all", || fleet.iter().all(|node| node.cluster_size() == 3)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cluster_without_power_for_a_weekend_returns_whole_with_its_state() {
+    // The second clock has lost its time instead.
+    for (off_ms, expected) in [(WEEKEND_MS, [true, false, false]), (-WEEKEND_MS, [true, true, false])] {
+        let (site, fleet) = Site::formed().await;
+        site.cut_power(fleet, off_ms).await;
+        let fleet = site.start(&[]).await;
+        meet(&fleet).await;
+        for node in &fleet {
+            node.wait_synced(HOUR).await.unwrap();
+            assert_eq!(
+                ["kept", "lease", "deleted"].map(|key| node.get(&"routes".into(), key).is_some()),
+                expected
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_that_are_alone_for_days_stop_waiting_for_their_peers_but_still_find_them() {
+    for restarts in [false, true] {
+        let (site, fleet) = Site::formed().await;
+        site.cut_power(fleet, 0).await;
+        site.set_switch(false);
+        let mut fleet = site.start(&[]).await;
+        assert!(fleet[0].wait_synced(2 * EVERY).await.is_err(), "it expects its peers");
+        advance(60 * HOUR).await;
+        sleep(3 * EVERY).await;
+        if restarts {
+            site.cut_power(fleet, 0).await;
+            fleet = site.start(&[]).await;
+        }
+        fleet[0].wait_synced(2 * EVERY).await.unwrap();
+        site.set_switch(true);
+        meet(&fleet).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_file_of_a_quiet_node_is_refreshed_hourly() {
+    let site = Site::new();
+    let (_node, path) = (site.node(1, &[]).await, site.path(1));
+    sleep(2 * EVERY).await;
+    fs::remove_file(&path).unwrap();
+    sleep(2 * EVERY).await;
+    assert!(!path.exists(), "nothing has changed");
+    advance(HOUR).await;
+    until("it is written", || path.exists()).await;
+}
+
+#[test]
+fn the_file_is_dated_again_when_the_wall_clock_is_set() {
+    for (step_ms, expected) in [(0, false), (900, false), (WEEKEND_MS, true), (-WEEKEND_MS, true)] {
+        let now = Now { wall_ms: at(60_000).wall_ms.saturating_add_signed(step_ms), ..at(60_000) };
+        assert_eq!(is_outdated(at(0), now), expected, "{step_ms}");
+    }
+}
+
+/// An agent of 0.1.0 with one peer wrote this file: a record, a lease, a tombstone, and a signed record.
+#[test]
+fn a_file_of_0_1_0_is_restored_and_unknown_optional_parts_are_skipped() {
+    let saved = parse(&Bytes::from_static(include_bytes!("0.1.0.state"))).unwrap();
+    assert_eq!((saved.summary.cluster.as_str(), saved.summary.peers.len()), ("edge", 1));
+    let (mut node, now) = (core("a"), Now { wall_ms: saved.summary.written_ms, ..at(0) });
+    for slice in &saved.slices {
+        let mut later = Packet::new();
+        later.push(255, &"unknown");
+        later.push_parts(&slice[1..]);
+        node.restore(&later.into_bytes(), 0, &mut Refused::default(), now).unwrap();
+    }
+    let text = |(of, key): (&str, &str)| Some(node.get(&of.into(), key)?.value.decode::<String>().unwrap());
+    let texts = [("routes", "kept"), ("routes", "lease"), ("routes", "gone"), ("signed", "k")].map(text);
+    assert_eq!(texts.each_ref().map(Option::as_deref), [Some("up"), Some("x"), None, Some("v")]);
+}
+
+#[test]
+fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = StateFile::of(dir.path(), &NodeId::new("lb-1").unwrap(), true, &Arc::default());
+    assert!(file.read("edge").1.is_none(), "none is no fault");
+    let summary = StateSummary { cluster: "core".into(), ..StateSummary::default() };
+    let other = StateWriter::new(Vec::new()).unwrap().finish(&summary).unwrap();
+    for (contents, words) in [(&b"phalanx state 1\ntorn"[..], "damaged"), (&other, "\"core\"")] {
+        fs::write(&file.path, contents).unwrap();
+        let (saved, fault) = file.read("edge");
+        assert!(saved.slices.is_empty() && fault.unwrap().contains(words));
+        assert_eq!(fs::read(dir.path().join("lb-1.damaged")).unwrap(), contents);
+        assert!(!file.path.exists());
+    }
+}
