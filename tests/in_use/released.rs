@@ -1,0 +1,197 @@
+//! This build next to the release 0.1.0, whose program `RELEASED_PHALANX` names. Without it these tests are skipped.
+
+use std::{
+    ffi::{OsStr, OsString},
+    fs,
+    io::{BufRead as _, BufReader},
+    process::{Command, Stdio},
+};
+
+use serde_json::{Value, json};
+
+use crate::{
+    agents::{Agent, Desk, outcome},
+    common::until,
+};
+
+const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
+
+/// The released program and this one.
+fn programs() -> Option<[OsString; 2]> {
+    let Some(released) = std::env::var_os("RELEASED_PHALANX") else {
+        eprintln!("skipped: RELEASED_PHALANX does not name the program of 0.1.0");
+        return None;
+    };
+    Some([fs::canonicalize(released).unwrap().into(), env!("CARGO_BIN_EXE_phalanx").into()])
+}
+
+fn command(desk: &Desk, program: &OsStr, line: &str) -> Command {
+    let mut command = Command::new(program);
+    command.args(line.split(' ')).current_dir(desk.dir.path());
+    command.env("PHALANX_SOCKET", "lb-1.sock").env_remove("NOTIFY_SOCKET");
+    command
+}
+
+/// Runs a command, asserts its exit code, and returns all output.
+#[track_caller]
+fn run(desk: &Desk, program: &OsStr, line: &str, code: i32) -> String {
+    let ran = outcome(&command(desk, program, line).output().unwrap());
+    assert_eq!(ran.code, Some(code), "{} {line}\n{}{}", program.display(), ran.out, ran.err);
+    ran.out + &ran.err
+}
+
+/// Starts an agent without seeds, at the address of its previous process if there was one.
+async fn start(desk: &Desk, program: &OsStr, name: &str, previous: Option<&Agent>) -> Agent {
+    let port = previous.map_or("0", |agent| agent.address.rsplit(':').next().unwrap());
+    desk.configure(
+        name,
+        &format!("bind-port = {port}\nstate-dir = 'state'\npersist-state = true\nsign = 'all'"),
+        "",
+    );
+    let ready = desk.path(&format!("{name}.ready"));
+    let _ = fs::remove_file(&ready);
+    let log = fs::File::create(desk.path(&format!("{name}.log"))).unwrap();
+    let child = command(desk, program, &format!("agent --config {name}.toml")).stderr(log).spawn().unwrap();
+    let socket = desk.path(&format!("{name}.sock"));
+    let mut agent = Agent { name: name.into(), child, address: String::new(), socket };
+    until(&format!("{name} serves"), || ready.exists()).await;
+    agent.address = fs::read_to_string(ready).unwrap().split_whitespace().nth(1).unwrap().into();
+    agent
+}
+
+/// Replaces an agent that has understood all its peers and its state file.
+async fn replace(desk: &Desk, agent: &mut Agent, program: &OsStr) {
+    let stats = desk.json(agent, &["stats"]);
+    for counter in ["malformed", "violations", "claims_refused", "claims_forged", "records_forged"] {
+        assert_eq!(stats["stats"]["gossip"][counter], 0, "{counter} of {}", agent.name);
+    }
+    agent.signal("TERM");
+    assert_eq!(agent.ended().await, Some(0));
+    *agent = start(desk, program, &agent.name, Some(agent)).await;
+    let log = desk.log(&agent.name);
+    assert!(!log.contains("state file") && !log.contains(".damaged"), "{log}");
+}
+
+/// Writes the record of a step, and deletes that of the step before.
+fn write(agent: &Agent, step: usize) {
+    let (mut talk, key) = (agent.connect(), |step| format!("{}/{step}", agent.name));
+    let set = json!({ "command": "set", "state_type": "steps", "key": key(step), "value": step });
+    let remove = json!({ "command": "remove", "state_type": "steps", "key": key(step - 1) });
+    for request in [set, remove] {
+        assert_eq!(talk.ask(&request)["ok"], true);
+    }
+}
+
+fn steps(desk: &Desk, agent: &Agent) -> Vec<Value> {
+    let records = desk.json(agent, &["get", "steps"])["records"].take();
+    records.as_array().unwrap().iter().map(|record| record["value"].clone()).collect()
+}
+
+#[tokio::test]
+#[ignore = "needs the released program"]
+async fn a_cluster_stays_whole_through_a_rolling_upgrade_and_back() {
+    let Some([old, new]) = programs() else { return };
+    let (desk, mut agents) = (Desk::new(), Vec::new());
+    for name in NODES {
+        agents.push(start(&desk, &old, name, None).await);
+    }
+    desk.ok(&agents[0], &["join", &agents[1].address, &agents[2].address]);
+    for (step, program) in (1..).zip([&new, &new, &new, &old, &old, &old, &new]) {
+        for agent in &agents {
+            write(agent, step);
+        }
+        let agrees = |agent| desk.status(agent, &NODES) == ["alive"; 3] && steps(&desk, agent) == [step; 3];
+        until(&format!("all agree on step {step}"), || agents.iter().all(agrees)).await;
+        replace(&desk, &mut agents[step % 3], program).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the released program"]
+async fn a_lone_node_has_its_latest_state_after_each_upgrade_and_downgrade() {
+    let Some([old, new]) = programs() else { return };
+    let desk = Desk::new();
+    let mut agent = start(&desk, &old, "lb-1", None).await;
+    for (step, program) in (1..).zip([&new, &old, &new, &old]) {
+        write(&agent, step);
+        replace(&desk, &mut agent, program).await;
+        assert_eq!(steps(&desk, &agent), [step]);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the released program"]
+async fn each_command_works_with_the_agent_of_the_other_version() {
+    let Some([old, new]) = programs() else { return };
+    for (client, server) in [(&new, &old), (&old, &new)] {
+        let desk = Desk::new();
+        let (agent, peer) =
+            (start(&desk, server, "lb-1", None).await, start(&desk, server, "lb-2", None).await);
+        let shows = |line: &str, words: &str| {
+            let text = run(&desk, client, line, 0);
+            assert!(text.contains(words), "{line}: {text}");
+        };
+        shows(&format!("join {}", peer.address), "1 of 1");
+        for (line, words) in [
+            ("set routes k 4711 --wait 20", "4711"),
+            ("set routes lease 12 --ttl 600 --urgent", "12"),
+            ("get routes k", "4711"),
+            ("keys", "routes"),
+            ("keys routes --prefix le", "lease"),
+            ("members", "lb-2"),
+            ("info", "running"),
+            ("top", "4711"),
+            ("stats", "messages_sent"),
+            ("explain lb-2", "alive"),
+            ("reload", "nothing new"),
+        ] {
+            shows(line, words);
+            shows(&format!("{line} --json"), words);
+        }
+        shows("remove routes lease", "removed");
+        let mut watch = command(&desk, client, "watch routes").stdout(Stdio::piped()).spawn().unwrap();
+        let first = BufReader::new(watch.stdout.take().unwrap()).lines().next();
+        watch.kill().and_then(|()| watch.wait()).unwrap();
+        assert!(first.unwrap().unwrap().contains("4711"));
+        shows("leave --socket lb-2.sock", "has left");
+        until("lb-2 has left", || desk.status(&agent, &["lb-2"]) == ["left"]).await;
+        shows("forget lb-2", "forgotten");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the released program"]
+async fn a_command_that_the_released_agent_lacks_says_so() {
+    let Some([old, new]) = programs() else { return };
+    let desk = Desk::new();
+    let _agent = start(&desk, &old, "lb-1", None).await;
+    for line in [
+        "events",
+        "backends",
+        "watch --backends",
+        "drain a",
+        "undrain a",
+        "enable a",
+        "disable a",
+        "weight a 1",
+    ] {
+        assert!(run(&desk, &new, line, 3).contains("the agent is older"), "{line}");
+    }
+}
+
+#[test]
+#[ignore = "needs the released program"]
+fn both_versions_take_turns_at_one_authority() {
+    let Some([old, new]) = programs() else { return };
+    for (first, second) in [(&new, &old), (&old, &new)] {
+        let desk = Desk::new();
+        run(&desk, first, "ca init edge", 0);
+        for (node, issuer, revoker) in [("a", second, first), ("b", first, second)] {
+            run(&desk, issuer, &format!("node issue {node} --out {node}"), 0);
+            run(&desk, revoker, &format!("node revoke {node}"), 0);
+        }
+        let issued = phalanx::Authority::load(desk.path("ca")).unwrap().issued();
+        assert_eq!(issued.iter().map(|one| one.standing.as_str()).collect::<Vec<_>>(), ["revoked"; 2]);
+        assert!(desk.path("ca/ca.format").exists());
+    }
+}
