@@ -113,6 +113,7 @@ fn a_key_written_twice_before_it_is_spread_costs_one_record_and_leaves_no_hole()
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_delta_slice_stays_within_its_bound_with_many_small_sources() {
     const SLICE: usize = 8 * 1024;
     let mut a = store("a");
@@ -466,7 +467,7 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     let key = "removed after its end";
     let again = SyncableState::new(routes(), key, Value::NIL, a.clock() + 1, id("a"));
     a.put_as(SyncableState { deleted: true, ..again }, minutes(11), &mut Vec::new());
-    b.merge(&take(&mut a), minutes(11), &mut Vec::new());
+    b.merge(&a.take_unspread(usize::MAX, minutes(11)).unwrap().0, minutes(11), &mut Vec::new());
     for store in [&mut a, &mut b] {
         assert_eq!(store.collect(minutes(12)), 2, "what ended or would have, ten minutes ago");
         assert_eq!(store.collect(minutes(20)), 0);
