@@ -157,8 +157,11 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
     let stands_in = |(epoch, _): &(u64, &NodeId)| !per_node || *epoch > absence_ms;
     let needed = groups.into_values().filter_map(|(is_needed, latest)| latest.filter(|_| is_needed));
     let sentinels: Vec<_> = needed.filter(stands_in).map(|(epoch, source)| (source.clone(), epoch)).collect();
+    let has_collected = table.floors().next().is_some();
     for (source, epoch) in sentinels {
-        table.raise_floor(&source, epoch, u64::MAX);
+        if has_collected {
+            table.raise_floor(&source, epoch, u64::MAX);
+        }
         // Its wait begins once it is replaced: when a partition heals, the other side knows the replacement.
         table.raise_spent(&source, epoch, round.begun_ms);
     }
