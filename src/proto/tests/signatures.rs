@@ -476,7 +476,7 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     assert_eq!((c.counters().records_unproved, number(&c, "x")), (2, None));
     tell(&mut b, "a", &batch, 22);
     drain(&mut b);
-    b.handle_message(&id("c"), &asked[0].1, at(22));
+    b.handle_message(&id("c"), &message(kind::NEED_CHAIN, &need), at(22));
     let answer = sent(&drain(&mut b));
     assert_eq!(answer, [(id("c"), message(kind::CHAIN, &chain))]);
     c.handle_message(&id("b"), &answer[0].1, at(23));
