@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::{
     ClusterEvent, ClusterView, Config, ConfigFault, Error, EventStream, Explanation, Holders, Identity,
     NodeId, NodeInfo, NodeStatus, Options, SeedSource, Spread, Started, StateProvider, StateStream,
-    StateType, Stats, Status, Subscription, SyncableState, Synced, Updated, Value,
+    StateType, Stats, Status, Subscription, SyncableState, Synced, Updated, Value, WriteOptions,
     config::Seed,
     driver::{Core, Driver, FEED_LEN_MAX},
     lb::value,
@@ -427,6 +427,28 @@ impl Cluster {
         let written =
             self.driver().command(|protocol, now| protocol.broadcast(&state_type, &key, value, options, now));
         written.transpose()
+    }
+
+    /// Like [`broadcast_with`](Self::broadcast_with), with options that later versions can extend.
+    ///
+    /// # Errors
+    /// The errors of [`broadcast`](Self::broadcast).
+    ///
+    /// # Examples
+    /// ```
+    /// # let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
+    /// cluster.write("routes", "/api", "backend-7", phalanx::WriteOptions::new().urgent())?;
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn write(
+        &self,
+        state_type: impl Into<StateType>,
+        key: impl Into<String>,
+        value: &(impl Serialize + ?Sized),
+        options: impl Into<WriteOptions>,
+    ) -> Result<Option<SyncableState>, Error> {
+        let WriteOptions { base } = options.into();
+        self.broadcast_with(state_type, key, value, base)
     }
 
     /// Like [`broadcast`](Self::broadcast), then waits up to `limit` for every alive node that shares the type to

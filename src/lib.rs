@@ -137,20 +137,20 @@ pub use self::identity::{
 };
 pub use self::{
     cluster::Cluster,
-    config::{Config, Profile, Sign, TlsConfig, Updated},
+    config::{Config, Profile, Sign, TlsConfig, TlsOptions, Updated},
     doctor::Diagnosis,
     driver::{
         CloseInfo, ConnectionInfo, DirectMessage, DirectMessages, EventStream, Explanation, Started,
         StateStream, Subscription, Synced,
     },
-    error::{ConfigChange, ConfigFault, DirectFault, Error},
+    error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
     event::{ClusterEvent, EventData, EventKind},
     identity::{Identity, Paths, SignatureScheme, SigningKey},
     net::NetStats,
     node::{ClusterView, LastProbe, NodeId, NodeInfo, NodeStatus, ProbeOutcome, Status},
     proto::{MemberExplanation, ProtoCounters},
     provider::{Applied, SeedSource, StateProvider},
-    state::{Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value},
+    state::{Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions},
     stats::{GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats},
 };
 

@@ -6,6 +6,8 @@
 
 #[path = "tidy/structure.rs"]
 mod structure;
+#[path = "tidy/surface.rs"]
+mod surface;
 
 use std::{
     collections::BTreeMap,

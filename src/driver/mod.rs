@@ -521,6 +521,8 @@ impl Driver {
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
+        // A guard inside the literal would live to its end, and `identity` takes the same lock.
+        let tags = || lock(&self.settings).tags.clone();
         self.read(Protocol::local_node).unwrap_or_else(|| NodeInfo {
             node_id: self.node_id(),
             address: self.setup().config.bound(),
@@ -531,7 +533,7 @@ impl Driver {
             last_seen: self.made,
             last_probe: None,
             zone: self.setup().config.zone.clone(),
-            tags: lock(&self.settings).tags.clone(),
+            tags: tags(),
             rtt: None,
             certificate_end: self.identity().map(|identity| identity.not_after()),
             renew_by: self.identity().map(|identity| identity.renew_by()),

@@ -22,6 +22,7 @@ use crate::{
     Error, NodeId, SeedSource, clock,
     config::{SEEDS_FILE_LEN_MAX, Seed, SeedLine, read_bounded, seeds_in},
     driver::{
+        known_peers::ABSENT_MAX,
         routes::is_local,
         running::{Running, incumbent},
     },
@@ -48,8 +49,6 @@ const DIALS: usize = 16;
 const FILE_POLL: Duration = Duration::from_secs(2);
 /// The most invalid lines of a seeds file that are logged.
 const FAULTS_LOGGED: usize = 10;
-/// How long the previous run's peers are dialled.
-const KNOWN_PEERS_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 /// The node that answered at each address.
 type Met = BTreeMap<SocketAddr, NodeId>;
@@ -147,7 +146,13 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
         thorough = if is_thorough { Some(now) } else { thorough };
         let patience = if is_thorough { limits::HANDSHAKE } else { limits::ANSWER };
         let outcome = try_seed(&alive, &seed, &mut met, patience).await;
-        alive.step(|protocol, now| protocol.seed_answered(registration.number, outcome.answer(&seed), now));
+        // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may be cut off itself.
+        let is_overdue = matches!(seed, SeedOrigin::Known(_))
+            && (begun.elapsed() >= ABSENT_MAX || alive.peers.are_all_overdue());
+        let is_given_up =
+            is_overdue && alive.read(Protocol::peer_addresses).is_some_and(|live| !live.is_empty());
+        let answer = if is_overdue { Answer::NobodyElse } else { outcome.answer(&seed) };
+        alive.step(|protocol, now| protocol.seed_answered(registration.number, answer, now));
         drop(alive);
         if let SeedOutcome::Failed(error) = &outcome {
             let code = if let Error::Refused { code, .. } = error { Some(*code) } else { None };
@@ -157,7 +162,7 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
                 tracing::warn!(seed, error = %OneLine(&error), times, "cannot join through a seed; retrying");
             }
         }
-        let is_over = matches!(outcome, SeedOutcome::Known) || begun.elapsed() >= KNOWN_PEERS_FOR;
+        let is_over = matches!(outcome, SeedOutcome::Known) || is_given_up;
         if let Some(first) = first.take() {
             let _ = first.try_send(outcome); // the channel has one slot per seed
         }

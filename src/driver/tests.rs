@@ -28,7 +28,7 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-fn address(number: u8) -> SocketAddr {
+pub(super) fn address(number: u8) -> SocketAddr {
     (Ipv4Addr::new(10, 0, 0, number), PORT).into()
 }
 
@@ -71,14 +71,14 @@ impl World {
     }
 }
 
-async fn started(config: Config) -> Cluster {
+pub(super) async fn started(config: Config) -> Cluster {
     let cluster = Cluster::new(config).unwrap();
     cluster.start().await.unwrap().expect("it is enabled");
     cluster
 }
 
 /// Waits for a condition. Returns the virtual time that took.
-async fn until(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
+pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
     let begun: Instant = clock::monotonic();
     while !condition() {
         assert!(begun.elapsed() < Duration::from_secs(600), "condition not met in time: {what}");

@@ -122,7 +122,7 @@ async fn nodes_start_from_what_was_issued_and_admit_one_another() {
     let desk = Desk::new();
     let told = desk.ok("ca init edge --dir my-ca");
     assert!(told.contains("cluster edge") && told.contains("next: phalanx node issue"), "{told}");
-    assert_eq!(names(&desk.path("my-ca")), ["ca.key", "ca.pem", "crl.pem"]);
+    assert_eq!(names(&desk.path("my-ca")), ["ca.format", "ca.key", "ca.pem", "crl.pem"]);
     let told = desk.ok("node issue lb-1 --out lb-1 --dir my-ca");
     assert!(told.contains("issued a certificate to lb-1") && told.contains("next: "), "{told}");
     desk.ok("node issue lb-2 --out lb-2 --dir my-ca --days 7");
@@ -481,7 +481,7 @@ async fn a_cluster_moves_to_another_root_without_losing_anybody() {
     two.reload_identity(desk.identity("lb-2")).unwrap();
     let told = desk.ok(&format!("ca rotate finish {} {}", ask(&one), ask(&two)));
     assert!(told.contains("dropped the old root") && told.contains("next: copy ca/ca.pem"), "{told}");
-    assert_eq!(names(&desk.path("ca")), ["ca.key", "ca.pem", "crl.pem", "issued"]);
+    assert_eq!(names(&desk.path("ca")), ["ca.format", "ca.key", "ca.pem", "crl.pem", "issued"]);
     assert_eq!(desk.json("inspect ca/ca.pem")["items"].as_array().unwrap().len(), 1);
 
     let new = desk.read("ca/ca.pem");

@@ -17,6 +17,7 @@ mod mint;
 mod network;
 mod openssl;
 mod processes;
+mod released;
 mod restarts;
 #[path = "../common/rolling.rs"]
 mod rolling;

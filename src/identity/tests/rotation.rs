@@ -183,7 +183,7 @@ fn an_authority_that_was_killed_at_any_step_loads() {
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())
                 .collect::<Vec<_>>();
             left.sort();
-            assert_eq!(left, ["ca.key", "ca.pem", "crl.pem", "issued"], "{name} {done}");
+            assert_eq!(left, ["ca.format", "ca.key", "ca.pem", "crl.pem", "issued"], "{name} {done}");
         }
     }
 }

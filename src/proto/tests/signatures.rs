@@ -467,10 +467,11 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     tell(&mut c, "b", &batch, 20);
     tell(&mut c, "b", &batch, 21);
     let need = NeedChain { node_id: id("a"), chain_hash: chain_of(&a) };
-    let asked: Vec<_> = sent(&drain(&mut c)).into_iter().map(|(to, bytes)| (to, bytes.slice(1..))).collect();
+    let asked = sent(&drain(&mut c));
+    let in_version_2 = |packet: Bytes| Bytes::from([&[2], &packet[1..]].concat());
     assert_eq!(
         asked,
-        [(id("b"), message(kind::NEED_CHAIN, &need).slice(1..))],
+        [(id("b"), in_version_2(message(kind::NEED_CHAIN, &need)))],
         "the one not asked for was not kept"
     );
     assert_eq!((c.counters().records_unproved, number(&c, "x")), (2, None));
@@ -478,7 +479,7 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     drain(&mut b);
     b.handle_message(&id("c"), &message(kind::NEED_CHAIN, &need), at(22));
     let answer = sent(&drain(&mut b));
-    assert_eq!(answer, [(id("c"), message(kind::CHAIN, &chain))]);
+    assert_eq!(answer, [(id("c"), in_version_2(message(kind::CHAIN, &chain)))]);
     c.handle_message(&id("b"), &answer[0].1, at(23));
     assert_eq!(c.counters().early_syncs, 1, "what was refused is brought");
     tell(&mut c, "b", &batch, 24);

@@ -13,7 +13,7 @@ use tokio::{sync::mpsc, time::interval};
 use crate::{
     control::{
         backends,
-        client::{Agent, GREETING_WITHIN},
+        client::{Agent, AnswerLine, GREETING_WITHIN},
         protocol::Request,
         screen::Screen,
         show::{
@@ -41,7 +41,13 @@ const KEYS: &str = "Tab: next section   q: quit";
 
 pub(super) async fn top(socket: Option<PathBuf>) -> Result<(), Failure> {
     let info = Agent::connect("top", socket.clone()).await?.ask(&Request::Info {}).await?.1["info"].take();
-    let asked = Agent::connect_patiently("top", socket).await?;
+    let mut asked = Agent::connect_patiently("top", socket.clone()).await?;
+    // An agent of 0.1.0 keeps no history, so its events are followed from here on.
+    let mut watch = None;
+    if asked.ask(&Request::Events { limit: 1 }).await.is_err() {
+        let request = Request::Watch { state_type: None, nodes: true, backends: false };
+        watch.insert(Agent::connect_patiently("top", socket).await?).send(&request).await?;
+    }
     let mut picture = Picture { info, ..Picture::default() };
     let (sender, mut answers) = mpsc::channel(1);
     tokio::spawn(keep_asking(asked, sender));
@@ -61,6 +67,10 @@ pub(super) async fn top(socket: Option<PathBuf>) -> Result<(), Failure> {
         tokio::select! {
             // A separate task polls, so that a hung agent does not block the keys.
             Some(answer) = answers.recv() => picture.update(answer?),
+            Some(AnswerLine::Item(event)) = async { watch.as_mut()?.next().await.ok() } => {
+                picture.events.truncate(ROWS_MAX - 1);
+                picture.events.insert(0, happening(&event));
+            }
             _ = ticks.tick() => picture.silent += EVERY,
             Some(key) = keys.recv() => match key {
                 b'q' | b'Q' => return Ok(()),
@@ -173,7 +183,9 @@ struct Picture {
 impl Picture {
     fn update(&mut self, answer: TopSnapshot) {
         self.silent = Duration::ZERO;
-        self.events = answer.events.iter().rev().map(happening).collect();
+        if !answer.events.is_empty() {
+            self.events = answer.events.iter().rev().map(happening).collect();
+        }
         (self.summary, self.members) = (answer.summary, answer.members);
         (self.backends, self.latencies) = (answer.backends, answer.latencies);
         if let Some(state) = answer.state {
