@@ -20,19 +20,19 @@ async fn descriptors_costs_and_overrides_are_obeyed() {
     };
     let Some(pair) = Pair::start_with(Kind::Envoy, edit).await else { return };
     let fronts = pair.fronts();
-    pair.set(&["default", "edge/generic_key=*", "24/d"]).await;
-    pair.set(&["ann", "edge/generic_key=api/user=ann", "6/d"]).await;
+    pair.set(&["default", "edge/generic_key=*", "60/d"]).await;
+    pair.set(&["ann", "edge/generic_key=api/user=ann", "14/d"]).await;
     pair.set(&["bob", "edge/generic_key=api/user=bob", "20/10s"]).await;
     pair.set(&["blocked", "edge/remote_address=127.0.0.9", "0/s"]).await;
     let user = |name: &[u8]| Request::get("/api").header("x-user", name);
 
     for (what, request, expected) in [
-        ("the most specific rule", user(b"ann"), 6),
+        ("the most specific rule", user(b"ann"), 14),
         ("the second descriptor", user(b"eve").client(9), 0),
         ("a value that is not UTF-8", user(b"\xff").client(9), 0),
-        ("the request's cost", user(b"joe").header("x-cost", "6"), 4),
-        ("the descriptor's cost", Request::get("/costly").header("x-cost", "6"), 8),
-        ("an override", Request::get("/override"), 2),
+        ("the request's cost", user(b"joe").header("x-cost", "6"), 10),
+        ("the descriptor's cost", Request::get("/costly").header("x-cost", "6"), 20),
+        ("an override", Request::get("/override"), 12),
     ] {
         assert_eq!(allowed(&request, &fronts, expected).await, expected, "{what}");
     }
@@ -78,7 +78,7 @@ const FILTERS: &str = "http_filters:
 - name: plan
   typed_config:
     '@type': type.googleapis.com/envoy.extensions.filters.http.set_metadata.v3.Config
-    metadata: [{metadata_namespace: plan, value: {limit: {requests_per_unit: 2, unit: DAY}}}]
+    metadata: [{metadata_namespace: plan, value: {limit: {requests_per_unit: 12, unit: DAY}}}]
 - name: cost
   typed_config:
     '@type': type.googleapis.com/envoy.extensions.filters.http.set_filter_state.v3.Config
