@@ -10,7 +10,7 @@
 FROM rust:1-slim-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo install --locked --path . --features ui,srv --root /out
+RUN cargo install --locked --path . --features ui,srv,envoy-limits --root /out
 
 FROM debian:bookworm-slim
 RUN install -d -o 10001 -g 10001 -m 0700 /run/phalanx /var/lib/phalanx
