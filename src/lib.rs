@@ -84,6 +84,7 @@
 //! | `srv` | | seeds found by DNS service records |
 //! | `metrics` | | `phalanx::metrics`: counters, gauges and histograms through the `metrics` crate |
 //! | `ui` | | the agent with a live view in a browser |
+//! | `envoy-limits` | | the agent as Envoy's rate limit service |
 //! | `testing` | | `phalanx::testing`: whole clusters in one test, on paused time |
 
 #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
@@ -136,20 +137,20 @@ pub use self::identity::{
 };
 pub use self::{
     cluster::Cluster,
-    config::{Config, Profile, Sign, TlsConfig, Updated},
+    config::{Config, Profile, Sign, TlsConfig, TlsOptions, Updated},
     doctor::Diagnosis,
     driver::{
         CloseInfo, ConnectionInfo, DirectMessage, DirectMessages, EventStream, Explanation, Started,
         StateStream, Subscription, Synced,
     },
-    error::{ConfigChange, ConfigFault, DirectFault, Error},
+    error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
     event::{ClusterEvent, EventData, EventKind},
     identity::{Identity, Paths, SignatureScheme, SigningKey},
     net::NetStats,
     node::{ClusterView, LastProbe, NodeId, NodeInfo, NodeStatus, ProbeOutcome, Status},
     proto::{MemberExplanation, ProtoCounters},
     provider::{Applied, SeedSource, StateProvider},
-    state::{Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value},
+    state::{Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions},
     stats::{GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats},
 };
 
@@ -162,6 +163,8 @@ mod pages {
     struct GettingStarted;
     #[doc = include_str!("../docs/embedding.md")]
     struct Embedding;
+    #[doc = include_str!("../docs/limits.md")]
+    struct RateLimits;
     #[doc = include_str!("../docs/tables.md")]
     struct Tables;
     #[cfg(feature = "testing")]

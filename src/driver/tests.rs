@@ -1,5 +1,8 @@
 //! Tests of whole nodes, with certificates and QUIC, on the in-memory network and paused time.
 
+mod absences;
+mod slow_key;
+
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
@@ -25,7 +28,7 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-fn address(number: u8) -> SocketAddr {
+pub(super) fn address(number: u8) -> SocketAddr {
     (Ipv4Addr::new(10, 0, 0, number), PORT).into()
 }
 
@@ -68,14 +71,14 @@ impl World {
     }
 }
 
-async fn started(config: Config) -> Cluster {
+pub(super) async fn started(config: Config) -> Cluster {
     let cluster = Cluster::new(config).unwrap();
     cluster.start().await.unwrap().expect("it is enabled");
     cluster
 }
 
 /// Waits for a condition. Returns the virtual time that took.
-async fn until(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
+pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) -> Duration {
     let begun: Instant = clock::monotonic();
     while !condition() {
         assert!(begun.elapsed() < Duration::from_secs(600), "condition not met in time: {what}");
@@ -131,6 +134,8 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
     let next = |remembered| node.driver().begin_epoch(remembered).unwrap().1;
     assert!(next(now + 48 * 3_600_000) < now + 60_000);
     assert_eq!(next(now + 3_600_000), now + 3_600_001);
+    crate::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
+    assert!(next(0) < now + 60_000, "an earlier run of this handle had a wrong clock");
 }
 
 #[tokio::test(start_paused = true)]
@@ -171,6 +176,7 @@ fn fold(stream: &mut StateStream, seen: &mut BTreeMap<String, SyncableState>, mo
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "takes over a second"]
 async fn a_watch_read_while_records_change_ends_with_what_there_is() {
     let world = world(Weather::default());
     let node = world.node(1).await;

@@ -66,7 +66,7 @@ use self::{
     dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
     membership::{Swim, members::Members},
     push_pull::{PushPull, bootstrap::Bootstrap},
-    records::signatures::Signatures,
+    records::{old_writes::OldWrites, retirement::Retirement, signatures::Signatures},
     revocation_lists::Lists,
     store::{Store, StoreConfig},
     timers::{Timer, Timers},
@@ -98,7 +98,9 @@ pub(crate) struct Protocol {
     members: Members,
     swim: Swim,
     store: Store,
+    retirement: Retirement,
     signatures: Signatures,
+    old_writes: OldWrites,
     unknown: UnknownRoots,
     spreader: Spreader,
     gossip: Gossip,
@@ -131,6 +133,7 @@ impl Protocol {
         let mut core = Self {
             members: Members::new(me.clone(), hash_key),
             store,
+            retirement: Retirement::default(),
             me,
             vouch,
             rng,
@@ -146,6 +149,7 @@ impl Protocol {
             bootstrap: Bootstrap::default(),
             lists: Lists::default(),
             signatures: Signatures::default(),
+            old_writes: OldWrites::default(),
             unknown: UnknownRoots::default(),
             #[cfg(feature = "metrics")]
             samples: Vec::new(),
@@ -199,6 +203,7 @@ impl Protocol {
             Timer::Sign => self.retry_signing(now),
             Timer::Dial(id) => self.dial_planned(&id, now),
             Timer::Call(id) => self.call(&id, now),
+            Timer::CallAbsent => self.call_absent(now),
             Timer::Seed(number) => self.ask_seed(number, now),
             Timer::Bootstrap => self.poll_synced(now),
             Timer::Greet => self.greet(now),
@@ -213,6 +218,7 @@ impl Protocol {
             Timer::Leave => self.end_leave(),
             Timer::Expire => self.expire(now),
             Timer::Purge => self.purge(now),
+            Timer::Deferred => self.write_deferred(now),
             Timer::Resend => self.resend_page(now),
             Timer::Sweep => self.sweep(now),
         }
@@ -229,9 +235,12 @@ impl Protocol {
     fn sweep(&mut self, now: Now) {
         self.timers.set(Timer::Sweep, now.time + self.sweep_interval());
         self.sweep_membership(now);
+        self.spreader.sweep(now.time);
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
         self.store.collect(now);
+        self.note_collected();
+        self.retire_epochs(now);
         self.sweep_lists(now);
     }
 }

@@ -51,6 +51,11 @@ pub(crate) mod kind {
     pub(crate) const SEEN_AT: u8 = 133;
     pub(crate) const SYNCED: u8 = 134;
     pub(crate) const LACKED: u8 = 135;
+    pub(crate) const SPENT: u8 = 140;
+    pub(crate) const ABSENCE: u8 = 141;
+    pub(crate) const COLLECTED: u8 = 150;
+    pub(crate) const NEED_PIECE: u8 = 151;
+    pub(crate) const LIST_PIECE: u8 = 152;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(test)]
@@ -251,7 +256,7 @@ pub(crate) struct WireRecord<K = ByteString, B = Bytes> {
     pub(crate) version: u64,
     pub(crate) timestamp_ms: u64,
     pub(crate) deleted: bool,
-    /// The remaining time to live.
+    /// The remaining time to live, or the time for which a tombstone is still kept.
     pub(crate) ttl_ms: Option<u64>,
     pub(crate) value: B,
     /// A `Proof`, as its signer encoded it. Omitted from unsigned records, where it costs no byte.
@@ -392,6 +397,29 @@ pub(crate) struct TheList {
     pub(crate) list: Bytes,
 }
 
+/// Requests a further piece of a long revocation list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NeedPiece {
+    pub(crate) issuer: u64,
+    pub(crate) index: u32,
+}
+
+/// A piece of a list that is too long for [`TheList`]. The first answers [`NeedList`], the others [`NeedPiece`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListPiece {
+    pub(crate) issuer: u64,
+    pub(crate) age: Bytes,
+    pub(crate) index: u32,
+    pub(crate) last: bool,
+    pub(crate) bytes: Bytes,
+}
+
+/// The types with collected tombstones: a 12-bit hash of each name, and the oldest epoch that wrote one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Collected {
+    pub(crate) buckets: Vec<(u16, u64)>,
+}
+
 /// The core's part of a hello.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CoreHello {
@@ -480,6 +508,18 @@ pub(crate) struct Covers {
     pub(crate) vectors: Vec<Dots>,
     /// For each entry of `vectors`, the greatest dot whose tombstone may have been collected.
     pub(crate) floors: Vec<u64>,
+}
+
+/// For each entry of the [`Covers`] that follows in the same packet, the wall time at which it was spent, if it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SpentDates {
+    pub(crate) wall_ms: Vec<Option<u64>>,
+}
+
+/// The wall time at which the last node went away that stayed away for long. Follows [`ExchangeOpen`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Absence {
+    pub(crate) wall_ms: u64,
 }
 
 /// Dots that both nodes know and for which the sender has no record. Sent to a peer that may have missed a tombstone

@@ -2,16 +2,19 @@
 
 #[cfg(any(test, feature = "fuzzing"))]
 mod check;
+mod entries;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::Hasher as _,
+    sync::OnceLock,
     time::Duration,
 };
 
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
+pub(super) use self::entries::EntrySummary;
 use super::{
     RECORD_OVERHEAD, Taken,
     dots::{DotIndex, block_of},
@@ -71,6 +74,8 @@ pub(super) struct SourceEpoch {
     /// The greatest dot whose tombstone was collected, here or by a peer; 0 if none. A node that lacks a dot up to the
     /// floor may still store a deleted record.
     floor: u64,
+    /// The wall time since which the epoch has ended and nothing of it is stored.
+    spent_ms: Option<u64>,
     dots: DotIndex,
     /// The common prefix of the record hashes.
     hasher: SipHasher13,
@@ -90,8 +95,10 @@ pub(super) struct RecordTable {
     /// By key, and also by source for a per-node type.
     index: Index,
     entries: Vec<SourceEpoch>,
-    /// The index of each source epoch. Entries are never removed.
+    /// The index of each source epoch.
     numbers: BTreeMap<(NodeId, u64), u32>,
+    /// The indexes of removed entries, which are empty and wait to be used again.
+    unused: Vec<u32>,
     /// Caches the last lookup in `numbers`.
     latest: u32,
     /// Slots by deadline, like `tombstones`.
@@ -100,6 +107,8 @@ pub(super) struct RecordTable {
     /// Invariant: the sum of the hashes of the vector's ranges and of the records with `Fate::Stays`. Other records end
     /// at different moments on each node, so only their dots count.
     digest: u64,
+    /// Caches `named_digest`. Invariant: emptied whenever `digest` changes.
+    named: OnceLock<u64>,
     live: usize,
 }
 
@@ -229,16 +238,31 @@ impl RecordTable {
             index: Index::default(),
             entries: Vec::new(),
             numbers: BTreeMap::new(),
+            unused: Vec::new(),
             latest: 0,
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
             digest: 0,
+            named: OnceLock::new(),
             live: 0,
         }
     }
 
     pub(super) fn digest(&self) -> u64 {
         self.digest
+    }
+
+    /// The digest hashed with the name of this table's type. Cached, since every ping and ack needs it.
+    pub(super) fn named_digest(&self, name: &str) -> u64 {
+        let hash = || {
+            let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
+            hasher.write(name.as_bytes());
+            hasher.write(&self.digest.to_le_bytes());
+            hasher.finish()
+        };
+        let named = *self.named.get_or_init(hash);
+        debug_assert_eq!(named, hash());
+        named
     }
 
     pub(super) fn live(&self) -> usize {
@@ -257,7 +281,7 @@ impl RecordTable {
 
     /// The number of vector entries, including empty ones.
     pub(super) fn entries(&self) -> usize {
-        self.entries.len()
+        self.numbers.len()
     }
 
     pub(super) fn has_entry(&self, source: &NodeId, epoch: u64) -> bool {
@@ -284,7 +308,8 @@ impl RecordTable {
         {
             return self.latest;
         }
-        let next = u32::try_from(self.entries.len()).expect("vector entries are bounded");
+        let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
+        let next = self.unused.last().copied().unwrap_or(end);
         let number = *self.numbers.entry((source.clone(), epoch)).or_insert(next);
         if number == next {
             let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
@@ -294,16 +319,21 @@ impl RecordTable {
             name.resize(name.len().next_multiple_of(size_of::<u64>()), 0);
             hasher.write(&name);
             hasher.write(&epoch.to_le_bytes());
-            self.entries.push(SourceEpoch {
+            let entry = SourceEpoch {
                 source: source.clone(),
                 epoch,
                 known: Ranges::default(),
                 floor: 0,
+                spent_ms: None,
                 dots: DotIndex::default(),
                 hasher,
                 stays: 0,
                 signers: BTreeMap::new(),
-            });
+            };
+            match self.unused.pop() {
+                Some(unused) => self.entries[unused as usize] = entry,
+                None => self.entries.push(entry),
+            }
         }
         self.latest = number;
         number
@@ -350,6 +380,7 @@ impl RecordTable {
     ) -> R {
         let number = self.entry_number(source, epoch) as usize;
         let SourceEpoch { known, dots, .. } = &mut self.entries[number];
+        self.named.take();
         let (key, digest) = ((self.hash_key, source, epoch), &mut self.digest);
         let mut learner = Learner { known, held: dots.len(), key, digest, last: None };
         let learnt = learn(&mut learner);
@@ -362,6 +393,7 @@ impl RecordTable {
         let entry = &mut self.entries[number];
         entry.floor = 0;
         for range in std::mem::take(&mut entry.known).iter() {
+            self.named.take();
             self.digest = self.digest.wrapping_sub(range_hash((self.hash_key, source, epoch), range));
         }
     }
@@ -501,7 +533,7 @@ impl RecordTable {
             let entries: Vec<_> =
                 self.numbers.keys().filter(|(source, epoch)| !keeps(source, *epoch)).cloned().collect();
             for (source, epoch) in entries {
-                self.unlearn(&source, epoch);
+                self.remove_entry(&source, epoch);
             }
         }
         next
@@ -639,6 +671,7 @@ impl RecordTable {
         self.live += usize::from(!matches!(fate, Fate::Ended(_)));
         let entry = &mut self.entries[entry];
         entry.dots.insert(seq, number, sum);
+        self.named.take();
         (self.digest, entry.stays) = (self.digest.wrapping_add(hash), entry.stays.wrapping_add(hash));
         if let Some(signer) = signer {
             *entry.signers.entry(signer).or_default() += 1;
@@ -653,6 +686,7 @@ impl RecordTable {
         self.live -= usize::from(!matches!(fate, Fate::Ended(_)));
         let entry = &mut self.entries[entry];
         entry.dots.remove(seq, number, sum);
+        self.named.take();
         (self.digest, entry.stays) = (self.digest.wrapping_sub(hash), entry.stays.wrapping_sub(hash));
         if let Some(signer) = signer {
             let count = entry.signers.entry(signer).or_default();
