@@ -17,5 +17,6 @@ mod limits;
 mod network;
 mod programs;
 mod settings;
+mod stick_tables;
 mod story;
 mod wait;

@@ -30,8 +30,8 @@ pub(crate) struct Program {
     child: Option<Child>,
 }
 
-fn find(program: &str) -> Option<PathBuf> {
-    let variable = program.to_uppercase();
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
+    let variable = program.to_uppercase().replace('-', "_");
     let given = std::env::var_os(&variable).map(|path| fs::canonicalize(path).expect(&variable));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/usr/local/sbin".into()]);
@@ -157,8 +157,11 @@ impl Program {
     fn kill(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         // SIGKILL would orphan a master's workers. SIGTERM is repeated because a reloading master may miss it.
-        let name =
-            if matches!(self.name, "envoy" | "pingora" | "traefik" | "caddy") { "-KILL" } else { "-TERM" };
+        let name = if matches!(self.name, "envoy" | "pingora" | "traefik" | "caddy" | "redis") {
+            "-KILL"
+        } else {
+            "-TERM"
+        };
         while matches!(child.try_wait(), Ok(None)) {
             signal(&child, name);
         }

@@ -63,7 +63,7 @@ pub(super) fn program(
 }
 
 /// The code block that contains `mark`.
-fn excerpt(mark: &str) -> &'static str {
+pub(super) fn excerpt(mark: &str) -> &'static str {
     let mut blocks = include_str!("../../../docs/limits.md").split("```").skip(1).step_by(2);
     blocks.find(|block| block.contains(mark)).expect(mark).split_once('\n').unwrap().1
 }

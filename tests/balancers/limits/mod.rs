@@ -1,8 +1,10 @@
 //! Two real balancers of each kind keep one limit, with the configurations of `docs/limits.md`.
 
 mod agent;
+mod comparison;
 #[cfg(feature = "envoy-limits")]
 mod envoy;
+mod haproxy;
 mod manual;
 mod pair;
 mod request;

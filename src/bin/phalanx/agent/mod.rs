@@ -8,6 +8,7 @@ mod log;
 mod notify;
 mod reload;
 mod settings;
+mod stick_tables;
 mod web;
 
 use std::{
@@ -33,6 +34,7 @@ use self::{
     log::Log,
     notify::ReadyFile,
     settings::{AgentSettings, Start},
+    stick_tables::StickTables,
 };
 use crate::control::{self, options::AgentOptions};
 
@@ -129,6 +131,10 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
     let limit_ports = LimitPorts::bind(&cluster, &rules, settings.limit_ports())?;
     let sites = web::sites(settings.metrics, settings.ui)?;
     let balancers = Balancers::new(&cluster, &fleet, &settings.balancers, &ended);
+    let stick_tables = match settings.haproxy_peer {
+        Some(peer) => Some(StickTables::bind(&cluster, peer).await?),
+        None => None,
+    };
     let started = tokio::select! {
         started = cluster.start() => started.map_err(|error| error.to_string())?,
         () = signals.end() => None,
@@ -142,6 +148,9 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
     let mut services = JoinSet::new();
     services.spawn(checks::run(fleet, settings.checks.clone(), service.ended.clone()));
     services.spawn(balancers.run());
+    if let Some(stick_tables) = stick_tables {
+        services.spawn(stick_tables.run(service.ended.clone()));
+    }
     for site in sites {
         services.spawn(site.serve(service.clone()));
     }

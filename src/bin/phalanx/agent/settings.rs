@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use crate::{
-    agent::{balancers, checks, limits::Dialect, web},
+    agent::{balancers, checks, limits::Dialect, stick_tables::StickTableSettings, web},
     control::{
         options::{AgentOptions, web_address},
         protocol::{default_sockets, me},
@@ -58,6 +58,8 @@ pub(super) struct AgentSettings {
     pub(super) checks: Vec<checks::CheckSettings>,
     #[serde(skip)]
     pub(super) balancers: balancers::BalancerSettings,
+    #[serde(skip)]
+    pub(super) haproxy_peer: Option<StickTableSettings>,
 }
 
 /// A port, as text or number, or an address with one.
@@ -68,7 +70,7 @@ fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAd
 }
 
 /// The tables that a configuration file can have.
-const TABLES: [&str; 6] = ["agent", "cluster", "check", "haproxy", "envoy", "template"];
+const TABLES: [&str; 7] = ["agent", "cluster", "check", "haproxy", "envoy", "template", "haproxy-peer"];
 
 #[derive(Deserialize)]
 struct File {
@@ -82,6 +84,8 @@ struct File {
     envoy: Vec<balancers::Envoy>,
     #[serde(default, deserialize_with = "balancers::one_or_more")]
     template: Vec<balancers::Template>,
+    #[serde(rename = "haproxy-peer")]
+    haproxy_peer: Option<StickTableSettings>,
 }
 
 impl AgentSettings {
@@ -131,7 +135,7 @@ impl AgentSettings {
                 "configuration {shown}: {key} of [agent] is a key or certificate; take it out"
             ));
         }
-        let File { agent: mut settings, check, haproxy, envoy, template } =
+        let File { agent: mut settings, check, haproxy, envoy, template, haproxy_peer } =
             toml::from_str(&text).map_err(|error| {
                 let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
                 let fault = shown::whole(error.message().into());
@@ -143,6 +147,7 @@ impl AgentSettings {
             *given = dir.join(&*given);
         }
         settings.checks = check;
+        settings.haproxy_peer = haproxy_peer;
         settings.balancers = balancers::BalancerSettings { haproxy, envoy, template }.below(dir);
         settings.balancers.check().map_err(|fault| format!("configuration {shown}: {fault}"))?;
         settings.log()?;
@@ -165,6 +170,7 @@ impl AgentSettings {
             limits_envoy: options.limits_envoy.or(self.limits_envoy),
             checks: self.checks,
             balancers: self.balancers,
+            haproxy_peer: self.haproxy_peer,
         }
     }
 
@@ -218,7 +224,8 @@ impl AgentSettings {
         let changed = pairs.filter(|((_, old), (_, new))| old != new);
         let changed = changed.map(|((key, old), (_, new))| format!("{key}: {old} to {new}"));
         let checks = (self.checks != new.checks).then(|| "[[check]]".into());
-        changed.chain(checks).chain(self.balancers.changes_to(&new.balancers)).collect()
+        let peer = (self.haproxy_peer != new.haproxy_peer).then(|| "[haproxy-peer]".into());
+        changed.chain(checks).chain(peer).chain(self.balancers.changes_to(&new.balancers)).collect()
     }
 
     fn fixed(&self) -> [(&'static str, String); 6] {
@@ -232,6 +239,7 @@ impl AgentSettings {
             limits_envoy,
             checks: _,
             balancers: _,
+            haproxy_peer: _,
         } = self;
         let path = |path: &Path| path.display().to_string();
         let shown = |value: Option<String>| value.map_or_else(|| "none".into(), |value| format!("{value:?}"));
