@@ -165,7 +165,9 @@ impl Protocol {
     fn peers_that_cover(&self) -> Option<usize> {
         let exchanged = &self.bootstrap.exchanged;
         let peers = exchanged.values().filter(|was_synced| **was_synced).count();
-        let others = self.members.others().filter(|(_, member)| member.is_live() && !member.unsynced).count();
+        // The members of a lost zone stay suspect for up to a day.
+        let may_cover = |m: &Member| m.is_live() && !m.unsynced && !self.is_zone_lost(&m.body.zone);
+        let others = self.members.others().filter(|(_, member)| may_cover(member)).count();
         (peers >= PEERS.min(others).max(1)).then_some(peers.min(PEERS))
     }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{ms, secs, settled};
 use crate::{
     StateType,
-    sim::{World, check, rollout::roll_out, seeds},
+    sim::{World, Zones, check, rollout::roll_out, seeds},
 };
 
 #[test]
@@ -73,6 +73,18 @@ fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
     world.run(secs(1));
     let begun: u64 = nodes.iter().map(|id| world.process(id).core.counters().exchanges_begun).sum();
     assert!(begun < 100, "{begun}");
+}
+
+#[test]
+fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
+    seeds(0..4, |world| {
+        world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
+        let nodes = settled(world, 4);
+        world.crash(&nodes[1]);
+        world.crash(&nodes[3]);
+        world.restart(&nodes[2]);
+        world.run_until(secs(60), |world| world.is_in_sync(&nodes[2]));
+    });
 }
 
 #[test]
