@@ -87,7 +87,7 @@ impl World {
         self.fault(FaultKind::Lag);
     }
 
-    /// Stops the process without notifying its peers.
+    /// Stops the process without notifying its peers. Its host is silent too, as after a power loss.
     pub(crate) fn crash(&mut self, node: &NodeId) {
         let pid = self.pid_of(node);
         self.note(node, "crashes");

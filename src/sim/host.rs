@@ -82,6 +82,7 @@ impl World {
             checked_hash: 0,
         });
         self.at_address.insert(address, pid);
+        self.closed_ports.remove(&address);
         self.current.insert(id, pid);
         self.command(pid, |core, now| {
             for number in 0..count {
@@ -183,6 +184,10 @@ impl World {
                 core.handle_dial_failed(&peer, refused, now);
                 TraceLine::Text(format!("{name}: dial of {peer} failed"))
             }
+            CoreInput::Port { of, probe, is_open } => {
+                core.handle_port(&of, probe, is_open, now);
+                TraceLine::Text(format!("{name}: port of {of} is open: {is_open}"))
+            }
             CoreInput::Seed { number, answer } => {
                 let line = TraceLine::Text(format!("{name}: seed {number}: {answer:?}"));
                 core.seed_answered(number, answer, now);
@@ -255,6 +260,7 @@ impl World {
             Output::Send { to, bytes } => self.send(pid, &to, bytes),
             Output::Dial { to, address } => self.dial(pid, to, address),
             Output::Call { to, address } => self.begin_dial(pid, DialReason::Call(to), address),
+            Output::ProbePort { of, address, probe } => self.probe_port(pid, of, address, probe),
             Output::AskSeed { number } => self.at(Duration::ZERO, Step::AskSeed(pid, number)),
             Output::Redial { to, address } => self.redial(pid, to, address),
             Output::SeenAt { by, address } => self.note(&name, &format!("is seen at {address} by {by}")),
@@ -324,6 +330,7 @@ impl World {
                     self.close(pid, &peer, CloseCode::LEFT);
                 }
                 self.stop_process(pid);
+                self.closed_ports.insert(self.procs[pid].address);
             }
         }
     }

@@ -27,6 +27,19 @@ pub(crate) struct LinkSettings {
     pub(crate) reorder: f64,
 }
 
+/// A reason why port probes on one path do not show the truth.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PortFault {
+    /// Every probe is refused: by a forger, a firewall, a NAT, or a host that answers for another.
+    Refusing,
+    /// Every probe is answered, as by another QUIC server that took the port.
+    Answering,
+    /// No refusal arrives: ICMP is filtered, or a silent program took the port.
+    Filtered,
+    /// The host refuses one probe a second, the next at this world time.
+    RateLimited { next: u64 },
+}
+
 /// Zones, to which nodes are assigned round-robin, and the traffic between them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Zones {

@@ -168,7 +168,7 @@ impl World {
     fn strike_down(&mut self, trouble: Trouble, a: NodeId) {
         match trouble {
             Trouble::Crashes => {
-                self.crash(&a);
+                self.kill_or_crash(&a);
                 if self.rng.u32(..10) > 0 {
                     self.soon(100..60_000, Planned::Restart(a));
                 }

@@ -2,7 +2,7 @@
 //! from one sim seed, so every failure can be replayed.
 //!
 //! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar` and `trace`.
-//! - Behaviour: `host` runs the cores, `admission` and `network` connect them, `view` is the interface for tests.
+//! - Behaviour: `host` runs the cores, `admission`, `network` and `ports` connect them, `view` serves tests.
 //! - Faults: `faults`, scheduled by `mix`; `byzantine`. Invariants: `check`, `arrivals`.
 //! - Scenarios: `storm`, `rollout`, `fleet`. `lab` is the `simulate` command, with long runs and experiments.
 
@@ -23,6 +23,7 @@ mod liar;
 mod link;
 mod mix;
 mod network;
+mod ports;
 mod process;
 mod queue;
 mod rollout;
@@ -49,7 +50,7 @@ use self::{
     clock::micros,
     fault_kinds::{FaultKind, Lie},
     liar::Liar,
-    link::{Dial, LaneKey, LinkSettings, SimConn, StreamLane, Zones},
+    link::{Dial, LaneKey, LinkSettings, PortFault, SimConn, StreamLane, Zones},
     process::{Pid, Process},
     queue::{Step, StepQueue},
     trace::{Trace, TraceLine},
@@ -90,6 +91,10 @@ pub(crate) struct World {
     dials: Vec<Dial>,
     lanes: BTreeMap<LaneKey, StreamLane>,
     cuts: BTreeSet<(SocketAddr, SocketAddr)>,
+    /// Addresses whose host is up although the process has ended.
+    closed_ports: BTreeSet<SocketAddr>,
+    /// Faults of port probes, by prober and target.
+    port_faults: BTreeMap<(SocketAddr, SocketAddr), PortFault>,
     /// The chance that a host loses a packet, in or out, besides what the network loses.
     lossy: BTreeMap<SocketAddr, f64>,
     /// Functions that rewrite the outgoing packets of a node.
@@ -146,6 +151,8 @@ impl World {
             dials: Vec::new(),
             lanes: BTreeMap::new(),
             cuts: BTreeSet::new(),
+            closed_ports: BTreeSet::new(),
+            port_faults: BTreeMap::new(),
             lossy: BTreeMap::new(),
             alters: BTreeMap::new(),
             liar: None,

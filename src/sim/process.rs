@@ -50,6 +50,11 @@ pub(crate) enum CoreInput {
         peer: NodeId,
         refused: Option<CloseCode>,
     },
+    Port {
+        of: NodeId,
+        probe: u64,
+        is_open: bool,
+    },
     Seed {
         number: u64,
         answer: Answer,

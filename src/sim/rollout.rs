@@ -118,7 +118,7 @@ impl Rollout<'_> {
                 self.world.leave(name);
                 self.world.run_until(Duration::from_secs(5), |world| !world.is_up(name));
             } else {
-                self.world.crash(name);
+                self.world.kill_or_crash(name);
             }
             let gap = self.world.rng.u64(..300);
             self.write_for(Duration::from_millis(gap));

@@ -21,8 +21,12 @@ use bytes::Bytes;
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Now, Protocol, Time, inbox::Part, membership::members, records::signatures::RecordPath,
-        store::SendLane, timers::Timer,
+        Now, Protocol, Time,
+        inbox::Part,
+        membership::{closed_port::PortCue, members},
+        records::signatures::RecordPath,
+        store::SendLane,
+        timers::Timer,
     },
     wire::{
         codec::{self, Malformed, Packet},
@@ -488,6 +492,7 @@ impl Protocol {
         }
         let silent = handoff.to.clone();
         self.counters.handoffs_lost += 1;
+        self.check_port(&silent, PortCue::MissedHandoff, now);
         // Free the bulk window, so that a silent relay does not hold up the others.
         self.spreader.bulk.retain(|batch| !std::ptr::eq(batch.as_ptr(), Arc::as_ptr(&handoff.batch)));
         handoff.tried.push(silent.clone());

@@ -51,6 +51,8 @@ impl Protocol {
                     self.check_soon(&accusation.node_id, now);
                 }
             }
+        } else if accusation.dead {
+            self.timers.clear(&Timer::ReportDeath(accusation.node_id.clone()));
         }
     }
 
@@ -65,7 +67,7 @@ impl Protocol {
     }
 
     /// Suspects a live member, or counts one more accuser.
-    fn suspect(&mut self, accusation: &Accusation, cause: &str, now: Now) {
+    pub(super) fn suspect(&mut self, accusation: &Accusation, cause: &str, now: Now) {
         let id = &accusation.node_id;
         let members = self.members.live();
         let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
@@ -166,6 +168,7 @@ impl Protocol {
     /// Notes a message directly from a member, which proves it alive whatever peers report.
     pub(in crate::proto) fn hear(&mut self, id: &NodeId, now: Now) {
         self.swim.isolation.note_heard(now.time);
+        self.disprove_refusal(id);
         let (mut was, mut standing) = (NodeStatus::Alive, RowStatus::Alive);
         self.members.note(id, |member| {
             member.heard = Some(now.time);
@@ -219,20 +222,7 @@ impl Protocol {
             now.time.since(suspicion.since).as_secs_f64(),
             accusers.join(", ")
         );
-        self.clear_suspicion(id);
-        self.forget_probes_of(id);
-        self.counters.deaths += 1;
-        self.note_death(now);
-        let is_doubtful = self.is_isolated();
-        self.with_visibility(id, |core| {
-            core.members.update(id, now.time, |member| {
-                member.set_status(NodeStatus::Dead, &cause, now.time);
-                member.doubted = is_doubtful;
-            });
-        });
-        self.event(EventKind::NodeDead, id, &cause, now);
-        self.outputs.push_back(Output::NodeFailed(id.clone()));
-        self.await_return(id, now);
+        self.set_dead(id, &cause, now);
         if let Some(accusation) = self.accusation(id, true) {
             if !suspicion.reported_dead {
                 // Only the first to declare a death spreads it, or every member would.
@@ -242,11 +232,29 @@ impl Protocol {
         }
     }
 
+    pub(super) fn set_dead(&mut self, id: &NodeId, cause: &str, now: Now) {
+        self.clear_suspicion(id);
+        self.forget_probes_of(id);
+        self.counters.deaths += 1;
+        self.note_death(id, now);
+        let is_doubtful = self.is_isolated();
+        self.with_visibility(id, |core| {
+            core.members.update(id, now.time, |member| {
+                member.set_status(NodeStatus::Dead, cause, now.time);
+                member.doubted = is_doubtful;
+            });
+        });
+        self.event(EventKind::NodeDead, id, cause, now);
+        self.outputs.push_back(Output::NodeFailed(id.clone()));
+        self.await_return(id, now);
+    }
+
     /// Follows up on a member becoming alive: syncs with it if it was dead or had left.
     pub(super) fn after_revival(&mut self, id: &NodeId, was: NodeStatus, now: Now) {
         self.end_isolation(now);
         if matches!(was, NodeStatus::Dead | NodeStatus::Left) {
             self.members.note_return(id);
+            self.swim.isolation.forget_death(id);
             if self.members.is_linked(id) {
                 self.begin_exchange(id, now);
             }

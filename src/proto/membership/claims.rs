@@ -370,6 +370,11 @@ impl Protocol {
             });
         });
         self.clear_suspicion(&id);
+        if restarted || moved {
+            self.retest_port(&id, now);
+        } else {
+            self.end_port_check(&id);
+        }
         if restarted || left {
             self.forget_probes_of(&id);
         }

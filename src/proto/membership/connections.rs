@@ -189,6 +189,7 @@ impl Protocol {
         self.swim.dials.entrance.get_or_insert_with(|| peer.clone());
         self.expect_handoffs_from(peer, now);
         self.hear(peer, now);
+        self.plan_port_test(peer, now);
         self.raise_epoch_for_peer(introduction.your_epoch, now);
         if was_forgotten {
             // The other members forgot it too, and readmit it only with a higher incarnation.

@@ -76,6 +76,7 @@ impl Protocol {
             self.timers.clear(&Timer::Dial(id.clone()));
             self.timers.clear(&Timer::Call(id.clone()));
             self.forget_probes_of(id);
+            self.swim.isolation.forget_death(id);
             self.swim.piggyback.forget(id);
             self.swim.dials.forget(&member);
             self.end_dial(id, now);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::{members::Member, suspicion};
 use crate::{
-    ClusterView, EventData, EventKind, NodeStatus,
+    ClusterView, EventData, EventKind, NodeId, NodeStatus,
     proto::{Now, Protocol, Time},
 };
 
@@ -15,7 +15,7 @@ const DEATHS_MAX: usize = 65_536;
 pub(super) struct Isolation {
     /// When a message last arrived from any member.
     heard: Time,
-    deaths: VecDeque<Time>,
+    deaths: VecDeque<(Time, NodeId)>,
     cut_off: Option<CutOff>,
     /// The member count in an `IsolationSuspected` event that no `IsolationEnded` has followed yet.
     reported: Option<usize>,
@@ -41,6 +41,11 @@ impl Isolation {
         self.heard = at;
     }
 
+    /// Stops counting a member's death, or a few quick restarts would look like the loss of a majority.
+    pub(super) fn forget_death(&mut self, id: &NodeId) {
+        self.deaths.retain(|(_, dead)| dead != id);
+    }
+
     /// Since when this node has been cut off, in milliseconds since 1970.
     pub(super) fn since_ms(&self) -> Option<u64> {
         self.cut_off.map(|cut_off| cut_off.wall_ms)
@@ -54,18 +59,19 @@ impl Protocol {
 
     /// Fails static: if over half of the members die within the maximum suspicion timeout, this node is more likely cut
     /// off. Call before the table shows the death, so that no register flaps.
-    pub(super) fn note_death(&mut self, now: Now) {
+    pub(super) fn note_death(&mut self, id: &NodeId, now: Now) {
         let window = suspicion::longest(&self.config, self.members.live());
         let Isolation { deaths, cut_off, .. } = &mut self.swim.isolation;
-        deaths.push_back(now.time);
-        while deaths.front().is_some_and(|death| now.time.since(*death) > window) || deaths.len() > DEATHS_MAX
+        deaths.push_back((now.time, id.clone()));
+        while deaths.front().is_some_and(|(death, _)| now.time.since(*death) > window)
+            || deaths.len() > DEATHS_MAX
         {
             deaths.pop_front();
         }
         let alive = self.members.live().saturating_sub(1);
         let before = alive + deaths.len();
         if cut_off.is_none() && deaths.len() * 2 > before {
-            let first = deaths.front().copied().unwrap_or(now.time);
+            let first = deaths.front().map_or(now.time, |(death, _)| *death);
             self.set_isolated(Some(CutOff { before, wall_ms: now.wall_ms }), first);
             self.report_isolation(alive, before, now);
         }

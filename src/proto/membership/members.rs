@@ -47,6 +47,7 @@ pub(crate) struct Member {
     pub(crate) place: u64,
     /// Invariant: `Some` exactly while the status is `Suspect`.
     pub(crate) suspicion: Option<Suspicion>,
+    pub(crate) port: PortTrust,
     /// Dials that failed in a row.
     pub(crate) failed_dials: u32,
     /// The last dial was refused for a lasting reason, so the member is not called.
@@ -75,20 +76,32 @@ pub(crate) struct Member {
     pub(crate) early_sync: (Time, Duration),
 }
 
+/// The result of probing a member's port while it ran.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PortTrust {
+    Untested,
+    Answers,
+    /// The port may appear closed although the member is alive.
+    Misleads,
+}
+
 /// A path's round trip, smoothed (RFC 6298).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rtt {
     pub(crate) smooth: Duration,
     pub(crate) var: Duration,
+    pub(crate) least: Duration,
 }
 
 impl Rtt {
     pub(crate) fn sampled(before: Option<Self>, sample: Duration) -> Self {
         match before {
-            None => Self { smooth: sample, var: sample / 2 },
-            Some(Self { smooth, var }) => {
-                Self { var: (var * 3 + smooth.abs_diff(sample)) / 4, smooth: (smooth * 7 + sample) / 8 }
-            }
+            None => Self { smooth: sample, var: sample / 2, least: sample },
+            Some(Self { smooth, var, least }) => Self {
+                var: (var * 3 + smooth.abs_diff(sample)) / 4,
+                smooth: (smooth * 7 + sample) / 8,
+                least: least.min(sample),
+            },
         }
     }
 }
@@ -112,6 +125,7 @@ impl Member {
             signed_types: Signed::None,
             place,
             suspicion: None,
+            port: PortTrust::Untested,
             failed_dials: 0,
             refuses: false,
             suspected_since: None,

@@ -4,6 +4,7 @@
 //!   `forgetting` removes from it.
 //! - Detection, in order: `schedule`, `probe`, `probe/indirect_ping`, `suspicion`, `last_check`. `awareness` stretches
 //!   their timeouts; `zones` and `isolation` distinguish partitions from deaths.
+//! - The short cut for killed processes: `closed_port`, where `port_trust` allows it.
 //! - This node: `own_claim`, `refutation`, `epoch`, `leave`.
 //! - Passing updates on: `piggyback`, `announcements`.
 //! - Reaching peers: `seeds`, `connections`, `rejoin`, `peer_selection`.
@@ -12,6 +13,7 @@ mod accusations;
 mod announcements;
 mod awareness;
 pub(super) mod claims;
+pub(super) mod closed_port;
 pub(super) mod connections;
 mod epoch;
 mod forgetting;
@@ -22,6 +24,7 @@ pub(super) mod members;
 mod own_claim;
 mod peer_selection;
 mod piggyback;
+mod port_trust;
 mod probe;
 mod rate_limit;
 mod refutation;
@@ -39,6 +42,8 @@ pub(super) struct Swim {
     prober: probe::Prober,
     awareness: awareness::Awareness,
     checks: last_check::LastChecks,
+    ports: closed_port::PortChecks,
+    port_tests: port_trust::PortTests,
     isolation: isolation::Isolation,
     lost: zones::LostZones,
     claim_requests: claims::ClaimRequests,
@@ -60,6 +65,8 @@ impl Swim {
             prober: probe::Prober::new(schedule_key),
             awareness: awareness::Awareness::new(config.has(Rule::LhaProbe)),
             checks: last_check::LastChecks::default(),
+            ports: closed_port::PortChecks::new(),
+            port_tests: port_trust::PortTests::default(),
             isolation: isolation::Isolation::new(now),
             lost: zones::LostZones::default(),
             claim_requests: claims::ClaimRequests::default(),

@@ -126,7 +126,16 @@ impl Protocol {
         }
     }
 
-    fn begin_probe(&mut self, target: &NodeId, now: Now) {
+    /// Pings a member directly and indirectly at once, giving helpers up to `limit`. Returns the probe's number and end.
+    pub(super) fn probe_on_all_paths(&mut self, target: &NodeId, limit: Duration, now: Now) -> (u64, Time) {
+        let seq = self.begin_probe(target, now);
+        self.ask_sign_of_life(target, now); // one lost packet must not decide
+        self.timers.clear(&Timer::ProbeDirect(seq));
+        self.ask_helpers(seq, limit, now);
+        (seq, self.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(now.time))
+    }
+
+    fn begin_probe(&mut self, target: &NodeId, now: Now) -> u64 {
         self.counters.probes += 1;
         let linked = self.members.is_linked(target);
         let factor = self.swim.awareness.factor();
@@ -143,6 +152,7 @@ impl Protocol {
             .insert(seq, Probe { target: target.clone(), since: now.time, helpers: BTreeMap::new() });
         self.timers.set(Timer::ProbeDirect(seq), now.time + direct);
         self.timers.set(Timer::ProbeEnd(seq), now.time + end);
+        seq
     }
 
     /// `srtt + 4·rttvar` of this path, within 25 ms and the ping time-out, stretched by local health.
@@ -162,6 +172,12 @@ impl Protocol {
     /// Ends a probe that got no ack, directly or indirectly.
     pub(in crate::proto) fn end_probe(&mut self, seq: u64, now: Now) {
         let Some(probe) = self.take_probe(seq) else { return };
+        if self.swim.ports.awaits_pings(&probe.target, seq) {
+            // All members run this probe at once, so an accusation from each would flood the cluster.
+            self.counters.probes_failed += 1;
+            self.report_probe(seq, &probe, ProbeOutcome::Failed, now);
+            return self.on_port_pings_failed(&probe.target, &probe.helpers, now);
+        }
         let heard = self.members.get(&probe.target).and_then(|member| member.heard);
         if heard.is_none_or(|heard| heard <= probe.since) {
             self.redial(&probe.target); // if it was heard, only the ack was lost
@@ -196,6 +212,10 @@ impl Protocol {
         self.members.note(&probe.target, |member| member.probed = Some((outcome, now.wall_ms)));
         let (peer, took) = (probe.target.clone(), now.time.since(probe.since));
         self.outputs.push_back(Output::Probed { peer, probe: seq, took, outcome });
+    }
+
+    pub(super) fn cancel_probe(&mut self, seq: u64) {
+        self.take_probe(seq);
     }
 
     fn take_probe(&mut self, seq: u64) -> Option<Probe> {

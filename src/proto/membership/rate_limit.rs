@@ -20,12 +20,16 @@ pub(super) struct RateLimit {
 }
 
 impl RateLimit {
+    pub(super) fn new(budget: (u32, u32)) -> Self {
+        Self { budget, left: BTreeMap::new() }
+    }
+
     pub(super) fn for_reports() -> Self {
-        Self { budget: limits::HEARSAY, left: BTreeMap::new() }
+        Self::new(limits::HEARSAY)
     }
 
     pub(super) fn for_suspicions() -> Self {
-        Self { budget: SUSPECTS, left: BTreeMap::new() }
+        Self::new(SUSPECTS)
     }
 
     fn burst(&self) -> u64 {

@@ -102,7 +102,7 @@ fn run(args: &Args) -> Result<(), Failure> {
         before: format!(
             "Clusters of several sizes with default settings (ping interval 1 s, ping time-out 500 ms, \
              suspicion-mult 3), hop 0.2 to 0.3 ms, {loss} % of datagrams lost. In each run, one node of a settled \
-             cluster crashes at a random moment. The times are until the first node suspects it, the first declares \
+             cluster loses power at a random moment. The times are until the first node suspects it, the first declares \
              it dead, and all do."
         ),
         table,

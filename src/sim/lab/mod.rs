@@ -10,6 +10,7 @@ mod crew;
 mod detection;
 mod dissemination;
 mod fleet;
+mod kills;
 mod lifeguard;
 mod load;
 mod long_run;
@@ -43,6 +44,7 @@ const COMMANDS: &[Command] = &[
     restarts::COMMAND,
     fleet::COMMAND,
     detection::COMMAND,
+    kills::COMMAND,
     lifeguard::COMMAND,
     corroboration::COMMAND,
     dissemination::COMMAND,

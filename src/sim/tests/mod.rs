@@ -3,6 +3,7 @@
 mod ages;
 mod byzantine;
 mod checkers;
+mod closed_ports;
 mod dials;
 mod foreign;
 mod hardship;

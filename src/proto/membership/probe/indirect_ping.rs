@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{PingPurpose, Pinged};
 use crate::{
     NodeId, ProbeOutcome,
-    proto::{Now, Protocol, Rule, timers::Timer},
+    proto::{Now, Protocol, Rule, membership::closed_port::PortCue, timers::Timer},
     wire::message::{Nack, PingReq, Reached, kind},
 };
 
@@ -15,14 +15,19 @@ const HELPS_MAX: usize = 1_024;
 impl Protocol {
     /// Asks helpers to ping a target that missed the direct ping.
     pub(in crate::proto) fn probe_indirectly(&mut self, seq: u64, now: Now) {
+        self.ask_helpers(seq, Duration::MAX, now);
+    }
+
+    pub(super) fn ask_helpers(&mut self, seq: u64, limit: Duration, now: Now) {
         let Some(target) = self.swim.prober.probes.get(&seq).map(|probe| probe.target.clone()) else {
             return;
         };
+        self.check_port(&target, PortCue::MissedPing, now);
         let helpers = self.some_alive_near(&target, self.config.ping_req_count);
         if helpers.is_empty() {
             return; // no helpers: the direct ping gets the whole timeout
         }
-        let wait = self.indirect_timeout(&helpers, &target);
+        let wait = self.indirect_timeout(&helpers, &target).min(limit);
         self.timers.set_by(Timer::ProbeEnd(seq), now.time + wait);
         for helper in &helpers {
             self.counters.indirect_probes += 1;
@@ -68,6 +73,7 @@ impl Protocol {
         }
         if let Some(probe) = self.take_probe(reached.seq) {
             self.counters.probes_saved += 1;
+            self.disprove_refusal(&probe.target);
             self.report_probe(reached.seq, &probe, ProbeOutcome::Reached, now);
             self.swim.awareness.improve();
             self.plan_dial(&probe.target, now);

@@ -1,0 +1,50 @@
+//! Asks whether a process listens on a member's port. Only a connected socket receives ICMP errors, so each probe has
+//! its own, whose random port a forger off the path would have to guess.
+
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{net::UdpSocket, time::timeout};
+
+use crate::{
+    NodeId,
+    net::{Transport, reach},
+};
+
+/// The most probes in flight. Further ones are dropped, which the core takes for silence.
+pub(super) const IN_FLIGHT_MAX: usize = 16;
+const ANSWER: Duration = Duration::from_millis(500);
+
+impl Transport {
+    /// Probes a port in the background. Ends in `port_probed` if there is an answer.
+    pub(crate) fn probe_port(&self, peer: NodeId, address: SocketAddr, probe: u64) {
+        if self.shared.socket.is_none() {
+            return; // the addresses of a network in memory are not real
+        }
+        let Ok(permit) = Arc::clone(&self.shared.port_probes).try_acquire_owned() else { return };
+        let shared = Arc::clone(&self.shared);
+        self.shared.spawn(async move {
+            let answer = timeout(ANSWER, is_open(shared.local.ip(), address)).await;
+            drop(permit);
+            if let Ok(Some(is_open)) = answer {
+                shared.host.port_probed(&peer, probe, is_open);
+            }
+        });
+    }
+}
+
+/// Whether a program or the host's refusal answers; `None` for any other error, such as a missing route.
+async fn is_open(bound: IpAddr, address: SocketAddr) -> Option<bool> {
+    let socket = UdpSocket::from_std(reach::send(bound, address).ok()?).ok()?;
+    match socket.recv(&mut [0; 128]).await {
+        Ok(_) => Some(true),
+        // Windows reports a closed port as a reset.
+        Err(error) => {
+            matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset).then_some(false)
+        }
+    }
+}
