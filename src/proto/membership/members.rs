@@ -271,6 +271,7 @@ pub(crate) struct Members {
     hash: u64,
     live: usize,
     forgotten: BTreeMap<NodeId, Forgotten>,
+    last_departure: Option<Time>,
     /// Certificate chains by their hash.
     chains: Arc<BTreeMap<u64, Bytes>>,
     /// A member was removed since the last sweep, so its chain may be unused.
@@ -291,6 +292,7 @@ impl Members {
             hash: 0,
             live: 0,
             forgotten: BTreeMap::new(),
+            last_departure: None,
             chains: Arc::default(),
             has_shrunk: false,
             ring: None,
@@ -396,8 +398,14 @@ impl Members {
         self.has_shrunk = true;
         self.discount(id, &member);
         self.changed = now;
+        self.last_departure = self.last_departure.max(Some(member.since));
         self.touch();
         Some(member)
+    }
+
+    /// The latest time at which a member died or left that has since been removed.
+    pub(crate) fn last_departure(&self) -> Option<Time> {
+        self.last_departure
     }
 
     fn discount(&mut self, id: &NodeId, member: &Member) {

@@ -14,7 +14,7 @@ use crate::{
     proto::{
         Now, Output, Protocol, Time,
         membership::members::{Member, rank},
-        store::{BlockSums, Cursor, EntryKey, Holdings, Store, Vector, ranges::Ranges},
+        store::{BlockSums, Cursor, EntryKey, Holdings, Store, Vector, ranges::Ranges, undate_tombstones},
         timers::Timer,
     },
     wire::{
@@ -41,6 +41,8 @@ pub(super) struct TypeDelta {
     /// The last dot sent per source epoch.
     sent: BTreeMap<(NodeId, u64), u64>,
     bygone: Slices,
+    /// No record was left out for want of a signature.
+    is_whole: bool,
     /// For a full comparison: the peer's stored dots and the next slot to compare.
     pub(super) held: Option<(Holdings, u32)>,
 }
@@ -133,6 +135,7 @@ impl Protocol {
     }
 
     pub(super) fn send_open(&mut self, stream: StreamId, now: Now) {
+        self.retire_if_due(now);
         let types = self.store.types();
         let open = ExchangeOpen {
             clock: self.store.clock(),
@@ -149,7 +152,9 @@ impl Protocol {
         if !self.bootstrap.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
+        self.add_absence(&mut packet);
         self.add_lists(&mut packet);
+        self.add_collected(&mut packet);
         self.frame(stream, packet);
         self.progress(stream, now);
     }
@@ -331,10 +336,10 @@ impl Protocol {
                     });
                 }
             }
-            let is_gone = |id| self.members.get(id).is_some_and(Member::is_gone_unsigned);
+            let is_gone = |id| self.members.get(id).is_some_and(|member| !member.is_live());
             let is_unasked = exchange.asked.is_none();
             if is_unasked && plan.claims.iter().any(is_gone) {
-                // Rows must precede claims, or the peer would take dead members for alive.
+                // Rows must precede claims, or the peer would take dead members for alive and old leaves for new.
                 self.send_rows(stream);
             }
             self.consider_rows(&peer, &rows, now);
@@ -355,6 +360,7 @@ impl Protocol {
                     first,
                     sent: BTreeMap::new(),
                     bygone: Slices::None,
+                    is_whole: true,
                     held,
                 });
             }
@@ -394,6 +400,7 @@ impl Protocol {
 
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
     fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>, now: Now) {
+        self.adopt_ages(rows.values(), now);
         let (first, mut looks) = (self.rng.usize(..=rows.len()), 0);
         for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
             let Some(member) = self.members.get(id) else { continue };
@@ -436,11 +443,7 @@ impl Protocol {
             }
             let Some(mut plan) = exchange.plan.take() else { break };
             let peer = exchange.peer.clone();
-            let Some(frames) = self.next_frames(&peer, &mut plan, now) else {
-                // Otherwise the coverage would include records that could not be signed and sent.
-                self.reset_exchange(stream);
-                return;
-            };
+            let frames = self.next_frames(&peer, &mut plan, now);
             let done = frames.is_empty();
             for packet in frames {
                 self.frame(stream, packet);
@@ -470,8 +473,8 @@ impl Protocol {
         }
     }
 
-    /// The frames of the plan's next slice, empty at its end; `None` if the key fails to sign.
-    fn next_frames(&mut self, peer: &NodeId, plan: &mut Plan, now: Now) -> Option<Vec<Packet>> {
+    /// The frames of the plan's next slice, empty at its end.
+    fn next_frames(&mut self, peer: &NodeId, plan: &mut Plan, now: Now) -> Vec<Packet> {
         let mut packet = Packet::new();
         for forget in plan.forgets.drain(..) {
             packet.push(kind::FORGET, &forget);
@@ -484,48 +487,53 @@ impl Protocol {
             }
         }
         if !packet.is_empty() {
-            return Some(vec![packet]);
+            return vec![packet];
         }
-        let Some(mut part) = plan.types.pop_front() else { return Some(Vec::new()) };
-        let more = self.add_delta(&mut part, &mut plan.chains, &mut packet, now)?;
+        let Some(mut part) = plan.types.pop_front() else { return Vec::new() };
+        let more = self.add_delta(peer, &mut part, &mut plan.chains, &mut packet, now);
+        if !more && !part.is_whole {
+            return vec![packet]; // the coverage would include the records that were left out
+        }
         if more
             || self.add_bygone(&mut part, &mut packet)
             || self.add_divergent(peer, &mut part, &mut packet, now)
         {
             // The next slice starts from the peer's updated vector, so it includes writes made meanwhile.
             plan.types.push_front(part);
-            return Some(vec![packet]);
+            return vec![packet];
         }
         // The coverage goes with the last slice, so that nothing changes in between.
-        Some(self.add_covers(&part, packet))
+        self.add_covers(&part, packet)
     }
 
-    /// Adds the next slice of the delta and returns whether more remains; `None` if the key fails to sign.
+    /// Adds the next slice of the delta and returns whether more remains.
     fn add_delta(
         &mut self,
+        peer: &NodeId,
         part: &mut TypeDelta,
         sent: &mut BTreeSet<(NodeId, u64)>,
         packet: &mut Packet,
         now: Now,
-    ) -> Option<bool> {
+    ) -> bool {
         if !self.config.signed.covers(part.of.as_str()) {
             let (batches, more) = self.store.delta_in_place(&part.of, &part.theirs, FRAME_LEN, now);
             for batch in &batches {
                 part.note_sent(&self.store, batch);
                 packet.push_long(kind::RECORDS, batch, FRAME_LEN);
             }
-            return Some(more);
+            return more;
         }
         let (mut batches, more) = self.store.delta(&part.of, &part.theirs, SIGNED_FRAME_LEN, now);
-        if !batches.iter_mut().all(|batch| self.sign_batch(batch, now)) {
-            return None;
+        if self.version_with(peer) < 2 {
+            batches.iter_mut().for_each(undate_tombstones);
         }
-        for batch in &batches {
-            self.add_chains(batch, sent, packet);
+        for batch in &mut batches {
             part.note_sent(&self.store, batch);
+            part.is_whole &= self.sign_batch(batch, now);
+            self.add_chains(batch, sent, packet);
             packet.push(kind::RECORDS, batch);
         }
-        Some(more)
+        more
     }
 
     /// Adds the next bygone dots if the peer may have missed a collected tombstone. Returns whether it did.
@@ -553,6 +561,7 @@ impl Protocol {
         let lists = entries((part.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
         let packets = std::iter::once(last_slice).chain(std::iter::repeat_with(Packet::new));
         let fill = |(vectors, mut packet): (Vec<Dots>, Packet)| {
+            self.add_spent(&part.of, &vectors, &mut packet);
             let floors = vectors.iter().map(|dots| self.store.floor(&part.of, &dots.source, dots.epoch));
             packet.push(kind::COVERS, &Covers { floors: floors.collect(), vectors });
             packet
@@ -580,15 +589,21 @@ impl Protocol {
             received: exchange.brought,
         });
         self.compare_soon(&exchange.peer, now);
-        if !self.bootstrap.is_synced() {
-            self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
-            self.check_synced(now);
+        let is_progress =
+            !self.is_synced() && self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
+        self.check_synced(now);
+        if exchange.is_covered {
+            self.retire_epochs(now); // or slower peers and this node would return entries to each other for ever
+        }
+        if !exchange.unsynced {
+            self.adopt_records(now);
         }
         if !self.bootstrap.is_synced() {
             // Try new peers at once, and the others later, when they may be synced.
             let is_new =
                 |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);
-            let wait = if self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
+            let wait =
+                if is_progress && self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
             self.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }

@@ -128,7 +128,7 @@ impl Store {
     }
 
     /// Assigns a dot to a local record, stores it and queues it.
-    fn write(
+    pub(super) fn write(
         &mut self,
         state_type: &StateType,
         key: &str,
@@ -136,12 +136,12 @@ impl Store {
         urgent: bool,
         effects: &mut Vec<Effect>,
     ) {
+        let hash = self.table(state_type).key_hash(key, &record.source);
         let seq = self.next_seq(state_type);
         (record.epoch, record.head.seq) = (self.config.epoch, seq);
         let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_room(state_type);
         self.table(state_type).learn(&record.source, record.epoch, |known| known.add(seq, seq, usize::MAX));
         let interest = self.listeners.interest_in(state_type);
-        let hash = self.table(state_type).key_hash(key, &record.source);
         if let Some(taken) = self.place(state_type, hash, &record.under(key), interest, effects) {
             self.outbox.push(state_type, (taken.place, taken.is_new), seq, size, urgent);
         }
@@ -152,16 +152,22 @@ impl Store {
         if self.config.signed.covers(state_type.as_str()) { PROOF_ROOM } else { 0 }
     }
 
+    /// Whether this process wrote all these dots of its current or a later epoch.
+    pub(crate) fn has_written(&self, state_type: &StateType, epoch: u64, dots: &Ranges) -> bool {
+        dots.max() <= self.seqs.get(state_type).copied().filter(|_| epoch == self.config.epoch)
+    }
+
     fn next_seq(&mut self, state_type: &StateType) -> u64 {
         let seq = self.seqs.entry(state_type.clone()).or_insert(0);
         *seq += 1;
         *seq
     }
 
-    /// Switches to a later epoch, and rewrites the current epoch's records under unused dots.
+    /// Switches to another epoch, and rewrites the current epoch's records under unused dots.
     pub(crate) fn new_epoch(&mut self, epoch: u64, now: Now) {
         let me = self.config.me.clone();
         let old = std::mem::replace(&mut self.config.epoch, epoch);
+        self.config.begun_ms = self.config.begun_ms.min(now.wall_ms);
         self.seqs.clear();
         self.outbox.clear();
         let types: Vec<_> = self.tables.keys().cloned().collect();
@@ -171,6 +177,13 @@ impl Store {
                 .at(&me, old, 0, u64::MAX)
                 .map(|held| (held.key().to_owned(), held.to_record()))
                 .collect();
+            // A later epoch would win over the rewritten records, and peers refuse its dots.
+            let mut page = (epoch < old).then_some(0);
+            while let Some(first) = page {
+                page = self
+                    .table(&state_type)
+                    .drop_page(first, super::PAGE, |source, of| (source, of) != (&me, old));
+            }
             for (key, mut record) in own {
                 if let Fate::Ended(kept) = &mut record.head.fate {
                     // Keep the tombstone long enough to spread under its new dot.
@@ -239,15 +252,30 @@ impl Store {
                 break;
             }
         }
-        batch.map(|batch| (batch, urgent))
+        batch.map(|batch| (self.for_any_version(batch), urgent))
     }
+
+    /// Makes a batch fit for receivers of every wire version.
+    pub(super) fn for_any_version(&self, mut batch: RecordBatch) -> RecordBatch {
+        if self.config.signed.covers(&batch.state_type.name) {
+            undate_tombstones(&mut batch);
+        }
+        batch
+    }
+}
+
+/// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type takes it for forgery.
+pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
+    batch.records.iter_mut().filter(|record| record.deleted).for_each(|record| record.ttl_ms = None);
 }
 
 /// A record's wire form, borrowed.
 pub(super) fn in_place(held: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
     let ttl_ms = match held.fate() {
-        Fate::Ends(at) => Some(u64::try_from(at.since(now.time).as_millis()).unwrap_or(u64::MAX)),
-        Fate::Stays | Fate::Ended(_) => None,
+        Fate::Ends(at) | Fate::Ended(at) => {
+            Some(u64::try_from(at.since(now.time).as_millis()).unwrap_or(u64::MAX))
+        }
+        Fate::Stays => None,
     };
     WireRecord {
         seq: held.seq(),

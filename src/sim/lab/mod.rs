@@ -9,6 +9,7 @@ mod corroboration;
 mod crew;
 mod detection;
 mod dissemination;
+mod epochs;
 mod fleet;
 mod kills;
 mod lifeguard;
@@ -22,6 +23,7 @@ mod restarts;
 mod scale;
 mod table;
 mod ticks;
+mod years;
 mod zones;
 
 use std::{fmt::Write as _, process::ExitCode};
@@ -43,6 +45,8 @@ const COMMANDS: &[Command] = &[
     byzantine::COMMAND,
     restarts::COMMAND,
     fleet::COMMAND,
+    years::COMMAND,
+    epochs::COMMAND,
     detection::COMMAND,
     kills::COMMAND,
     lifeguard::COMMAND,
