@@ -17,7 +17,7 @@ use crate::shown;
 pub(super) type FaultAndRemedy = (String, &'static str);
 
 /// Every key, and the field it sets. The only list of keys; the environment's names are made from it.
-const KEYS: [(&str, ConfigField); 39] = [
+const KEYS: [(&str, ConfigField); 40] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),
     ("bind-address", ConfigField::Address(|config| &mut config.bind_address)),
@@ -39,6 +39,7 @@ const KEYS: [(&str, ConfigField); 39] = [
     ("ping-req-count", ConfigField::Size(|config| &mut config.ping_req_count)),
     ("suspicion-mult", ConfigField::Count(|config| &mut config.suspicion_mult)),
     ("fast-detection", ConfigField::Flag(|config| &mut config.fast_detection)),
+    ("port-probes", ConfigField::Flag(|config| &mut config.port_probes)),
     ("sync-health", ConfigField::Flag(|config| &mut config.sync_health)),
     ("sync-circuit-breaker", ConfigField::Flag(|config| &mut config.sync_circuit_breaker)),
     ("sync-drain", ConfigField::Flag(|config| &mut config.sync_drain)),

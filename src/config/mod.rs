@@ -195,12 +195,18 @@ pub struct Config {
     /// Higher values declare fewer paused nodes dead, and report real failures later.
     pub suspicion_mult: u32,
 
-    /// Whether to find crashes in about a second instead of about seven. Default: `false`.
+    /// Whether to find silent members in about a second instead of about seven. Default: `false`.
     ///
     /// Sets `ping-interval-ms` to 200, `ping-timeout-ms` to 100 and `suspicion-mult` to 1, so leave those unset. It
     /// costs five times the probes. Use it on all nodes or none, and only with round trips well below 100 ms;
     /// docs/experiments/corroboration.md shows its behaviour under packet loss and with paused nodes.
     pub fast_detection: bool,
+
+    /// Whether to probe the port of a silent member, which reveals a killed process within a second. Default: `true`.
+    ///
+    /// A probe is one UDP packet from an ephemeral port, and is also sent once to each new peer. Turn this off if a
+    /// firewall reports such packets; a killed process then takes as long to detect as a host without power.
+    pub port_probes: bool,
 
     /// Whether this node publishes and stores backend health. Default: `true`. If this or one of the next three is off,
     /// records of that type cost this node nothing, and other nodes are unaffected.
@@ -486,6 +492,7 @@ impl Default for Config {
             ping_req_count: 3,
             suspicion_mult: 3,
             fast_detection: false,
+            port_probes: true,
             sync_health: true,
             sync_circuit_breaker: true,
             sync_drain: true,
@@ -536,7 +543,7 @@ mod tests {
         "profile": "lan", "seeds-file": null, "state-dir": null, "persist-state": false,
         "gossip-interval-ms": 200, "gossip-fanout": 2, "push-pull-interval-ms": 10000, "max-batch-size": 100,
         "zone": null, "ping-interval-ms": 1000, "ping-timeout-ms": 500, "ping-req-count": 3,
-        "suspicion-mult": 3, "fast-detection": false,
+        "suspicion-mult": 3, "fast-detection": false, "port-probes": true,
         "sync-health": true, "sync-circuit-breaker": true, "sync-drain": true,
         "sync-conntrack": true, "sign": "claims", "sign-types": [], "advertise-address": null, "tags": {},
         "tls": {"ca": null, "cert": null, "key": null, "crl": null, "crl-required": false,

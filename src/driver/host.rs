@@ -106,6 +106,12 @@ impl TransportHost for RunHost {
         }
     }
 
+    fn port_probed(&self, peer: &NodeId, probe: u64, is_open: bool) {
+        if let Some(run) = self.run() {
+            run.step(|protocol, now| protocol.handle_port(peer, probe, is_open, now));
+        }
+    }
+
     fn message(&self, from: &NodeId, bytes: Bytes, way: Way) -> usize {
         let Some(run) = self.run() else { return 0 };
         let taken = run.take("message", |protocol, now| match way {

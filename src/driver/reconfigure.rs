@@ -162,6 +162,7 @@ impl Driver {
             ping_timeout: config.ping_timeout,
             ping_req_count: config.ping_req_count,
             suspicion_mult: config.suspicion_mult,
+            port_probes: config.port_probes,
             suspicion: None,
             confirmations: CONFIRMATIONS,
             dead_node_reclaim: config.dead_node_reclaim,

@@ -371,6 +371,7 @@ impl Running {
             Output::Dial { to, address } => transport.dial(&to, address),
             Output::Redial { to, address } => transport.redial(&to, address),
             Output::Call { to, address } => transport.call(&to, address),
+            Output::ProbePort { of, address, probe } => transport.probe_port(of, address, probe),
             Output::AskSeed { number } => lock(&self.asked).wake(number),
             Output::SeenAt { by, address } => {
                 lines.push(move || self.note_seen_at(&by, address));

@@ -38,6 +38,7 @@ use crate::{
         state_file::{self, InitialState, SavedState},
     },
     error::OneLine,
+    proto::Protocol,
     shown::one_line,
 };
 
@@ -307,6 +308,7 @@ impl Driver {
 
     /// Sends the state and releases the port. Returns once the new process serves.
     fn pass_on(&self, run: &Running, next: &mut BufReader<UnixStream>, wanted: u16) -> io::Result<()> {
+        run.step(Protocol::announce_hand_over);
         run.seal(); // so that the state contains every accepted write
         let (state, port) = (state_file::state_of(run)?, run.bound().port());
         write_line(next, &format!("state {} {port}", state.len()))?;

@@ -158,7 +158,10 @@ impl CheckedCore {
                     "malformed message: {bytes:?}"
                 );
             }
-            Output::Dial { to, .. } | Output::Redial { to, .. } | Output::Call { to, .. } => {
+            Output::Dial { to, .. }
+            | Output::Redial { to, .. }
+            | Output::Call { to, .. }
+            | Output::ProbePort { of: to, .. } => {
                 assert_ne!(*to, self.me, "it dials itself");
             }
             Output::OpenStream { stream, .. } => {

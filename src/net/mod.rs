@@ -4,7 +4,7 @@
 //! Set-up: `endpoint`, `tls`, `first` (Initial packets), `handshake` and `client_hello` (slow keys), `hello`
 //! (admission), `own_dials`, `reach` (failed dials).
 //!
-//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `silence`.
+//! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `silence`, `port_probe`.
 //!
 //! Traffic: `datagram`, `stream` and `direct`, built on `frame`, limited by `budget` and counted in `stats`.
 
@@ -23,6 +23,7 @@ mod hello;
 pub(crate) mod memory;
 mod own_dials;
 mod pool;
+mod port_probe;
 pub(crate) mod reach;
 mod serve;
 mod silence;
@@ -106,6 +107,8 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
     /// The last connection to the peer is gone.
     fn disconnected(&self, peer: &NodeId, closed: &Closed);
     fn dial_failed(&self, peer: &NodeId, address: SocketAddr, why: &Error);
+    /// Reports the answer to a `Transport::probe_port`.
+    fn port_probed(&self, _peer: &NodeId, _probe: u64, _is_open: bool) {}
     /// Returns the number of records in the message.
     fn message(&self, from: &NodeId, bytes: Bytes, way: Way) -> usize;
     fn stream(&self, peer: &NodeId, stream: StreamId, event: StreamEvent);
@@ -176,6 +179,7 @@ pub(crate) struct Shared {
     refusals: Mutex<Faults<(&'static str, Option<IpAddr>)>>,
     unwelcomed: Arc<Semaphore>,
     unvalidated: Arc<Semaphore>,
+    port_probes: Arc<Semaphore>,
     /// Counts identity reloads. A connection verified under an earlier generation is verified again.
     generation: AtomicU64,
     /// Wakes `expire`: a new connection's certificate may be the next to expire.
@@ -269,6 +273,7 @@ impl Transport {
             refusals: Mutex::default(),
             unwelcomed: Arc::new(Semaphore::new(limits::UNWELCOMED_MAX)),
             unvalidated: Arc::new(Semaphore::new(limits::UNVALIDATED_MAX)),
+            port_probes: Arc::new(Semaphore::new(port_probe::IN_FLIGHT_MAX)),
             generation: AtomicU64::new(0),
             admitted: Notify::new(),
         });

@@ -74,7 +74,7 @@ pub(crate) fn wrong_family(bound: IpAddr, address: SocketAddr) -> Option<Obstacl
 }
 
 /// Sends a probe the size of an Initial packet from a connected socket.
-fn send(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
+pub(super) fn send(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
     let any = match address {
         SocketAddr::V4(_) if bound.is_unspecified() => IpAddr::from([0; 4]),
         _ => bound,

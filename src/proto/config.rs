@@ -39,6 +39,8 @@ pub(crate) struct ProtocolConfig {
     pub(crate) ping_timeout: Duration,
     pub(crate) ping_req_count: usize,
     pub(crate) suspicion_mult: u32,
+    /// Whether a closed port speeds up the detection of a killed process.
+    pub(crate) port_probes: bool,
     /// Overrides the minimum suspicion timeout. For experiments only.
     pub(crate) suspicion: Option<Duration>,
     /// The number of confirmations that shrink a suspicion to its minimum.
@@ -94,6 +96,7 @@ impl ProtocolConfig {
             ping_timeout: Duration::from_millis(500),
             ping_req_count: 3,
             suspicion_mult: 3,
+            port_probes: true,
             suspicion: None,
             confirmations: CONFIRMATIONS,
             dead_node_reclaim: Duration::from_secs(86_400),

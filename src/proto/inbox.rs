@@ -55,6 +55,8 @@ pub(super) enum Part {
     Conflict(Conflict),
     SeenAt(SeenAt),
     Synced(SyncStatus),
+    PortClosed(Solicit),
+    HandingOver,
     /// An optional part of a newer wire version.
     Unknown,
 }
@@ -89,6 +91,8 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::CONFLICT => Part::Conflict(codec::decode(body)?),
         kind::SEEN_AT => Part::SeenAt(codec::decode(body)?),
         kind::SYNCED => Part::Synced(codec::decode(body)?),
+        kind::PORT_CLOSED => Part::PortClosed(codec::decode(body)?),
+        kind::HANDING_OVER => Part::HandingOver,
         kind::LACKED => Part::Lacked(codec::decode(body)?),
         kind if kind >= codec::OPTIONAL_FROM => Part::Unknown,
         _ => return Err(Malformed("a part of a kind this version does not know and may not skip")),
@@ -168,6 +172,7 @@ impl Protocol {
             Part::Chain(chain) => self.on_chain(from, &chain, false, now),
             Part::SeenAt(seen) => self.on_seen_at(from, seen, now),
             Part::Synced(synced) => self.on_synced(from, synced),
+            Part::HandingOver => self.distrust_port(from),
             Part::Lists(heads) => self.on_lists(from, &heads, now)?,
             Part::NeedList(need) => self.on_need_list(from, need, now),
             Part::NeedPiece(need) => self.on_need_piece(from, need, now),
@@ -185,9 +190,12 @@ impl Protocol {
             return Err(Malformed("more parts than a batch may have"));
         }
         let parts = parts.into_iter().map(|(kind, body)| match kind {
-            kind::CLAIM | kind::ACCUSATION | kind::RECORDS | kind::FORGET | kind::CONFLICT => {
-                decode(kind, &body)
-            }
+            kind::CLAIM
+            | kind::ACCUSATION
+            | kind::RECORDS
+            | kind::FORGET
+            | kind::CONFLICT
+            | kind::PORT_CLOSED => decode(kind, &body),
             kind if kind >= codec::OPTIONAL_FROM => Ok(Part::Unknown),
             _ => Err(Malformed("a part that may not be spread")),
         });
@@ -209,6 +217,7 @@ impl Protocol {
             Part::Records(batch) => drop(self.take_records(from, batch, now)),
             Part::Forget(forget) => drop(self.forget_member(&forget, now)),
             Part::Conflict(conflict) => self.on_conflict(from, &conflict, now),
+            Part::PortClosed(report) => self.on_port_closed(from, &report, now),
             Part::Unknown => self.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),
         }

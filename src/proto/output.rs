@@ -23,6 +23,8 @@ pub(crate) enum Output {
     /// Dial a member that may have restarted, even if connected or dialling. Give up within a second, since the call is
     /// repeated. Only a refusal goes to `handle_dial_failed`.
     Call { to: NodeId, address: SocketAddr },
+    /// Find out whether a member's port is open, and pass the answer to `handle_port` if there is one.
+    ProbePort { of: NodeId, address: SocketAddr, probe: u64 },
     /// Contact a seed, then call `seed_answered`.
     AskSeed { number: u64 },
     /// A peer sees this node at an address other than the advertised one.

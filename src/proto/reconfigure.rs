@@ -28,6 +28,11 @@ impl Protocol {
             }
         }
         self.retime_suspicions(now);
+        if !old.port_probes {
+            for id in self.members.ids_where(|member| member.linked) {
+                self.plan_port_test(&id, now);
+            }
+        }
         if self.config.max_connections > links_max {
             for id in self.members.ids_where(|_| true) {
                 self.plan_dial(&id, now);

@@ -22,6 +22,12 @@ pub(crate) enum Timer {
     /// Check a suspect before its suspicion times out.
     EarlyCheck(NodeId),
     CheckEnd(NodeId),
+    /// The next step in checking a closed port. Fires after the `ProbeEnd` of that check's pings.
+    PortCheck(NodeId),
+    /// Probe the next untested port.
+    PortTest,
+    /// Spread a death that a closed port revealed.
+    ReportDeath(NodeId),
     /// Send a deferred refutation.
     Refute,
     /// Poll the key for the signature of this node's claim.

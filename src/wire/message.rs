@@ -51,6 +51,8 @@ pub(crate) mod kind {
     pub(crate) const SEEN_AT: u8 = 133;
     pub(crate) const SYNCED: u8 = 134;
     pub(crate) const LACKED: u8 = 135;
+    pub(crate) const PORT_CLOSED: u8 = 136;
+    pub(crate) const HANDING_OVER: u8 = 137;
     pub(crate) const SPENT: u8 = 140;
     pub(crate) const ABSENCE: u8 = 141;
     pub(crate) const COLLECTED: u8 = 150;

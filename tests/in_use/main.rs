@@ -12,6 +12,7 @@ mod commands;
 #[path = "../common/mod.rs"]
 mod common;
 mod files;
+mod kills;
 #[path = "../common/mint.rs"]
 mod mint;
 mod network;

@@ -67,6 +67,7 @@ fn every_key_sets_its_own_field() {
         ping-req-count = 8
         suspicion-mult = 9
         fast-detection = true
+        port-probes = false
         sync-health = false
         sync-circuit-breaker = false
         sync-drain = false
@@ -92,7 +93,7 @@ fn every_key_sets_its_own_field() {
         "profile": "wan", "seeds-file": "seeds", "state-dir": "state", "persist-state": true,
         "gossip-interval-ms": 2, "gossip-fanout": 3, "push-pull-interval-ms": 4, "max-batch-size": 5,
         "zone": "fra", "advertise-address": "10.0.0.1", "ping-interval-ms": 6, "ping-timeout-ms": 7,
-        "ping-req-count": 8, "suspicion-mult": 9, "fast-detection": true,
+        "ping-req-count": 8, "suspicion-mult": 9, "fast-detection": true, "port-probes": false,
         "sync-health": false, "sync-circuit-breaker": false,
         "sync-drain": false, "sync-conntrack": false, "sign": "all", "sign-types": ["a:1", "b:2"],
         "dead-node-reclaim-ms": 10, "tombstone-ttl-ms": 11,

@@ -12,7 +12,7 @@ use crate::{
     NodeId,
     proto::{
         Now, Protocol,
-        membership::members::{Member, Rtt},
+        membership::members::{Member, PortTrust, Rtt},
     },
 };
 
@@ -37,6 +37,7 @@ impl Formed {
                 apart.cause = "the cluster was formed with it".into();
                 let mut linked = apart.clone();
                 linked.linked = true;
+                linked.port = PortTrust::Answers;
                 linked.heard = Some(linked.since);
                 linked.rtt = Some(Rtt::sampled(None, rtt));
                 (core.me.clone(), [Arc::new(apart), Arc::new(linked)])
