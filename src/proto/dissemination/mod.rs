@@ -49,6 +49,8 @@ const REPEATS_PER_MILLE: u32 = 500;
 const REPEATS_SAVED: u32 = 200;
 /// Timed-out hand-offs remembered, so that a late ack still yields a round-trip sample.
 const LATE_MAX: usize = 1_024;
+/// An ack that takes longer says nothing about the path.
+const LATE_KEPT: Duration = Duration::from_secs(30);
 /// Consecutive updates are batched for this long.
 const BATCH_TIME: Duration = Duration::from_millis(1);
 /// Payload bytes that fit in a datagram with the headers.
@@ -140,6 +142,7 @@ impl Spreader {
 
     /// Forgets batches that are too old to arrive again, or too many.
     pub(super) fn sweep(&mut self, now: Time) {
+        self.late.retain(|_, sent| now.since(*sent) < LATE_KEPT);
         while let Some((at, old)) = self.seen_order.front()
             && (now.since(*at) > SEEN_FOR || self.seen_order.len() > SEEN_MAX)
         {
