@@ -16,6 +16,8 @@ const BLOCK: usize = u16::MAX as usize;
 const BLOCK_RECORDS: usize = 4_096;
 /// The number of empty blocks that keep their memory.
 const EMPTY_KEPT: usize = 4;
+/// The least garbage, in bytes, for which a type's only block is compacted.
+const GARBAGE_MIN: usize = 1_024;
 
 /// A record's lifetime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -289,6 +291,12 @@ impl Slots {
 
     /// Compacts a block that is at least half garbage, so each byte written moves at most one other.
     fn tidy(&mut self, mut block: u32) {
+        // Otherwise a type of a few records would grow for hours, until it had filled two blocks with garbage.
+        if let [only] = &self.blocks[..]
+            && only.gone >= GARBAGE_MIN.max(only.bytes.len() / 2)
+        {
+            return self.compact_only_block();
+        }
         loop {
             let filling = self.filling;
             let is_sparse = |of: &Block| of.gone > 0 && of.gone * 2 >= of.bytes.len();
@@ -299,6 +307,25 @@ impl Slots {
             // Compaction may have filled the current block, which may be sparse itself.
             block = filling;
         }
+    }
+
+    fn compact_only_block(&mut self) {
+        let Block { bytes, of, gone } = &mut self.blocks[0];
+        let old = bytes.clone();
+        bytes.clear();
+        *gone = 0;
+        of.sort_unstable();
+        of.dedup();
+        of.retain(|number| {
+            let slot = &mut self.chunks[*number as usize / CHUNK][*number as usize % CHUNK];
+            let Some(RecordSlot { payload: Payload::Packed { at, len, .. }, .. }) = slot else {
+                return false;
+            };
+            let payload = &old[usize::from(*at)..][..usize::from(*len)];
+            *at = u16::try_from(bytes.len()).expect("the block only shrinks");
+            bytes.extend_from_slice(payload);
+            true
+        });
     }
 
     fn empty_out(&mut self, block: u32) {
@@ -388,8 +415,9 @@ mod tests {
     #[test]
     fn writes_and_removals_leave_other_records_intact() {
         let step = (0..40_u32, prop::option::weighted(0.8, 0..700_usize));
-        proptest!(ProptestConfig::with_cases(64), |(steps in prop::collection::vec(step, 0..3_000))| {
-            let (mut slots, mut model) = (Slots::default(), BTreeMap::new());
+        proptest!(ProptestConfig::with_cases(64), |(steps in prop::collection::vec(step, 0..3_000), is_large in any::<bool>())| {
+            let mut slots = if is_large { beyond_one_block() } else { Slots::default() };
+            let mut model = BTreeMap::new();
             for (at, (key, len)) in steps.into_iter().enumerate() {
                 let (name, value) = (key.to_string(), len.map(|len| vec![at.to_le_bytes()[0]; len]));
                 match (model.remove(&key), value) {
@@ -414,10 +442,28 @@ mod tests {
         });
     }
 
+    #[test]
+    fn a_type_of_few_records_stays_small_however_often_they_are_overwritten() {
+        let mut slots = Slots::default();
+        let hot = slots.insert("hot", &[0; 100], b"", HEAD);
+        (0..2_000).for_each(|_| slots.put(hot, "hot", &[1; 100], b"", HEAD));
+        assert!(room(&slots) <= 4 * GARBAGE_MIN, "{}", room(&slots));
+    }
+
+    /// Empty slots that have outgrown their first block.
+    fn beyond_one_block() -> Slots {
+        let mut slots = Slots::default();
+        while slots.blocks.len() < 2 {
+            slots.insert("", &[0; PACKED_MAX], b"", HEAD);
+        }
+        (0..u32::try_from(slots.from(0).count()).unwrap()).for_each(|number| slots.remove(number));
+        slots
+    }
+
     /// Overwriting one key fills a block, and the write that leaves the block also compacts it.
     #[test]
     fn a_block_that_is_emptied_is_used_again_by_one_at_a_time() {
-        let mut slots = Slots::default();
+        let mut slots = beyond_one_block();
         let hot = slots.insert("hot", &[0; 100], b"", HEAD);
         (0..2_000).for_each(|_| slots.put(hot, "hot", &[1; 100], b"", HEAD));
         let cold: Vec<_> =
@@ -432,7 +478,7 @@ mod tests {
     /// Each key is overwritten often and then left alone; its old values must be freed.
     #[test]
     fn overwritten_and_removed_payloads_are_freed() {
-        let mut slots = Slots::default();
+        let mut slots = beyond_one_block();
         for key in 0..200_u32 {
             let number = slots.insert(&key.to_string(), &[0; 100], b"", HEAD);
             (0..2_000).for_each(|_| slots.put(number, &key.to_string(), &[1; 100], b"", HEAD));
