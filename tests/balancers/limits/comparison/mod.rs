@@ -57,8 +57,9 @@ async fn print_row(wrk: &Wrk, (name, setup, killed): (&str, Setup, &str), second
     let begun = Instant::now();
     let first = wrk.run(running.fronts, CONNECTIONS, 1).await;
     let steady = wrk.run(running.fronts, CONNECTIONS, seconds).await;
-    // Bursts, and HAProxy's overshoot at the start, are worth less than two seconds.
-    let bound = f64::from(LIMIT) * (begun.elapsed().as_secs_f64() + 2.0);
+    // On a busy machine sums are late, and each HAProxy may allow the whole limit. Two seconds cover the bursts.
+    let rate = if setup == Setup::HaProxy { 2 * LIMIT } else { LIMIT };
+    let bound = f64::from(rate) * (begun.elapsed().as_secs_f64() + 2.0);
     (running.kill)();
     let [a, b] = wrk.run(running.fronts, CONNECTIONS, seconds).await;
 

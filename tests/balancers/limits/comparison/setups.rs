@@ -88,17 +88,23 @@ async fn traefik_with_redis(limit: u32) -> Option<Running> {
 async fn pingora(limit: Option<u32>) -> Option<Running> {
     let backend = Backend::start("web-1").await;
     let mut pair = Pair { programs: Vec::new(), agents: Vec::new(), backend, desk: Desk::new() };
-    pair.programs = vec![Program::pingora(&pair.desk)?, Program::pingora(&pair.desk)?];
     pair.agents.push(pair.desk.start("operator", &[]).await);
     if let Some(limit) = limit {
         pair.order(&format!("limits set {}", rule(limit)).split(' ').collect::<Vec<_>>());
     }
     pair.order(&["backends", "add", "web-1", &pair.backend.address.to_string(), "--pool", "web"]);
-    for (program, name) in pair.programs.iter_mut().zip(["lb-1", "lb-2"]) {
+    for name in ["lb-1", "lb-2"] {
+        // Each runs in the directory of its certificate: in a shared one the second would attempt an upgrade.
+        let dir = pair.desk.path(name);
+        let mut program = Program::new("pingora", "pingora", &dir)?;
+        program.arguments = format!("serve {} --no-tls", program.front);
         pair.desk.configure(name, &format!("bind-port = 0\nseeds = ['{}']", pair.agents[0].address), "");
-        fs::rename(pair.desk.path(&format!("{name}.toml")), pair.desk.path("cluster.toml")).unwrap();
+        let cluster = fs::read_to_string(dir.with_extension("toml")).unwrap();
+        fs::write(dir.join("cluster.toml"), cluster.replace(&format!("{name}/"), "")).unwrap();
+        fs::write(dir.join("pingora.yaml"), "version: 1\npid_file: pid\nupgrade_sock: upgrade\n").unwrap();
         program.start().await;
         Request::get("/").until(program.front, 200).await;
+        pair.programs.push(program);
     }
     pair.order(&["leave"]);
     Some(killing_the_last_program(pair))
