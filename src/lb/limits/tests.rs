@@ -103,7 +103,6 @@ async fn concurrent_requests_that_wait_get_the_burst_and_no_more() {
         // Nodes that compete for the last token may each end up with a part of it.
         sleep(Duration::from_secs(5)).await;
         let late = nodes > 1 && limits[0].check_within(&key, rate, 1, WAIT).await.is_allowed();
-        println!("{key}: {allowed} of {count} at once");
         assert_eq!(allowed + usize::from(late), count, "{key}");
     }
 }
