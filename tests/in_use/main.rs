@@ -12,11 +12,13 @@ mod commands;
 #[path = "../common/mod.rs"]
 mod common;
 mod files;
+mod kills;
 #[path = "../common/mint.rs"]
 mod mint;
 mod network;
 mod openssl;
 mod processes;
+mod released;
 mod restarts;
 #[path = "../common/rolling.rs"]
 mod rolling;

@@ -21,8 +21,12 @@ use bytes::Bytes;
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Now, Protocol, Time, inbox::Part, membership::members, records::signatures::RecordPath,
-        store::SendLane, timers::Timer,
+        Now, Protocol, Time,
+        inbox::Part,
+        membership::{closed_port::PortCue, members},
+        records::signatures::RecordPath,
+        store::SendLane,
+        timers::Timer,
     },
     wire::{
         codec::{self, Malformed, Packet},
@@ -45,6 +49,8 @@ const REPEATS_PER_MILLE: u32 = 500;
 const REPEATS_SAVED: u32 = 200;
 /// Timed-out hand-offs remembered, so that a late ack still yields a round-trip sample.
 const LATE_MAX: usize = 1_024;
+/// An ack that takes longer says nothing about the path.
+const LATE_KEPT: Duration = Duration::from_secs(30);
 /// Consecutive updates are batched for this long.
 const BATCH_TIME: Duration = Duration::from_millis(1);
 /// Payload bytes that fit in a datagram with the headers.
@@ -136,6 +142,7 @@ impl Spreader {
 
     /// Forgets batches that are too old to arrive again, or too many.
     pub(super) fn sweep(&mut self, now: Time) {
+        self.late.retain(|_, sent| now.since(*sent) < LATE_KEPT);
         while let Some((at, old)) = self.seen_order.front()
             && (now.since(*at) > SEEN_FOR || self.seen_order.len() > SEEN_MAX)
         {
@@ -488,6 +495,7 @@ impl Protocol {
         }
         let silent = handoff.to.clone();
         self.counters.handoffs_lost += 1;
+        self.check_port(&silent, PortCue::MissedHandoff, now);
         // Free the bulk window, so that a silent relay does not hold up the others.
         self.spreader.bulk.retain(|batch| !std::ptr::eq(batch.as_ptr(), Arc::as_ptr(&handoff.batch)));
         handoff.tried.push(silent.clone());

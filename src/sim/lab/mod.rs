@@ -11,6 +11,7 @@ mod detection;
 mod dissemination;
 mod epochs;
 mod fleet;
+mod kills;
 mod lifeguard;
 mod load;
 mod long_run;
@@ -47,6 +48,7 @@ const COMMANDS: &[Command] = &[
     years::COMMAND,
     epochs::COMMAND,
     detection::COMMAND,
+    kills::COMMAND,
     lifeguard::COMMAND,
     corroboration::COMMAND,
     dissemination::COMMAND,
