@@ -1,15 +1,8 @@
-//! Remembers how connections ended and dials failed, to explain a member's status.
+//! The past of the connection to one node.
 
 use std::time::SystemTime;
 
-use crate::{
-    NodeId,
-    driver::{CloseInfo, ConnectionInfo, Explanation, running::Running},
-    sync::lock,
-};
-
-/// The most nodes for which the last close and dial error are remembered.
-const HISTORY_MAX: usize = 4_096;
+use crate::driver::CloseInfo;
 
 /// How the last connection to a node ended, and why the last dial failed.
 #[derive(Clone, Default)]
@@ -18,46 +11,4 @@ pub(super) struct LinkHistory {
     pub(super) dial_error: Option<String>,
     /// When the last unanswered dial ended, unless there was a connection since.
     pub(super) unanswered_at: Option<SystemTime>,
-}
-
-impl Running {
-    pub(super) fn explain(&self, node: &NodeId) -> Option<Explanation> {
-        let (info, member) =
-            self.read(|protocol| Some((protocol.node(node)?, protocol.explain(node)?)))??;
-        let link = self.transport().and_then(|transport| transport.link(node));
-        let end = lock(&self.history).get(node).cloned().unwrap_or_default();
-        let connection = link.map(|link| ConnectionInfo {
-            remote: link.remote,
-            dialled: link.dialled,
-            rtt: link.rtt,
-            packets_sent: link.packets_sent,
-            packets_lost: link.packets_lost,
-            bytes_sent: link.bytes_sent,
-            bytes_received: link.bytes_received,
-            // The certificate may have been renewed since the handshake.
-            certificate_end: info.certificate_end.unwrap_or(link.not_after),
-        });
-        Some(Explanation {
-            node: info,
-            member,
-            connection,
-            last_close: end.close,
-            last_dial_error: end.dial_error,
-        })
-    }
-
-    pub(super) fn remember(&self, node: &NodeId, change: impl FnOnce(&mut LinkHistory)) {
-        let mut history = lock(&self.history);
-        if history.len() >= HISTORY_MAX && !history.contains_key(node) {
-            history.pop_first();
-        }
-        change(history.entry(node.clone()).or_default());
-    }
-
-    /// The error and end time of the last unanswered dial, unless there was a connection since.
-    pub(super) fn unanswered_dial(&self, node: &NodeId) -> Option<(String, SystemTime)> {
-        let history = lock(&self.history);
-        let end = history.get(node)?;
-        end.dial_error.clone().zip(end.unanswered_at)
-    }
 }

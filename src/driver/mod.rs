@@ -21,6 +21,7 @@ pub(crate) mod core_clock;
 mod crypto;
 mod direct;
 mod events;
+mod explain;
 mod host;
 mod identity_files;
 mod identity_reload;

@@ -9,7 +9,7 @@ use crate::{
     NodeId, Options, StateType, Value,
     proto::testing::{
         fixtures,
-        footprint::{Footprint, SavedState},
+        footprint::{Footprint, SavedSlices},
     },
     sim::{Pid, World, process::OutputLog, view::address_number},
 };
@@ -84,7 +84,7 @@ impl Pods<'_> {
         self.world.procs[self.hosts[host]].id.clone()
     }
 
-    fn start(&mut self, host: usize, saved: Option<&SavedState>) -> Pid {
+    fn start(&mut self, host: usize, saved: Option<&SavedSlices>) -> Pid {
         let id = fixtures::id(&format!("pod-{:05}", self.world.procs.len()));
         let seeds = (0..SEEDS).filter(|seed| *seed != host).map(address_number).collect();
         let pid = self.world.start_process(id, address_number(host), seeds);
@@ -94,12 +94,12 @@ impl Pods<'_> {
         pid
     }
 
-    fn save(&mut self, host: usize) -> SavedState {
+    fn save(&mut self, host: usize) -> SavedSlices {
         self.world.command(self.hosts[host], |core, now| core.save(now))
     }
 
     /// Kills a host's process if it still runs, and starts one with a new name.
-    fn replace(&mut self, host: usize, saved: Option<&SavedState>) {
+    fn replace(&mut self, host: usize, saved: Option<&SavedSlices>) {
         let old = self.hosts[host];
         self.world.stop_process(old);
         // The world keeps every process, and a year of cores would not fit in memory.

@@ -22,7 +22,7 @@ pub(crate) struct Footprint {
 
 /// The records of a state file.
 #[derive(Clone)]
-pub(crate) struct SavedState {
+pub(crate) struct SavedSlices {
     slices: Vec<Bytes>,
     wall_ms: u64,
 }
@@ -41,7 +41,7 @@ impl Protocol {
     }
 
     /// Saves all types, except one that is being purged.
-    pub(crate) fn save(&self, now: Now) -> SavedState {
+    pub(crate) fn save(&self, now: Now) -> SavedSlices {
         let mut slices = Vec::new();
         for of in self.kept_types() {
             let mut written = Written::default();
@@ -53,10 +53,10 @@ impl Protocol {
                 }
             }
         }
-        SavedState { slices, wall_ms: now.wall_ms }
+        SavedSlices { slices, wall_ms: now.wall_ms }
     }
 
-    pub(crate) fn load(&mut self, saved: &SavedState, now: Now) {
+    pub(crate) fn load(&mut self, saved: &SavedSlices, now: Now) {
         let (ago_ms, mut refused) = (now.wall_ms.saturating_sub(saved.wall_ms), Refused::default());
         for slice in &saved.slices {
             self.restore(slice, ago_ms, &mut refused, now).expect("a core reads what a core wrote");

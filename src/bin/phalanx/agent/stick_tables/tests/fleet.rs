@@ -32,7 +32,7 @@ pub(super) fn read_rate(rate: &[u64], later: u64) -> u64 {
 }
 
 pub(super) struct Simulation {
-    pub(super) hosts: Vec<Host>,
+    pub(super) hosts: Vec<SimHost>,
     /// The cluster's records with their expiry, by host and key.
     pub(super) records: BTreeMap<(usize, String), (Value, Millis)>,
     pub(super) bytes_written: usize,
@@ -43,7 +43,7 @@ pub(super) struct Simulation {
     now: Millis,
 }
 
-pub(super) struct Host {
+pub(super) struct SimHost {
     pub(super) is_alive: bool,
     pub(super) resync_requests: usize,
     aggregator: Aggregator,
@@ -70,11 +70,11 @@ impl Simulation {
 
     pub(super) fn restart_agent(&mut self, host: usize) {
         self.hosts[host] =
-            Host { sums: std::mem::take(&mut self.hosts[host].sums), ..self.start_agent(host) };
+            SimHost { sums: std::mem::take(&mut self.hosts[host].sums), ..self.start_agent(host) };
     }
 
-    fn start_agent(&mut self, host: usize) -> Host {
-        let mut host = Host {
+    fn start_agent(&mut self, host: usize) -> SimHost {
+        let mut host = SimHost {
             is_alive: true,
             resync_requests: 0,
             aggregator: Aggregator::new(node(host), self.rng.u64(..), self.max_keys),
@@ -118,14 +118,14 @@ impl Simulation {
     }
 
     fn tick(&mut self, host: usize, members: &[NodeId]) {
-        let Host { aggregator, clock, .. } = &mut self.hosts[host];
+        let SimHost { aggregator, clock, .. } = &mut self.hosts[host];
         for (key, record) in aggregator.tick(|node| members.contains(node), *clock) {
             let expires = |ttl: std::time::Duration| self.now + Millis::try_from(ttl.as_millis()).unwrap();
             let record = record.map(|record| (Value::encode(&record).unwrap(), expires(record.ttl())));
             self.write((host, key), record);
         }
         self.hosts[host].read(self.now);
-        for Host { aggregator, clock, in_transit, .. } in &mut self.hosts {
+        for SimHost { aggregator, clock, in_transit, .. } in &mut self.hosts {
             in_transit.retain(|(writer, key), value| {
                 let arrives = *writer == host && self.rng.u8(..100) < self.arrival;
                 if arrives {
@@ -146,7 +146,7 @@ impl Simulation {
     }
 }
 
-impl Host {
+impl SimHost {
     /// Reports an entry whose requests have all just arrived.
     pub(super) fn count(&mut self, key: u32, open: u64, requests: u64) {
         self.send(|out| out.update(&layout("/t"), &entry(key, open, requests)));
