@@ -385,8 +385,8 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     if of_the_library && !RENAMES.contains(&source.path.as_str()) {
         refuse(&source.product, "fs::rename", "durable::rename syncs the directory, too");
     }
-    // The soak waits for no condition: it paces its writes, and lets a quiet minute pass.
-    if source.path != "examples/soak/rounds.rs" {
+    // These wait for no condition: the soak paces its writes, and the benchmark plays a slow device.
+    if !["examples/soak/rounds.rs", "benches/slow_key.rs"].contains(&source.path.as_str()) {
         refuse(&source.code, "thread::sleep", "wait for a condition");
     }
     refuse(&source.code, "unbounded_channel", "a queue has a bound and says what it does when full");

@@ -256,7 +256,8 @@ async fn a_stalled_stream_is_disconnected() {
 
 #[tokio::test]
 async fn a_port_that_is_taken_keeps_no_node_from_serving_and_is_waited_for() {
-    let other = TcpListener::bind("127.0.0.1:0").unwrap();
+    // Below the ports that the system hands out, or another test's socket could take it once it is free.
+    let other = (20_000..30_000).find_map(|port| TcpListener::bind(("127.0.0.1", port)).ok()).unwrap();
     let port = other.local_addr().unwrap().port().to_string();
     let agent = Agent::start(&["--metrics", &port]).await;
     until("it says so", || agent.logged("no metrics").is_some_and(|said| said.contains(&port))).await;

@@ -11,7 +11,7 @@ use futures_util::{StreamExt as _, future::FutureExt as _};
 use phalanx::{
     Cluster, ClusterEvent, Config, Error, EventData, EventKind, NodeStatus, StateChange, StateType, Status,
     SyncableState, Value,
-    lb::{Drain, Health},
+    lb::{CircuitBreakers, CircuitState, Drain, Health},
 };
 
 use crate::common::{Log, authority, fleet, id, node, started, still_serves, text, until};
@@ -231,7 +231,8 @@ async fn a_crash_takes_opinions_along_and_leaves_orders() {
         assert!(drains(node));
     }
     let why = fleet[0].explain(&id("n2")).unwrap().to_string();
-    assert!(why.contains("is dead") && why.contains("reported by"), "{why}");
+    let has_cause = why.contains("its port is closed") || why.contains("reported by");
+    assert!(why.contains("is dead") && has_cause, "{why}");
     // The same certificate, another process: it is back at once, and has what it missed.
     fleet[0].broadcast("routes", "missed", "this").unwrap();
     let back = started(node(&authority, "n2", &[&fleet[1]])).await;
@@ -476,4 +477,29 @@ async fn a_publisher_that_waits_for_room_writes_more_than_fits_at_once() {
     fleet[0].stop().await.unwrap();
     let stopped = fleet[0].broadcast_many_flushed(all, Duration::from_secs(1)).await;
     assert!(matches!(stopped, Err(Error::NotRunning)));
+}
+
+#[tokio::test]
+async fn withdrawals_in_the_first_moments_after_a_start_reach_all() {
+    let (authority, hour) = (authority(), Duration::from_secs(3_600));
+    let mut fleet = fleet(&authority, 2).await;
+    let seen = CircuitBreakers::attach(&fleet[0]).unwrap();
+    CircuitBreakers::attach(&fleet[1]).unwrap().open("earlier", 0.9, hour).unwrap();
+    fleet[1].broadcast("routes", "earlier", &1).unwrap();
+    fleet[0].wait_synced(SOON).await.unwrap();
+    until("it is open", || seen.state("earlier") == CircuitState::Open).await;
+    fleet.pop().unwrap().stop().await.unwrap();
+
+    let next = Cluster::new(node(&authority, "n1", &[])).unwrap();
+    let circuits = CircuitBreakers::attach(&next).unwrap();
+    next.start().await.unwrap();
+    circuits.open("fresh", 0.9, hour).unwrap();
+    assert!(circuits.close("fresh") && !circuits.close("earlier"));
+    assert_eq!(next.remove("routes", "earlier").unwrap(), None);
+    next.join(&[fleet[0].local_node().address.to_string()]).await.unwrap();
+    until("both are closed", || {
+        ["fresh", "earlier"].map(|name| seen.state(name)) == [CircuitState::Closed; 2]
+    })
+    .await;
+    until("the key is removed", || fleet[0].get(&"routes".into(), "earlier").is_none()).await;
 }

@@ -1,7 +1,7 @@
 //! Nodes that stop, restart or stay away for long.
 
 use super::*;
-use crate::{DirectFault, lb::CircuitBreakers, lb::CircuitState};
+use crate::DirectFault;
 
 /// Nodes that remember the dead for a minute. The first two are each other's seed, and the first that of the rest.
 async fn forgetful(world: &World, size: u8) -> Vec<Cluster> {
@@ -50,30 +50,6 @@ async fn a_node_that_was_forgotten_is_taken_back_by_all_even_if_its_seed_restart
         let took = until("all see all", || fleet.iter().all(|node| node.cluster_size() == 4)).await;
         assert!(took < Duration::from_secs(120), "{took:?}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn withdrawals_in_the_first_moments_after_a_start_reach_all() {
-    let world = world(Weather::default());
-    let mut fleet = world.fleet(2).await;
-    let seen = CircuitBreakers::attach(&fleet[0]).unwrap();
-    let hour = Duration::from_secs(3_600);
-    CircuitBreakers::attach(&fleet[1]).unwrap().open("earlier", 0.9, hour).unwrap();
-    fleet[1].broadcast("routes", "earlier", &1).unwrap();
-    fleet[0].wait_synced(hour).await.unwrap();
-    until("it is open", || seen.state("earlier") == CircuitState::Open).await;
-    fleet.pop().unwrap().stop().await.unwrap();
-
-    let next = Cluster::new(world.config("n2", 9, &[])).unwrap();
-    let circuits = CircuitBreakers::attach(&next).unwrap();
-    next.start().await.unwrap();
-    circuits.open("fresh", 0.9, hour).unwrap();
-    assert!(circuits.close("fresh") && !circuits.close("earlier"));
-    assert_eq!(next.remove("routes", "earlier").unwrap(), None);
-    next.join(&[address(1).to_string()]).await.unwrap();
-    sleep(Duration::from_secs(5)).await;
-    assert_eq!([seen.state("fresh"), seen.state("earlier")], [CircuitState::Closed; 2]);
-    assert_eq!(fleet[0].get(&"routes".into(), "earlier"), None);
 }
 
 #[tokio::test(start_paused = true)]
