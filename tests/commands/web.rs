@@ -14,7 +14,10 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::common::{authority, id, until};
+use crate::{
+    agents::reserved_port,
+    common::{authority, id, until},
+};
 
 /// Timeout for the agent's own timers, which take seconds.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -256,7 +259,7 @@ async fn a_stalled_stream_is_disconnected() {
 
 #[tokio::test]
 async fn a_port_that_is_taken_keeps_no_node_from_serving_and_is_waited_for() {
-    let other = TcpListener::bind("127.0.0.1:0").unwrap();
+    let other = TcpListener::bind(reserved_port()).unwrap();
     let port = other.local_addr().unwrap().port().to_string();
     let agent = Agent::start(&["--metrics", &port]).await;
     until("it says so", || agent.logged("no metrics").is_some_and(|said| said.contains(&port))).await;
