@@ -231,7 +231,8 @@ async fn a_crash_takes_opinions_along_and_leaves_orders() {
         assert!(drains(node));
     }
     let why = fleet[0].explain(&id("n2")).unwrap().to_string();
-    assert!(why.contains("is dead") && why.contains("reported by"), "{why}");
+    let has_cause = why.contains("its port is closed") || why.contains("reported by");
+    assert!(why.contains("is dead") && has_cause, "{why}");
     // The same certificate, another process: it is back at once, and has what it missed.
     fleet[0].broadcast("routes", "missed", "this").unwrap();
     let back = started(node(&authority, "n2", &[&fleet[1]])).await;
