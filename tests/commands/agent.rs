@@ -540,13 +540,14 @@ fn the_example_configuration_is_one_that_an_agent_starts_with() {
     let desk = Desk::new();
     desk.authority.issue(&id("lb-1")).unwrap().write_to(desk.path("etc")).unwrap();
     let example = include_str!("../../contrib/agent.toml");
-    // Once as shipped and once with its commented settings, except those that name missing files.
+    // Once as shipped and once with its commented settings, except those that need a missing file or feature.
+    let is_usable = |setting: &str| {
+        !setting.contains("tls.crl") && (cfg!(feature = "envoy-limits") || !setting.contains("limits-envoy"))
+    };
     let whole: Vec<_> = example
         .lines()
         .map(|line| match line.strip_prefix("# ") {
-            Some(setting)
-                if setting.starts_with("[[") || setting.contains(" = ") && !setting.contains("tls.crl") =>
-            {
+            Some(setting) if setting.starts_with("[[") || setting.contains(" = ") && is_usable(setting) => {
                 setting
             }
             _ => line,
