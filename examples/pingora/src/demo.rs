@@ -173,6 +173,13 @@ async fn play() -> Outcome {
     let (lb_1, lb_2) = (start("lb-1", 0, "")?, start("lb-2", 1, "")?);
     let trust = ConnectorOptions { ca_file: Some("operator/site.pem".into()), ..ConnectorOptions::new(8) };
     let visitor = |cookie: &str| Visitor(Connector::new(Some(trust.clone())), cookie.into());
+    // A daemon may report that it is ready just before it listens.
+    let begun = Instant::now();
+    for balancer in &balancers {
+        while visitor("").ask(balancer, "/").await.is_err() && begun.elapsed() < 30 * SECOND {
+            sleep(SECOND / 100).await;
+        }
+    }
     let mut visitors = JoinSet::new();
     for number in 0..20 {
         visitors.spawn(visitor("").visit(balancers.clone(), number % 2));
