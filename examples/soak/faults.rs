@@ -16,6 +16,9 @@ const POD: usize = HOSTS - 1;
 /// Longer than the time between two writes of a state file.
 const STALL: Duration = Duration::from_secs(12);
 
+/// The longest cut of a round.
+const OUTAGE_MAX: Duration = Duration::from_secs(35);
+
 #[derive(Clone, Copy)]
 pub(crate) enum Fault {
     Restart,
@@ -41,6 +44,26 @@ impl Fault {
 }
 
 impl Soak {
+    /// Brings all that is bounded to its bound, so that later growth is a leak.
+    ///
+    /// A type keeps its latest 64 ended epochs. And the allocator keeps the memory of the largest burst of handshakes,
+    /// which follows a node's longest outage.
+    pub(crate) fn warm_up(&mut self) -> Result {
+        for host in (LONG_LIVED..HOSTS).cycle().take(100) {
+            self.write_everywhere(host)?;
+            self.restart(host, Duration::ZERO)?;
+            self.work_until_whole()?;
+        }
+        for host in 0..LONG_LIVED {
+            self.renew(host)?;
+            self.cut(&[host], OUTAGE_MAX)?;
+            self.work_until_whole()?;
+            self.pause_until_dead(host, OUTAGE_MAX)?;
+            self.work_until_whole()?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn inject(&mut self, fault: Fault) -> Result {
         let (any, restartable) = (self.fault_rng.usize(..HOSTS), self.fault_rng.usize(LONG_LIVED..HOSTS));
         let length = Duration::from_secs(self.fault_rng.u64(..=15));
@@ -48,14 +71,13 @@ impl Soak {
             Fault::Restart => self.restart(restartable, length / 4),
             Fault::Kill => self.kill(restartable, length),
             Fault::ShortPause => self.pause(any, Duration::from_millis(1_500)),
-            Fault::LongPause => {
-                let from = SystemTime::now();
-                self.pause(any, Duration::from_secs(4) + length)?;
-                self.outages.push(Outage::Down(self.nodes[any].name.clone(), from..SystemTime::now()));
-                Ok(())
-            }
+            Fault::LongPause => self.pause_until_dead(any, Duration::from_secs(4) + length),
             Fault::Renewal => self.renew(any),
-            Fault::Cut => self.cut(Duration::from_secs(5) + length * 2),
+            Fault::Cut => {
+                let size = self.fault_rng.usize(1..=HOSTS / 2);
+                let hosts = self.fault_rng.choose_multiple(0..HOSTS, size);
+                self.cut(&hosts, Duration::from_secs(5) + length * 2)
+            }
             Fault::SlowDisk => self.stall_disk(),
         }
     }
@@ -94,6 +116,13 @@ impl Soak {
         self.work_until_synced(host)
     }
 
+    fn pause_until_dead(&mut self, host: usize, length: Duration) -> Result {
+        let from = SystemTime::now();
+        self.pause(host, length)?;
+        self.outages.push(Outage::Down(self.nodes[host].name.clone(), from..SystemTime::now()));
+        Ok(())
+    }
+
     fn pause(&mut self, host: usize, length: Duration) -> Result {
         self.report.fault("pauses", &format!("{} for {length:?}", self.nodes[host].name))?;
         self.nodes[host].takes_writes = false;
@@ -112,13 +141,11 @@ impl Soak {
         self.work_until(&goal, |nodes| Ok(nodes[host].ask::<u64>(&Request::Renewals)? > before))
     }
 
-    fn cut(&mut self, length: Duration) -> Result {
-        let size = self.fault_rng.usize(1..=HOSTS / 2);
-        let hosts = self.fault_rng.choose_multiple(0..HOSTS, size);
+    fn cut(&mut self, hosts: &[usize], length: Duration) -> Result {
         let names = hosts.iter().map(|host| self.nodes[*host].name.clone()).collect();
         self.report.fault("cuts", &format!("{names:?} for {length:?}"))?;
         let from = SystemTime::now();
-        let cut = sandbox::cut(&hosts)?;
+        let cut = sandbox::cut(hosts)?;
         self.work_for(length)?;
         drop(cut);
         self.outages.push(Outage::Cut(names, from..SystemTime::now()));

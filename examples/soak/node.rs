@@ -1,6 +1,7 @@
 //! A node's process. Its standard input is a socket, on which it answers requests until the soak closes it.
 
 use std::{
+    alloc::System,
     fs::File,
     io::{self, Write as _},
     os::{fd::AsFd as _, unix::net},
@@ -10,6 +11,7 @@ use std::{
 use phalanx::{Cluster, Config, EventKind, Options};
 use serde::{Deserialize, Serialize};
 use serde_json::to_string as json;
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     net::UnixStream,
@@ -26,6 +28,9 @@ pub(crate) const DEATHS: &str = "/run/phalanx-soak/deaths";
 const ROUTES: &str = "routes";
 const LEASES: &str = "leases";
 
+#[global_allocator]
+static HEAP: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Writes a key, or deletes it.
@@ -37,6 +42,7 @@ pub(crate) enum Request {
     IsSynced,
     Alive,
     Renewals,
+    HeapKib,
     Records,
     View,
     Stop,
@@ -106,6 +112,10 @@ async fn answer(cluster: &Cluster, tables: &Tables, request: &Request) -> Result
         Request::IsSynced => return Ok(json(&cluster.wait_synced(Duration::from_millis(1)).await.is_ok())?),
         Request::Alive => return Ok(json(&cluster.alive_nodes())?),
         Request::Renewals => return Ok(json(&cluster.stats().identity.renewals)?),
+        Request::HeapKib => {
+            let stats = HEAP.stats();
+            return Ok(json(&(stats.bytes_allocated.saturating_sub(stats.bytes_deallocated) / 1_024))?);
+        }
         Request::Records => return Ok(json(&records(cluster)?)?),
         Request::View => return Ok(json(&view(cluster, tables))?),
         Request::Stop => {}

@@ -21,8 +21,8 @@ use crate::{
 
 /// The time limit for an answer, and for recovery from a fault.
 pub(crate) const LIMIT: Duration = Duration::from_secs(90);
-/// The retention of tombstones and dead members: short enough for a steady state within the warm-up.
-const RETENTION_MS: u32 = 5 * 60 * 1_000;
+/// The retention of tombstones and dead members. Ended epochs stay 30 times as long, which must fit in the warm-up.
+const RETENTION_MS: u32 = 60_000;
 
 pub(crate) struct Process {
     pub(crate) name: String,
@@ -86,12 +86,13 @@ impl Process {
         Ok(())
     }
 
-    pub(crate) fn usage(&self) -> Result<Usage> {
+    pub(crate) fn usage(&mut self) -> Result<Usage> {
         // The figure in `status` is approximate, by more than the slope that is looked for.
         let memory = fs::read_to_string(format!("/proc/{}/smaps_rollup", self.id()))?;
         let resident = memory.split_whitespace().skip_while(|word| *word != "Rss:").nth(1);
         Ok(Usage {
             resident_kib: resident.ok_or("the kernel reports no resident memory")?.parse()?,
+            heap_kib: self.ask(&Request::HeapKib)?,
             descriptors: fs::read_dir(format!("/proc/{}/fd", self.id()))?.count(),
         })
     }

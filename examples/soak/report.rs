@@ -39,10 +39,10 @@ impl Report {
     pub(crate) fn new(seed: u64) -> Result<Self> {
         let logs = tempfile::Builder::new().prefix("phalanx-soak-").tempdir()?.keep();
         println!("{HOSTS} processes, seed {seed}, logs in {}", logs.display());
-        println!("{:>78}{:>27}", "nodes never restarted", "other nodes");
+        println!("{:>88}{:>37}", "nodes never restarted", "other nodes");
         println!(
             "minute  writes  lost  deaths  false  disagreements {}",
-            "  resident KiB  descriptors".repeat(2)
+            "  resident KiB  heap KiB  descriptors".repeat(2)
         );
         Ok(Self {
             logs,
@@ -83,8 +83,8 @@ impl Report {
         self.trend.add(self.elapsed(), long_lived);
         let minute = self.elapsed().as_secs_f64() / 60.0;
         let Self { writes, lost, deaths, false_deaths, disagreements, .. } = self;
-        let usage =
-            [long_lived, others].map(|usage| format!("{:14}{:13}", usage.resident_kib, usage.descriptors));
+        let usage = [long_lived, others]
+            .map(|usage| format!("{:14}{:10}{:13}", usage.resident_kib, usage.heap_kib, usage.descriptors));
         println!(
             "{minute:6.1}{writes:8}{lost:6}{deaths:8}{false_deaths:7}{disagreements:15} {}",
             usage.concat()
@@ -105,6 +105,9 @@ impl Report {
                 println!("memory slope after the first half hour: {slope:+.3} % an hour (limit {SLOPE_MAX})");
             }
             None => println!("memory slope: not judged, which takes a run of an hour"),
+        }
+        if let Some(slope) = self.trend.slope(|usage| usage.heap_kib) {
+            println!("slope of the heap in use: {slope:+.3} % an hour");
         }
         self.fail(&self.trend.leaks());
         if self.has_failed {

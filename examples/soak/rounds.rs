@@ -14,7 +14,7 @@ use phalanx::Authority;
 
 use crate::{
     Result,
-    checks::{self, Death, Ledger, Outage, Usage},
+    checks::{self, Death, Ledger, Outage, Usage, WARM_UP},
     faults::Fault,
     node::{DEATHS, Request},
     process::{LIMIT, Process},
@@ -72,6 +72,9 @@ impl Soak {
     fn rounds(&mut self, length: Duration) -> Result {
         (0..HOSTS).try_for_each(|host| self.work_until_synced(host))?;
         self.work_until_whole()?;
+        if length >= WARM_UP * 2 {
+            self.warm_up()?;
+        }
         loop {
             let mut faults = Fault::ALL;
             self.fault_rng.shuffle(&mut faults);
@@ -118,12 +121,21 @@ impl Soak {
         Ok(())
     }
 
-    fn work_until_whole(&mut self) -> Result {
+    pub(crate) fn work_until_whole(&mut self) -> Result {
         let names: BTreeSet<_> = self.nodes.iter().map(|node| node.name.clone()).collect();
         (0..HOSTS).try_for_each(|host| {
             let goal = format!("{} sees exactly the running nodes alive", self.nodes[host].name);
             self.work_until(&goal, |nodes| Ok(names == nodes[host].ask(&Request::Alive)?))
         })
+    }
+
+    /// Has a node write to about every table.
+    pub(crate) fn write_everywhere(&mut self, host: usize) -> Result {
+        self.nodes[host].ask::<()>(&Request::Lease(self.work_rng.u8(..32)))?;
+        for _ in 0..20 {
+            self.nodes[host].ask::<()>(&Request::ChangeTable(self.work_rng.u64(..)))?;
+        }
+        self.write_record(host)
     }
 
     fn write(&mut self) -> Result {
@@ -147,7 +159,7 @@ impl Soak {
     }
 
     fn check(&mut self) -> Result {
-        let usage: Vec<Usage> = self.nodes.iter().map(Process::usage).collect::<Result<_>>()?;
+        let usage: Vec<Usage> = self.nodes.iter_mut().map(Process::usage).collect::<Result<_>>()?;
         let (mut records, mut views) = (Vec::new(), Vec::new());
         for node in &mut self.nodes {
             records.push((node.name.clone(), node.ask(&Request::Records)?));

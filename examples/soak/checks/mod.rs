@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 const KEYS: u16 = 1_024;
 /// A final check that began during an outage may fail this long after it.
 const GRACE: Duration = Duration::from_secs(5);
-const WARM_UP: Duration = Duration::from_secs(30 * 60);
+pub(crate) const WARM_UP: Duration = Duration::from_secs(30 * 60);
 /// The limit for the growth of resident memory, in percent an hour.
 pub(crate) const SLOPE_MAX: f64 = 0.1;
 
@@ -158,6 +158,8 @@ pub(crate) fn time_of_day(time: SystemTime) -> String {
 #[derive(Clone, Copy)]
 pub(crate) struct Usage {
     pub(crate) resident_kib: u32,
+    /// Allocated and not freed. It shows a leak that is still below the high-water mark of resident memory.
+    pub(crate) heap_kib: u32,
     pub(crate) descriptors: usize,
 }
 
@@ -165,6 +167,7 @@ impl Usage {
     pub(crate) fn sum(parts: &[Self]) -> Self {
         Self {
             resident_kib: parts.iter().map(|part| part.resident_kib).sum(),
+            heap_kib: parts.iter().map(|part| part.heap_kib).sum(),
             descriptors: parts.iter().map(|part| part.descriptors).sum(),
         }
     }
@@ -179,12 +182,16 @@ impl Trend {
         self.0.push((at, usage));
     }
 
-    /// The least-squares slope of resident memory after the warm-up, in percent of its mean an hour. `None` until the
-    /// run has lasted twice the warm-up.
     pub(crate) fn memory_slope(&self) -> Option<f64> {
+        self.slope(|usage| usage.resident_kib)
+    }
+
+    /// The least-squares slope of a size after the warm-up, in percent of its mean an hour. `None` until the
+    /// run has lasted twice the warm-up.
+    pub(crate) fn slope(&self, kib: fn(&Usage) -> u32) -> Option<f64> {
         self.0.last().filter(|(at, _)| *at >= WARM_UP * 2)?;
         let points: Vec<_> = (self.0.iter().filter(|(at, _)| *at >= WARM_UP))
-            .map(|(at, usage)| (at.as_secs_f64() / 3_600.0, f64::from(usage.resident_kib)))
+            .map(|(at, usage)| (at.as_secs_f64() / 3_600.0, f64::from(kib(usage))))
             .collect();
         let count = f64::from(u32::try_from(points.len()).ok()?);
         let mean_hours = points.iter().map(|(hours, _)| hours).sum::<f64>() / count;

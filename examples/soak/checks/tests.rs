@@ -97,7 +97,7 @@ fn trend(minutes: u32, usage: fn(u32) -> (u32, usize)) -> Trend {
     let mut trend = Trend::default();
     for minute in 0..=minutes {
         let (resident_kib, descriptors) = usage(minute);
-        trend.add(Duration::from_secs(60) * minute, Usage { resident_kib, descriptors });
+        trend.add(Duration::from_secs(60) * minute, Usage { resident_kib, heap_kib: 0, descriptors });
     }
     trend
 }
