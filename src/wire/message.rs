@@ -522,6 +522,8 @@ pub(crate) struct SpentDates {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Absence {
     pub(crate) wall_ms: u64,
+    /// The latest wall time that the sender knows any member to have.
+    pub(crate) now_ms: u64,
 }
 
 /// Dots that both nodes know and for which the sender has no record. Sent to a peer that may have missed a tombstone

@@ -152,7 +152,7 @@ impl Protocol {
         if !self.bootstrap.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
-        self.add_absence(&mut packet);
+        self.add_absence(&mut packet, now);
         self.add_lists(&mut packet);
         self.add_collected(&mut packet);
         self.frame(stream, packet);

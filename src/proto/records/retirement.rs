@@ -89,7 +89,7 @@ impl Protocol {
         let seen = away.chain(self.members.last_departure()).max().map(|since| self.absence_of(since, now));
         let known = self.retirement.absence_ms.unwrap_or_else(|| {
             self.retirement.founded = Some(now.time);
-            now.wall_ms // anybody may have been a member until now
+            self.store.calendar_ms(now) // anybody may have been a member until now
         });
         *self.retirement.absence_ms.insert(known.max(seen.unwrap_or(0)))
     }
@@ -98,16 +98,17 @@ impl Protocol {
     fn absence_of(&self, since: Time, now: Now) -> u64 {
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         let margin = millis(self.store.retirement_wait() / 8);
-        now.wall_ms.saturating_add(margin).saturating_sub(millis(now.time.since(since)))
+        self.store.calendar_ms(now).saturating_add(margin).saturating_sub(millis(now.time.since(since)))
     }
 
-    pub(in crate::proto) fn add_absence(&self, packet: &mut Packet) {
+    pub(in crate::proto) fn add_absence(&self, packet: &mut Packet, now: Now) {
         if let Some(wall_ms) = self.retirement.absence_ms {
-            packet.push(kind::ABSENCE, &Absence { wall_ms });
+            packet.push(kind::ABSENCE, &Absence { wall_ms, now_ms: self.store.calendar_ms(now) });
         }
     }
 
-    pub(in crate::proto) fn on_absence(&mut self, Absence { wall_ms }: Absence, now: Now) {
+    pub(in crate::proto) fn on_absence(&mut self, Absence { wall_ms, now_ms }: Absence, now: Now) {
+        self.store.witness_calendar(now_ms, now);
         let wall_ms = wall_ms.min(self.absence_of(now.time, now));
         self.retirement.absence_ms = self.retirement.absence_ms.max(Some(wall_ms));
     }

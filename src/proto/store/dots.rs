@@ -61,6 +61,9 @@ impl DotIndex {
         self.len -= 1;
         if block.held.is_empty() {
             entry.remove();
+            if self.len == 0 {
+                self.blocks = BTreeMap::new(); // an emptied map keeps its root, and a spent entry may stay for weeks
+            }
         } else if block.held.capacity() > ROOM && block.held.len() < block.held.capacity() / 4 {
             block.held.shrink_to(block.held.len() * 2);
         }

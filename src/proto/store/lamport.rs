@@ -9,7 +9,7 @@ use std::sync::{
 /// 2020-01-01 in milliseconds since 1970: versions count from there.
 const BEGIN_MS: u64 = 1_577_836_800_000;
 /// How far a version may lie ahead of the wall clock.
-const AHEAD_MS: u64 = 24 * 3_600 * 1_000;
+pub(super) const AHEAD_MS: u64 = 24 * 3_600 * 1_000;
 /// The bound's growth per millisecond: far above any write rate, so honest nodes never reach it.
 const PER_MS: u64 = 1 << 20;
 /// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles are exact.

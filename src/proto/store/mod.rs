@@ -9,6 +9,7 @@
 //! - `proofs`: stored signatures. `listeners`: which effects are wanted.
 
 mod adoption;
+mod calendar;
 mod delta;
 mod dots;
 mod index;
@@ -125,6 +126,7 @@ pub(crate) struct BatchOutcome {
 pub(crate) struct Store {
     config: StoreConfig,
     clock: Lamport,
+    calendar: calendar::Calendar,
     tables: BTreeMap<StateType, RecordTable>,
     /// The last sequence number of this epoch, by type.
     seqs: BTreeMap<StateType, u64>,
@@ -137,6 +139,7 @@ impl Store {
         Self {
             config,
             clock: Lamport::default(),
+            calendar: calendar::Calendar::default(),
             tables: BTreeMap::new(),
             seqs: BTreeMap::new(),
             outbox: Outbox::default(),

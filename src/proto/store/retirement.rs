@@ -47,7 +47,7 @@ impl Attendance<'_> {
     }
 }
 
-/// The wall clock, rounded down, and the wait.
+/// The calendar's time, rounded down, and the wait.
 #[derive(Clone, Copy)]
 struct Round {
     begun_ms: u64,
@@ -71,9 +71,19 @@ impl Store {
         self.round(now).begun_ms
     }
 
+    /// The wall time that the cluster shares.
+    pub(crate) fn calendar_ms(&self, now: Now) -> u64 {
+        self.calendar.wall_ms(now)
+    }
+
+    pub(crate) fn witness_calendar(&mut self, wall_ms: u64, now: Now) {
+        self.calendar.witness(wall_ms, now);
+    }
+
     fn round(&self, now: Now) -> Round {
         let wait_ms = u64::try_from(self.retirement_wait().as_millis()).unwrap_or(u64::MAX);
-        Round { begun_ms: now.wall_ms - now.wall_ms % (wait_ms / ROUNDS_PER_WAIT), wait_ms }
+        let wall_ms = self.calendar_ms(now);
+        Round { begun_ms: wall_ms - wall_ms % (wait_ms / ROUNDS_PER_WAIT), wait_ms }
     }
 
     /// Retires the entries that are due. Returns the observations that went with them, each with its epoch.

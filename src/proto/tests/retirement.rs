@@ -263,7 +263,7 @@ enum Step {
     Days(u32),
     /// Cuts the cluster in two, or heals it.
     CutOrHeal,
-    /// A liar sends this wall time as the absence, and as the date of every entry.
+    /// A liar sends this wall time as its own, as the absence, and as the date of every entry.
     Lie(u64),
 }
 
@@ -284,7 +284,7 @@ fn lie(cluster: &mut Lockstep, node: usize, of: &StateType, wall_ms: u64) {
     let (now, core) = (cluster.now(), &mut cluster.cores[node]);
     let dots = |(source, epoch)| Dots { state_type: of.into(), source, epoch, ranges: Vec::new() };
     let vectors: Vec<_> = core.store.vector(of).into_keys().map(dots).collect();
-    core.on_absence(Absence { wall_ms }, now);
+    core.on_absence(Absence { wall_ms, now_ms: wall_ms }, now);
     core.take_spent(&vectors, &SpentDates { wall_ms: vec![Some(wall_ms); vectors.len()] }, now);
 }
 

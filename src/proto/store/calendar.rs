@@ -1,0 +1,54 @@
+//! The wall time by which entries are retired: that of the member whose clock is furthest ahead.
+//!
+//! By their own clocks, nodes would retire at different times, and their digests would differ for as long as the clocks
+//! do. The latest clock is the safe choice, because no epoch lies after it.
+
+use super::lamport::AHEAD_MS;
+use crate::proto::Now;
+
+/// A peer's time is carried forward slower by this part, so that a lead fades once its clock is corrected, and drift
+/// does not add up.
+const FADE: u64 = 1_024;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Calendar {
+    /// A peer's time, and when it arrived.
+    lead: Option<Now>,
+}
+
+impl Calendar {
+    pub(super) fn wall_ms(self, now: Now) -> u64 {
+        let Some(lead) = self.lead else { return now.wall_ms };
+        let elapsed = u64::try_from(now.time.since(lead.time).as_millis()).unwrap_or(u64::MAX);
+        lead.wall_ms.saturating_add(elapsed - elapsed.div_ceil(FADE)).max(now.wall_ms)
+    }
+
+    /// Follows a peer that is ahead, as far as a member's clock may be.
+    pub(super) fn witness(&mut self, wall_ms: u64, now: Now) {
+        let wall_ms = wall_ms.min(now.wall_ms.saturating_add(AHEAD_MS));
+        if wall_ms > self.wall_ms(now) {
+            self.lead = Some(Now { wall_ms, ..now });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::Time;
+
+    fn at(ms: u64) -> Now {
+        Now { time: Time::from_micros(ms * 1_000), wall_ms: ms }
+    }
+
+    #[test]
+    fn a_lead_is_followed_up_to_a_day_and_fades() {
+        let mut calendar = Calendar::default();
+        calendar.witness(60_000, at(0));
+        calendar.witness(5, at(0));
+        assert_eq!(calendar.wall_ms(at(FADE)), 60_000 + FADE - 1);
+        assert_eq!(calendar.wall_ms(at(70_000 * FADE)), 70_000 * FADE);
+        calendar.witness(u64::MAX, at(0));
+        assert_eq!(calendar.wall_ms(at(0)), AHEAD_MS);
+    }
+}
