@@ -69,7 +69,11 @@ fn invented_epochs_do_not_crowd_out_a_members_records() {
         _ => dots(&format!("n{number}"), &[(1, 1)]),
     });
     let covers = Covers { vectors: invented.collect(), floors: vec![0; 70_000] };
-    hear(&mut b, "a", 3_000, vec![message(kind::COVERS, &covers)], 100);
+    // The exchange is aborted, since its end would retire most of them.
+    for event in [StreamEvent::Opened, StreamEvent::Frame(message(kind::COVERS, &covers)), StreamEvent::Lost]
+    {
+        b.handle_stream(&id("a"), StreamId(3_000), event, at(100));
+    }
     assert!(b.store.is_crowded());
     put(&mut a, 7, 200);
     wire(&mut a, &mut b, &[]).run(200, 210);
@@ -78,6 +82,7 @@ fn invented_epochs_do_not_crowd_out_a_members_records() {
     b.begin_exchange(&id("a"), at(300));
     wire(&mut a, &mut b, &[]).run(300, 310);
     assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
+    assert!(!b.store.is_crowded());
     b.broadcast(&routes(), "y", Value::encode(&8).unwrap(), Options::default(), at(400)).unwrap();
     wire(&mut a, &mut b, &[]).run(400, 410);
     assert!(a.get(&routes(), "y").is_some());

@@ -25,6 +25,10 @@ fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> 
     // A connection that outlasts those of the others at the backend that is drained, whatever the seed.
     let balancer = fleet.hosts[1].balancer.as_mut().expect("it runs");
     balancer.open[1].push(world.now + 100_000_000);
+    // Those of the others end just after the fault.
+    for other in [0, 2] {
+        fleet.hosts[other].balancer.as_mut().expect("it runs").open[1] = vec![world.now + 3_000_000];
+    }
     assert!(fleet.order(&mut world, 1));
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         if let Some(befalls) = befalls {
