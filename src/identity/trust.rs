@@ -16,6 +16,7 @@ use super::{
     crl::{self, RevocationList},
     crypto::{algorithm, provider},
     file::fault,
+    verified::VerifiedSignatures,
     x509::{self, Facts},
 };
 use crate::{Error, NodeId};
@@ -107,6 +108,7 @@ pub(crate) struct Trust {
     cluster: String,
     policy: Policy,
     provider: Arc<CryptoProvider>,
+    pub(super) verified: VerifiedSignatures,
 }
 
 impl Trust {
@@ -129,6 +131,7 @@ impl Trust {
             cluster: identity.cluster_name().into(),
             policy,
             provider: provider(),
+            verified: VerifiedSignatures::default(),
         })
     }
 
@@ -223,7 +226,9 @@ impl Trust {
         usage: KeyUsage,
         rules: &PathRules<'_>,
     ) -> Result<SystemTime, webpki::Error> {
-        let algorithms = self.provider.signature_verification_algorithms.all;
+        let algorithms = self.provider.signature_verification_algorithms.all.iter();
+        let algorithms: Vec<_> = algorithms.map(|algorithm| self.verified.around(*algorithm)).collect();
+        let algorithms: Vec<_> = algorithms.iter().map(|algorithm| algorithm as _).collect();
         let issuers = self.authorities.with_intermediates(issuers);
         let longest = Cell::new(None);
         let check = |path: &VerifiedPath<'_>| {
@@ -236,7 +241,7 @@ impl Trust {
             if found.is_longest { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
         };
         let anchors = self.authorities.anchors();
-        let result = end.verify_for_usage(algorithms, anchors, &issuers, time, usage, None, Some(&check));
+        let result = end.verify_for_usage(&algorithms, anchors, &issuers, time, usage, None, Some(&check));
         longest.get().ok_or_else(|| result.err().unwrap_or(webpki::Error::UnknownIssuer))
     }
 
