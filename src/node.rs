@@ -253,7 +253,8 @@ pub struct NodeInfo {
     pub status: NodeStatus,
     /// The time when this node first saw it alive in this epoch.
     pub join_time: SystemTime,
-    /// The time when this node last received anything from it.
+    /// The time when this node last received anything from it. That may be long ago in a large cluster, where only
+    /// [some members](crate::Config::kept_connections) are connected.
     pub last_seen: SystemTime,
     /// This node's last probe of it; `None` before the first, and for this node itself.
     #[serde(default)]

@@ -154,6 +154,7 @@ impl Config {
             ("ping-req-count", self.ping_req_count, 0, 64),
             ("suspicion-mult", mult, 1, 100),
             ("max-connections", self.max_connections, 1, 65_536),
+            ("kept-connections", self.kept_connections, 4, 65_536),
         ] {
             if !(min..=max).contains(&number) {
                 let fault = if number == 0 { "it is zero" } else { "it is too large" };

@@ -17,7 +17,7 @@ use crate::shown;
 pub(super) type FaultAndRemedy = (String, &'static str);
 
 /// Every key, and the field it sets. The only list of keys; the environment's names are made from it.
-const KEYS: [(&str, ConfigField); 40] = [
+const KEYS: [(&str, ConfigField); 41] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),
     ("bind-address", ConfigField::Address(|config| &mut config.bind_address)),
@@ -57,6 +57,7 @@ const KEYS: [(&str, ConfigField); 40] = [
     ("dead-node-reclaim-ms", ConfigField::Millis(|config| &mut config.dead_node_reclaim)),
     ("tombstone-ttl-ms", ConfigField::Millis(|config| &mut config.tombstone_ttl)),
     ("max-connections", ConfigField::Size(|config| &mut config.max_connections)),
+    ("kept-connections", ConfigField::Size(|config| &mut config.kept_connections)),
     ("identity", ConfigField::Code),
 ];
 

@@ -257,11 +257,18 @@ pub struct Config {
     #[serde(rename = "tombstone-ttl-ms", with = "millis")]
     pub tombstone_ttl: Duration,
 
-    /// The most connections kept open; the least recently used is closed first. In a smaller cluster every peer stays
-    /// connected. Unit: connections, 1 to 65,536. Default: 512.
+    /// The most connections open at once; the least recently used is closed first. Unit: connections, 1 to 65,536.
+    /// Default: 512.
     ///
-    /// More connections save handshakes in large clusters. Each costs memory and a keep-alive every 100 seconds.
+    /// Raise it in a larger cluster that uses limits, confirmed writes or direct messages to every member.
     pub max_connections: usize,
+
+    /// The mean number of connections kept within the zone; other members are dialled when needed. A cluster of up to
+    /// twice as many nodes is a full mesh. Unit: connections, 4 to 65,536, of which at most half of `max_connections`
+    /// count. Default: 16.
+    ///
+    /// More connections save hops in a cluster of thousands. Each costs memory and a keep-alive every 100 seconds.
+    pub kept_connections: usize,
 
     /// An identity supplied by the program instead of read from files. Default: none.
     ///
@@ -504,6 +511,7 @@ impl Default for Config {
             dead_node_reclaim: day,
             tombstone_ttl: day,
             max_connections: 512,
+            kept_connections: 16,
             identity: None,
             remarks: Vec::new(),
         }
@@ -549,7 +557,8 @@ mod tests {
         "sync-conntrack": true, "sign": "claims", "sign-types": [], "advertise-address": null, "tags": {},
         "tls": {"ca": null, "cert": null, "key": null, "crl": null, "crl-required": false,
             "shared-certificate": false, "watch": false, "watch-interval-ms": 10000},
-        "dead-node-reclaim-ms": 86400000, "tombstone-ttl-ms": 86400000, "max-connections": 512
+        "dead-node-reclaim-ms": 86400000, "tombstone-ttl-ms": 86400000, "max-connections": 512,
+        "kept-connections": 16
     }"#;
 
     #[test]

@@ -168,6 +168,7 @@ impl Driver {
             dead_node_reclaim: config.dead_node_reclaim,
             tombstone_ttl: config.tombstone_ttl,
             max_connections: config.max_connections,
+            kept_connections: config.kept_connections,
             disabled: read(&self.off).clone(),
             signed: match config.sign {
                 Sign::All => Signed::All,

@@ -381,6 +381,7 @@ impl Running {
             Output::Finish { stream } => transport.finish(stream),
             Output::Reset { stream } => transport.reset(stream),
             Output::Close { peer, code, reason } => transport.close(&peer, code, reason),
+            Output::Release { peer } => transport.release(&peer),
             Output::Probed { peer, probe, took, outcome } => {
                 if outcome == ProbeOutcome::Reached {
                     let peer = peer.clone();

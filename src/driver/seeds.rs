@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    Error, NodeId, SeedSource, clock,
+    Error, NodeId, NodeStatus, SeedSource, clock,
     config::{SEEDS_FILE_LEN_MAX, Seed, SeedLine, read_bounded, seeds_in},
     driver::{
         known_peers::ABSENT_MAX,
@@ -232,10 +232,17 @@ async fn try_seed(run: &Arc<Running>, seed: &SeedOrigin, met: &mut Met, patience
         addresses.retain(|address| !is_own(run, *address) && (has_way(address) || !has_others));
     }
     let is_one = |node: &&NodeId| {
-        run.remote_of(node).is_some_and(|at| found.iter().any(|some| some.contains(&canonical(at))))
+        // A member outside the overlay is watched by its own neighbours.
+        let watched = |protocol: &Protocol| {
+            let member = protocol.node(node).filter(|member| member.status == NodeStatus::Alive)?;
+            protocol.is_woven().then_some(member.address)
+        };
+        run.remote_of(node)
+            .or_else(|| run.read(watched)?)
+            .is_some_and(|at| found.iter().any(|some| some.contains(&canonical(at))))
     };
     if let Some(node) = met.values().find(is_one) {
-        return SeedOutcome::Joined(node.clone()); // connected: nothing to ask
+        return SeedOutcome::Joined(node.clone()); // nothing to ask
     }
     let mut worst = SeedOutcome::Ourselves;
     for addresses in found {

@@ -160,6 +160,7 @@ impl CheckedCore {
             }
             Output::Dial { to, .. }
             | Output::Redial { to, .. }
+            | Output::Release { peer: to }
             | Output::Call { to, .. }
             | Output::ProbePort { of: to, .. } => {
                 assert_ne!(*to, self.me, "it dials itself");

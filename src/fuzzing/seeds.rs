@@ -15,7 +15,11 @@ use crate::{
         Output,
         testing::fixtures::{at, id},
     },
-    wire::{StreamEvent, StreamId, codec, message::kind},
+    wire::{
+        StreamEvent, StreamId, codec,
+        message::{RecordBatch, WireRecord, kind},
+        packed,
+    },
 };
 
 /// Examples for the target of that name.
@@ -140,7 +144,7 @@ fn frames() -> Vec<Vec<u8>> {
         kind::ANEW,
     ];
     let made = one_of_each(&wanted, |input| input.frame());
-    let streams = talk().1.into_iter().chain([made]);
+    let streams = talk().1.into_iter().chain([made, vec![packed_frame()]]);
     streams
         .map(|frames| {
             let mut input = b"\x05\x00\xff\x30\x01\xf7\x02\x40".to_vec();
@@ -151,6 +155,27 @@ fn frames() -> Vec<Vec<u8>> {
             input
         })
         .collect()
+}
+
+fn packed_frame() -> Bytes {
+    let (value, proof) = (b"\xa7backend".as_slice(), b"".as_slice());
+    let record = |seq| WireRecord {
+        seq,
+        key: format!("k{seq}"),
+        version: 2 * seq,
+        timestamp_ms: 1,
+        deleted: false,
+        ttl_ms: None,
+        value,
+        proof,
+    };
+    let (state_type, records) = ((&StateType::DRAIN).into(), (1..=16).map(record).collect());
+    let mut packet = codec::Packet::new();
+    packed::push(
+        &mut packet,
+        &RecordBatch { state_type, source: id("b"), epoch: 1, records, carried: Vec::new() },
+    );
+    packet.into_bytes()
 }
 
 fn hellos() -> Vec<Vec<u8>> {

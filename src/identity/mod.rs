@@ -48,7 +48,7 @@ pub(crate) use self::{
     crl::{ListInForce, RevocationList},
     crypto::{digest, provider},
     device::{Device, KeyUse},
-    in_force::InForce,
+    in_force::{Credentials, InForce},
     signer::{Signer, is_by},
     spiffe::SpiffeName,
     term::{Ending, Phase},

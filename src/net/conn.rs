@@ -151,6 +151,8 @@ pub(crate) struct Directs {
     /// Limits unacknowledged bytes, which would otherwise fill the connection's send window.
     room: Semaphore,
     pub(super) unsupported: AtomicBool,
+    /// This node has chosen the connection for a direct message.
+    pub(super) chosen: AtomicBool,
     /// The peer's stream limit has been raised.
     pub(super) expected: AtomicBool,
     /// Messages and exchanges, in both directions, that a close would interrupt.
@@ -165,6 +167,7 @@ impl Directs {
             places: Semaphore::new(DIRECT_OPEN_MAX as usize),
             room: Semaphore::new(DIRECT_BYTES_SENT),
             unsupported: AtomicBool::new(false),
+            chosen: AtomicBool::new(false),
             expected: AtomicBool::new(false),
             running: AtomicUsize::new(0),
             sending: AtomicUsize::new(0),
@@ -173,6 +176,11 @@ impl Directs {
 
     pub(crate) fn is_idle(&self) -> bool {
         self.running.load(Relaxed) == 0
+    }
+
+    /// Whether the connection is idle, and no direct message has passed in either direction.
+    pub(super) fn is_unused(&self) -> bool {
+        self.is_idle() && !self.chosen.load(Relaxed) && !self.expected.load(Relaxed)
     }
 
     pub(super) fn run(&self) -> InFlight<'_> {

@@ -90,6 +90,7 @@ async fn ask_once(
 ) -> Result<Reply, DirectFailure> {
     let conn = connection(shared, peer, address).await?;
     let directs = &conn.directs;
+    directs.chosen.store(true, Relaxed);
     let _running = (directs.run(), InFlight::begin(&directs.sending));
     shared.counters.directs_waiting.note(directs.sending());
     let _place = directs.places.acquire().await.map_err(|_| DirectFailure::Lost)?;

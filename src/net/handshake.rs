@@ -15,8 +15,8 @@ use std::{
 };
 
 use quinn::{
-    AsyncTimer, AsyncUdpSocket, ClientConfig, ConnectError, Connection, ConnectionError, Endpoint, Incoming,
-    Runtime, TokioRuntime,
+    AsyncTimer, AsyncUdpSocket, ConnectError, Connection, ConnectionError, Endpoint, Incoming, Runtime,
+    TokioRuntime,
 };
 use tokio::{
     sync::{Notify, oneshot},
@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use crate::{
-    net::{Shared, client_hello::HelloGate, tls::SERVER_NAME},
+    net::{Shared, client_hello::HelloGate},
     wire::limits::HANDSHAKE,
 };
 
@@ -39,10 +39,11 @@ tokio::task_local! {
 
 /// Completes an incoming handshake.
 pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
+    let config = Arc::clone(&shared.sessions.configs().server);
     let Some(device) = shared.tls.device() else {
-        return timeout(HANDSHAKE, async { incoming.accept()?.await }).await;
+        return timeout(HANDSHAKE, async { incoming.accept_with(config)?.await }).await;
     };
-    let mut config = shared.server.clone();
+    let mut config = Arc::unwrap_or_clone(config);
     let (gate, mut refusals) = HelloGate::new(Arc::clone(&config.crypto), device);
     config.crypto = Arc::clone(&gate) as _;
     let (connecting, driver) = intercept(|| incoming.accept_with(Arc::new(config)));
@@ -61,11 +62,12 @@ pub(super) async fn accept(shared: &Shared, incoming: Incoming) -> Ended {
 pub(super) fn connect(
     shared: &Shared,
     endpoint: &Endpoint,
-    config: &ClientConfig,
     address: SocketAddr,
     patience: Duration,
 ) -> Result<impl Future<Output = Ended> + use<>, ConnectError> {
-    let begin = || endpoint.connect_with(config.clone(), address, SERVER_NAME);
+    let configs = shared.sessions.configs();
+    let config = if patience < HANDSHAKE { &configs.caller } else { &configs.client };
+    let begin = || endpoint.connect_with(config.clone(), address, &shared.sessions.server_name(address));
     let (connecting, driver) = if shared.tls.device().is_some() { intercept(begin) } else { (begin(), None) };
     let mut connecting = connecting?;
     Ok(complete(driver, async move {

@@ -211,7 +211,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Introduction, Closed> {
     })
 }
 
-/// Verifies the peer's chain again, since the identity may have been reloaded during the handshake.
+/// Verifies the peer's chain again: the session may be resumed, or the identity reloaded during the handshake.
 fn identify(
     shared: &Shared,
     connection: &Connection,
@@ -329,7 +329,7 @@ async fn ask_incumbent(
 
 /// Asks the process at `address` for its node id and epoch.
 async fn ask_at(shared: &Arc<Shared>, node: &NodeId, address: SocketAddr) -> Option<(NodeId, u64)> {
-    let connecting = handshake::connect(shared, &shared.endpoint()?, &shared.client, address, HANDSHAKE);
+    let connecting = handshake::connect(shared, &shared.endpoint()?, address, HANDSHAKE);
     let connection = connecting.ok()?.await.ok()?.ok()?;
     let answer = match identify(shared, &connection, Role::Dialled) {
         Ok((peer, _)) if peer.node.as_ref().is_none_or(|proved| proved == node) => {
@@ -381,8 +381,7 @@ async fn dial_once(
     if let Some(obstacle) = reach::wrong_family(shared.local.ip(), address) {
         return Err(Closed::lost(obstacle.text));
     }
-    let config = if patience < HANDSHAKE { &shared.caller } else { &shared.client };
-    let handshake = handshake::connect(shared, &endpoint, config, address, patience)
+    let handshake = handshake::connect(shared, &endpoint, address, patience)
         .map_err(|error| Closed::lost(error.to_string()))?;
     let connection = answer(shared, address, patience, handshake)
         .await

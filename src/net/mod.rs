@@ -1,8 +1,8 @@
 //! The QUIC transport: carries bytes to and from a `NodeId`. It knows no protocol rule, decodes only the hello, and
 //! passes on nothing from a peer before admitting it.
 //!
-//! Set-up: `endpoint`, `tls`, `first` (Initial packets), `handshake` and `client_hello` (slow keys), `hello`
-//! (admission), `own_dials`, `reach` (failed dials).
+//! Set-up: `endpoint`, `tls`, `sessions`, `first` (Initial packets), `handshake` and `client_hello` (slow keys),
+//! `hello` (admission), `own_dials`, `reach` (failed dials).
 //!
 //! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `silence`, `port_probe`.
 //!
@@ -26,6 +26,7 @@ mod pool;
 mod port_probe;
 pub(crate) mod reach;
 mod serve;
+mod sessions;
 mod silence;
 mod stats;
 mod stream;
@@ -60,6 +61,7 @@ use self::{
     own_dials::OwnDials,
     pool::Pool,
     serve::HostEvents,
+    sessions::Sessions,
     stats::NetCounters,
     stream::Streams,
     tls::Tls,
@@ -154,10 +156,7 @@ pub(crate) struct Shared {
     config: NetConfig,
     host: Arc<dyn TransportHost>,
     tls: Arc<Tls>,
-    server: quinn::ServerConfig,
-    client: quinn::ClientConfig,
-    /// The client configuration for `Transport::call`.
-    caller: quinn::ClientConfig,
+    sessions: Sessions,
     runtime: Handle,
     local: SocketAddr,
     /// Taken at the end, or quinn's own task would never end.
@@ -239,11 +238,10 @@ impl Transport {
         let local = socket.local_addr().map_err(system)?;
         let endpoint_config = endpoint::endpoint_config(&identity.get().identity);
         let tls = Tls::new(identity);
-        let [client, caller] = endpoint::client_configs(&tls)?;
-        let server = endpoint::server_config(&tls)?;
+        let sessions = Sessions::new(&tls)?;
         let endpoint = Endpoint::new_with_abstract_socket(
             endpoint_config,
-            Some(server.clone()),
+            Some((*sessions.configs().server).clone()),
             socket,
             Arc::new(handshake::InterceptingRuntime),
         )
@@ -254,9 +252,7 @@ impl Transport {
             config,
             host,
             tls,
-            server,
-            client,
-            caller,
+            sessions,
             runtime,
             local,
             endpoint: Mutex::new(Some(endpoint.clone())),
@@ -399,6 +395,15 @@ impl Transport {
         let conns = lock(&self.shared.pool).of(peer);
         for conn in conns {
             conn.close(Closed::ours(code, reason));
+        }
+    }
+
+    /// Closes a connection that this node dialled, unless it is busy or has carried direct messages. A peer closes its
+    /// own, so that nodes with different needs do not undo each other's dials.
+    pub(crate) fn release(&self, peer: &NodeId) {
+        let conn = lock(&self.shared.pool).current(peer);
+        if let Some(conn) = conn.filter(|conn| conn.dialled && conn.directs.is_unused()) {
+            conn.close(Closed::ours(CloseCode::TOO_MANY_CONNECTIONS, "no longer needed"));
         }
     }
 

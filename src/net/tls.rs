@@ -1,4 +1,4 @@
-//! Configures rustls: TLS 1.3 only, mutual authentication, no resumption. `identity::Trust` verifies the chains.
+//! Configures rustls: TLS 1.3 only, mutual authentication, no early data. `identity::Trust` verifies the chains.
 
 use std::{fmt, sync::Arc};
 
@@ -12,7 +12,7 @@ use rustls::{
     crypto::{CryptoProvider, verify_tls13_signature},
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{
-        ClientHello, NoServerSessionStorage, ResolvesServerCert,
+        ClientHello, ResolvesServerCert, ServerSessionMemoryCache,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
     sign::CertifiedKey,
@@ -27,10 +27,13 @@ use crate::{
 
 /// The wire version, as the handshake negotiates it.
 const ALPN: &[u8] = b"phalanx/1";
-/// The server name of every dial. It is never checked: the certificate's own name identifies the peer.
+/// The most session tickets kept in each role. rustls reserves eight of a client's for each server.
+const TICKETS: usize = 64;
+/// A server name for tests. It is never checked: the certificate's own name identifies the peer.
+#[cfg(test)]
 pub(crate) const SERVER_NAME: &str = "phalanx.cluster";
 
-/// Gives rustls the current identity. Without resumption, no new connection can use a replaced one.
+/// Gives rustls the current identity.
 pub(crate) struct Tls {
     in_force: InForce,
     provider: Arc<CryptoProvider>,
@@ -41,7 +44,6 @@ impl Tls {
         Arc::new(Self { in_force, provider: identity::provider() })
     }
 
-    #[cfg(all(test, feature = "authority"))]
     pub(crate) fn in_force(&self) -> &InForce {
         &self.in_force
     }
@@ -49,6 +51,11 @@ impl Tls {
     /// The current key, if it is in a device.
     pub(crate) fn device(&self) -> Option<Device> {
         self.in_force.get().identity.device().cloned()
+    }
+
+    /// Whether sessions are resumed. A ticket in memory must not stand in for a key that cannot leave its device.
+    fn resumes(&self) -> bool {
+        self.device().is_none()
     }
 
     /// Verifies a chain at the current time.
@@ -72,8 +79,9 @@ impl Tls {
             .with_custom_certificate_verifier(Arc::new(Verifier(Arc::clone(self))))
             .with_client_cert_resolver(Arc::new(Verifier(Arc::clone(self))));
         config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
-        // A resumed handshake verifies nothing: a client revoked since would be let in.
-        config.resumption = Resumption::disabled();
+        config.enable_sni = false;
+        config.resumption =
+            if self.resumes() { Resumption::in_memory_sessions(8 * TICKETS) } else { Resumption::disabled() };
         config.enable_early_data = false;
         Ok(config)
     }
@@ -89,8 +97,8 @@ impl Tls {
             .with_client_cert_verifier(Arc::new(Verifier(Arc::clone(self))))
             .with_cert_resolver(Arc::new(Verifier(Arc::clone(self))));
         config.alpn_protocols = vec![ALPN.to_vec()];
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
+        config.session_storage = ServerSessionMemoryCache::new(TICKETS);
+        config.send_tls13_tickets = usize::from(self.resumes());
         config.max_early_data_size = 0;
         Ok(config)
     }
@@ -303,16 +311,16 @@ mod tests {
     }
 
     #[test]
-    fn no_handshake_is_resumed_and_nothing_is_there_to_resume_it_with() {
+    fn later_handshakes_are_resumed_without_early_data() {
         let authority = Authority::generate("edge").unwrap();
         let client = Arc::new(tls(&authority, "a").client(&[ALPN]).unwrap());
         let server = Arc::new(tls(&authority, "b").server().unwrap());
-        for _ in 0..3 {
+        for kind in [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed] {
             let (dialler, door, after) = shake(&client, &server);
-            assert_eq!(dialler.handshake_kind(), Some(HandshakeKind::Full));
-            assert_eq!(door.handshake_kind(), Some(HandshakeKind::Full));
-            assert_eq!(after, 0, "no ticket follows the handshake");
-            assert_eq!((dialler.tls13_tickets_received(), dialler.is_early_data_accepted()), (0, false));
+            assert_eq!(dialler.handshake_kind(), Some(kind));
+            assert_eq!(door.handshake_kind(), Some(kind));
+            assert_eq!(after, 1, "one ticket follows the handshake");
+            assert_eq!((dialler.tls13_tickets_received(), dialler.is_early_data_accepted()), (1, false));
         }
     }
 

@@ -49,6 +49,8 @@ pub(crate) struct ProtocolConfig {
     pub(crate) tombstone_ttl: Duration,
     /// Peers are dialled in advance up to this many connections, and on demand beyond it.
     pub(crate) max_connections: usize,
+    /// The mean degree of the overlay. Up to twice as many nodes form a full mesh.
+    pub(crate) kept_connections: usize,
     /// Types that this node neither publishes nor stores.
     pub(crate) disabled: BTreeSet<StateType>,
     /// Types whose records must be signed.
@@ -102,6 +104,7 @@ impl ProtocolConfig {
             dead_node_reclaim: Duration::from_secs(86_400),
             tombstone_ttl: Duration::from_secs(86_400),
             max_connections: 512,
+            kept_connections: 16,
             disabled: BTreeSet::new(),
             signed: Signed::None,
             without: BTreeSet::new(),

@@ -16,6 +16,7 @@ use crate::{
             NeedChain, NeedClaim, NeedList, NeedPiece, Ping, PingReq, Reached, RecordBatch, SeenAt,
             SignedClaim, Solicit, SyncStatus, TheList, Took, kind,
         },
+        packed,
     },
 };
 
@@ -77,6 +78,7 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::NEWS => Part::News(codec::decode(body)?),
         kind::PULL => Part::Pull(codec::decode(body)?),
         kind::RECORDS => Part::Records(codec::decode_records(body)?),
+        kind::PACKED => Part::Records(packed::decode(body)?),
         kind::FORGET => Part::Forget(codec::decode(body)?),
         kind::ASK_HELD => Part::AskHeld(codec::decode(body)?),
         kind::HELD => Part::Held(codec::decode(body)?),
@@ -193,6 +195,7 @@ impl Protocol {
             kind::CLAIM
             | kind::ACCUSATION
             | kind::RECORDS
+            | kind::PACKED
             | kind::FORGET
             | kind::CONFLICT
             | kind::PORT_CLOSED => decode(kind, &body),
@@ -207,6 +210,7 @@ impl Protocol {
         match part {
             Part::Claim(signed) => {
                 if self.on_claim(from, &signed, ClaimOrigin::Relayed, now) == ClaimOutcome::News
+                    && (self.is_meshed() || self.is_synced()) // else a mass start fills pings for minutes
                     && let Some(body) = Self::read_claim(&signed, now)
                 {
                     let signed = SignedClaim { chain: None, ..signed };

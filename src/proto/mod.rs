@@ -205,6 +205,7 @@ impl Protocol {
             Timer::Refute => self.refute_now(now),
             Timer::Sign => self.retry_signing(now),
             Timer::Dial(id) => self.dial_planned(&id, now),
+            Timer::Overlay => self.plan_overlay(now),
             Timer::Call(id) => self.call(&id, now),
             Timer::CallAbsent => self.call_absent(now),
             Timer::Seed(number) => self.ask_seed(number, now),

@@ -39,6 +39,9 @@ pub(crate) enum Output {
     Reset { stream: StreamId },
     /// Close the connection to a peer.
     Close { peer: NodeId, code: CloseCode, reason: &'static str },
+    /// Close a connection that the core does not need, unless the peer dialled it, an exchange is running, or it has
+    /// carried direct messages.
+    Release { peer: NodeId },
     /// One of this node's probes has ended.
     Probed { peer: NodeId, probe: u64, took: Duration, outcome: ProbeOutcome },
     /// Notify the subscribers.

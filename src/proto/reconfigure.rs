@@ -6,7 +6,7 @@ impl Protocol {
     /// Applies new intervals and limits at once. For types see `set_sync`, for tags `set_tags`.
     pub(crate) fn reconfigure(&mut self, new: ProtocolConfig, now: Now) {
         self.enter(now);
-        let (ticks, links_max) = (self.ticks(), self.config.max_connections);
+        let ticks = self.ticks();
         let old = self.config.clone();
         self.config = ProtocolConfig {
             node_id: old.node_id,
@@ -33,10 +33,10 @@ impl Protocol {
                 self.plan_port_test(&id, now);
             }
         }
-        if self.config.max_connections > links_max {
-            for id in self.members.ids_where(|_| true) {
-                self.plan_dial(&id, now);
-            }
+        if (old.kept_connections, old.max_connections)
+            != (self.config.kept_connections, self.config.max_connections)
+        {
+            self.plan_overlay(now);
         }
     }
 

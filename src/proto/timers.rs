@@ -24,6 +24,8 @@ pub(crate) enum Timer {
     CheckEnd(NodeId),
     /// The next step in checking a closed port. Fires after the `ProbeEnd` of that check's pings.
     PortCheck(NodeId),
+    /// Choose the connections to keep.
+    Overlay,
     /// Probe the next untested port.
     PortTest,
     /// Spread a death that a closed port revealed.

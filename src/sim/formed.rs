@@ -44,16 +44,16 @@ impl World {
     }
 
     /// The peers that each process is connected to. Names are numbered, so that a rank equals a `Pid`.
-    fn draw_links(&self) -> Vec<BTreeSet<Pid>> {
-        let count = self.procs.len();
-        let meshed = count <= self.settings.max_connections;
-        let places: Vec<_> = self.procs.iter().map(|process| process.core.place()).collect();
-        let links = |pid: Pid| {
-            let core = &self.procs[pid].core;
-            let others = (0..count).filter(move |other| *other != pid);
-            others.filter(|other| meshed || core.is_kept_close(places[*other])).collect()
-        };
-        (0..count).map(links).collect()
+    fn draw_links(&mut self) -> Vec<BTreeSet<Pid>> {
+        let mut links = vec![BTreeSet::new(); self.procs.len()];
+        for pid in 0..links.len() {
+            for peer in self.procs[pid].core.choose_overlay() {
+                let other = self.pid_of(&peer);
+                links[pid].insert(other);
+                links[other].insert(pid);
+            }
+        }
+        links
     }
 
     fn connect_formed(&mut self, links: &[BTreeSet<Pid>]) {

@@ -263,6 +263,7 @@ impl World {
             Output::AskSeed { number } => self.at(Duration::ZERO, Step::AskSeed(pid, number)),
             Output::Redial { to, address } => self.redial(pid, to, address),
             Output::SeenAt { by, address } => self.note(&name, &format!("is seen at {address} by {by}")),
+            Output::Release { peer } => self.release(pid, &peer),
             Output::Probed { .. } | Output::Forgotten(_) => {}
             Output::OpenStream { to, stream } => self.open_stream(pid, &to, stream),
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),
@@ -385,7 +386,10 @@ impl World {
         let Some(address) = seeds.get(at).copied().filter(|seed| *seed != me) else {
             return self.feed(pid, CoreInput::Seed { number, answer: Answer::NobodyElse });
         };
-        match self.peer_at(pid, address) {
+        let core = &self.procs[pid].core;
+        let there = self.at_address.get(&address).map(|there| &self.procs[*there].id);
+        let member = || there.filter(|id| core.is_woven() && core.alive().contains(*id)).cloned();
+        match self.peer_at(pid, address).or_else(member) {
             Some(peer) => self.feed(pid, CoreInput::Seed { number, answer: Answer::Member(peer) }),
             None => self.begin_dial(pid, DialReason::Seed(number), address),
         }

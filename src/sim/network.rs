@@ -338,6 +338,17 @@ impl World {
         self.at_micros(at, Step::Closed { conn, end: 1 - end, code });
     }
 
+    /// Closes a connection that the process dialled, unless an exchange runs on it.
+    pub(super) fn release(&mut self, pid: Pid, peer: &NodeId) {
+        let process = &self.procs[pid];
+        let is_spare = |conn: &usize| {
+            self.conns[*conn].pids[0] == pid && process.streams.values().all(|(on, _)| on != conn)
+        };
+        if process.conns.get(peer).is_some_and(is_spare) {
+            self.close(pid, peer, CloseCode::TOO_MANY_CONNECTIONS);
+        }
+    }
+
     pub(super) fn close_arrives(&mut self, conn: usize, end: usize, code: CloseCode) {
         let [from, to] = self.conns[conn].seen_from(1 - end);
         if self.passes(from, to) {

@@ -147,7 +147,7 @@ pub(crate) fn decode_records(body: &Bytes) -> Result<RecordBatch, Malformed> {
 }
 
 /// Converts records that borrow from `body` into records that share its buffer.
-pub(crate) fn keep_records(body: &Bytes, read: RecordBatch<ReadRecord<'_>>) -> RecordBatch {
+fn keep_records(body: &Bytes, read: RecordBatch<ReadRecord<'_>>) -> RecordBatch {
     let RecordBatch { state_type, source, epoch, records, carried } = read;
     let keep = |record: ReadRecord<'_>| {
         let key = body.slice_ref(record.key.as_bytes());

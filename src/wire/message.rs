@@ -34,6 +34,8 @@ pub(crate) mod kind {
     pub(crate) const GONE: u8 = 18;
     pub(crate) const NEED_CHAIN: u8 = 19;
     pub(crate) const CHAIN: u8 = 20;
+    /// Records in the form of `wire::packed`, for peers of version 2.
+    pub(crate) const PACKED: u8 = 21;
 
     // Frames of a push-pull stream.
     pub(crate) const OPEN: u8 = 32;

@@ -1,5 +1,5 @@
-//! The wire format: introductions (`hello`), protocol messages (`message`), their encoding (`codec`), direct messages
-//! (`direct`), close codes (`close`) and `limits`. Contains no I/O and no protocol logic.
+//! The wire format: introductions (`hello`), protocol messages (`message`), their encoding (`codec`, `packed`), direct
+//! messages (`direct`), close codes (`close`) and `limits`. Contains no I/O and no protocol logic.
 
 pub(crate) mod close;
 pub(crate) mod codec;
@@ -11,6 +11,7 @@ pub(crate) mod hello;
 pub(crate) mod later_version;
 pub(crate) mod limits;
 pub(crate) mod message;
+pub(crate) mod packed;
 #[cfg(test)]
 mod tests;
 mod unknown_fields;

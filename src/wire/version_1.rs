@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::wire::{
     codec::{self, Packet},
     message::{Accusation, ClaimBody, Conflict, Forget, ReadRecord, RecordBatch, SignedClaim, kind},
+    packed,
 };
 
 /// The first byte of a claim of version 1: an array of seven, in its shortest form.
@@ -35,10 +36,16 @@ impl SignedClaim {
     }
 }
 
-/// Removes unknown fields from the parts of a relayed batch. A node of version 1 would close the relay's connection.
+/// Unpacks a relayed batch and removes its unknown fields. A node of version 1 would close the relay's connection.
 pub(crate) fn without_unknown_fields(payload: &Bytes) -> Bytes {
     let mut packet = Packet::new();
     for (kind, body) in codec::bare_parts(payload).unwrap_or_default() {
+        if kind == kind::PACKED
+            && let Ok(batch) = packed::decode(&body)
+        {
+            packet.push(kind::RECORDS, &batch);
+            continue;
+        }
         let known = match kind {
             kind::CLAIM => known_fields::<SignedClaim>(&body),
             kind::ACCUSATION => known_fields::<Accusation>(&body),

@@ -77,6 +77,7 @@ fn every_key_sets_its_own_field() {
         dead-node-reclaim-ms = 10
         tombstone-ttl-ms = 11
         max-connections = 12
+        kept-connections = 5
         tags = { rack = "r1" }
         [cluster.tls]
         ca = "ca.pem"
@@ -97,7 +98,7 @@ fn every_key_sets_its_own_field() {
         "sync-health": false, "sync-circuit-breaker": false,
         "sync-drain": false, "sync-conntrack": false, "sign": "all", "sign-types": ["a:1", "b:2"],
         "dead-node-reclaim-ms": 10, "tombstone-ttl-ms": 11,
-        "max-connections": 12, "tags": {"rack": "r1"},
+        "max-connections": 12, "kept-connections": 5, "tags": {"rack": "r1"},
         "tls": {"ca": "ca.pem", "cert": "cert.pem", "key": "key.pem", "crl": "crl.pem",
             "crl-required": true, "shared-certificate": true, "watch": true, "watch-interval-ms": 13},
     });

@@ -7,7 +7,9 @@ use crate::net::close::CloseCause;
 fn knock(bad: &Node, server: &Node) -> quinn::Connecting {
     let shared = &bad.transport.shared;
     let endpoint = shared.endpoint().unwrap();
-    endpoint.connect_with(shared.client.clone(), server.address(), tls::SERVER_NAME).unwrap()
+    endpoint
+        .connect_with(shared.sessions.configs().client.clone(), server.address(), tls::SERVER_NAME)
+        .unwrap()
 }
 
 /// How the server ends a connection.
@@ -40,6 +42,29 @@ async fn a_certificate_of_another_ca_is_refused() {
     let refused = server.transport.counters().refused;
     assert!(refused.contains_key("unknown_ca") || refused.contains_key("decrypt_error"), "{refused:?}");
     world.serves(&server).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
+    let world = world(Weather::default());
+    let (server, identity) = (world.node("server"), world.authority.issue(&id("bad")).unwrap());
+    let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &identity);
+    let mut received = Vec::new();
+    for times in 1..=2 {
+        bad.transport.dial_seed(server.address()).await.unwrap();
+        let conn = lock(&bad.transport.shared.pool).current(&server.id()).unwrap();
+        received.push(conn.connection.stats().udp_rx.bytes);
+        server.transport.release(&bad.id());
+        assert!(lock(&server.transport.shared.pool).open(&bad.id()).is_some(), "only the dialler releases");
+        bad.transport.release(&server.id());
+        until(|| server.host.said("disconnected") == times).await;
+    }
+    assert!(received[1] + 300 < received[0], "no certificate is sent again: {received:?}");
+    world.authority.revoke(&identity).unwrap();
+    let warned = world.authority.issue(&server.id()).unwrap().with_crl_pem(&world.authority.crl_pem());
+    reload(&server.transport, &warned.unwrap());
+    let error = bad.transport.dial_seed(server.address()).await.unwrap_err().to_string();
+    assert!(error.contains("certificate_revoked"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -212,8 +212,10 @@ async fn an_abandoned_handshake_is_soon_forgotten() {
     let (server, client) = (world.node("server"), world.node("client"));
     for patience in 0..6 {
         for _ in 0..10 {
-            let (endpoint, config) =
-                (client.transport.shared.endpoint().unwrap(), client.transport.shared.client.clone());
+            let (endpoint, config) = (
+                client.transport.shared.endpoint().unwrap(),
+                client.transport.shared.sessions.configs().client.clone(),
+            );
             let connecting = endpoint.connect_with(config, server.address(), "phalanx.cluster").unwrap();
             let _ = timeout(Duration::from_millis(patience), connecting).await;
         }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    Holders, NodeId, StateType,
+    Holders, NodeId, NodeStatus, StateType,
     proto::{Now, Output, Protocol, Time, timers::Timer},
     wire::message::{AskHeld, Held, kind},
 };
@@ -69,6 +69,7 @@ impl Protocol {
         };
         self.timers.set(Timer::Confirm(ticket), (now.time + FIRST_ASK).min(confirm.ends));
         self.confirms.0.insert(ticket, confirm);
+        self.hold_connections(now);
         if self.confirms.0.len() > CONFIRMS_MAX {
             self.end_confirm(ticket);
         } else {
@@ -89,6 +90,11 @@ impl Protocol {
         let ask = confirm.ask.clone();
         self.timers.set(Timer::Confirm(ticket), next);
         for node in self.unconfirmed(ticket).cloned().collect::<Vec<_>>() {
+            if !self.is_meshed()
+                && self.members.get(&node).is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
+            {
+                self.dial(&node);
+            }
             self.send_part(&node, kind::ASK_HELD, &ask);
         }
         self.end_confirm_if_all(ticket);

@@ -31,7 +31,7 @@ use crate::{
     wire::{
         codec::{self, Malformed, Packet},
         message::{Span, SpreadHead, Took, kind},
-        version_1,
+        packed, version_1,
     },
 };
 
@@ -275,7 +275,9 @@ impl Protocol {
             urgent |= first;
             has_local_writes = true;
             self.counters.records_spread += batch.records.len() as u64;
-            payload.push(kind::RECORDS, &batch);
+            if !(much && self.config.versions.1 >= 2 && packed::push(&mut payload, &batch)) {
+                payload.push(kind::RECORDS, &batch);
+            }
         }
         if payload.is_empty() {
             return None;
@@ -337,7 +339,9 @@ impl Protocol {
                 has_local_writes: false,
             });
             // Relay first, so that the next hop need not wait for the merge.
-            self.delegate(&batch, Some(&head.span), Some(from), now);
+            if self.is_synced() || !self.is_left_to_push_pull(&batch, now) {
+                self.delegate(&batch, Some(&head.span), Some(from), now);
+            }
             if !known {
                 self.deliver_all(from, parts, now);
             }
@@ -424,7 +428,7 @@ impl Protocol {
         let path = self.members.get(to).filter(|member| member.linked).and_then(|member| member.rtt);
         let wait = path.map_or(WAIT_UNKNOWN, |rtt| rtt.smooth * 2 + rtt.var * 4).max(WAIT_MIN);
         let bulk = WAIT_PER.1 * u32::try_from(len / WAIT_PER.0).unwrap_or(u32::MAX);
-        wait.min(self.config.gossip_interval / 2).max(WAIT_MIN) + bulk
+        wait.min(self.config.gossip_interval / 2).max(WAIT_MIN) + bulk + self.overload_delay()
     }
 
     fn send_handoff(&mut self, number: u64, batch: &Batch, to: &NodeId, span: &Span) {
@@ -435,8 +439,7 @@ impl Protocol {
             number: batch.number,
             span: span.clone(),
         });
-        let is_old =
-            batch.origin != self.me && self.members.get(to).is_some_and(|member| !member.speaks_v2());
+        let is_old = self.members.get(to).is_some_and(|member| !member.speaks_v2());
         let payload =
             if is_old { &version_1::without_unknown_fields(&batch.payload) } else { &batch.payload };
         let mut packet = Packet::new();
@@ -489,9 +492,13 @@ impl Protocol {
         let late = now.time.since(handoff.sent + handoff.wait);
         if late > handoff.wait / 2 && !std::mem::replace(&mut handoff.excused, true) {
             // This node is running late, so the ack may be waiting unread.
-            self.timers.set(Timer::Handoff(number), now.time + late.max(handoff.wait));
+            self.timers
+                .set(Timer::Handoff(number), now.time + late.max(handoff.wait).max(self.overload_delay()));
             self.spreader.handoffs.insert(number, handoff);
             return;
+        }
+        if self.is_left_to_push_pull(&handoff.batch, now) {
+            return self.go_on(now);
         }
         let silent = handoff.to.clone();
         self.counters.handoffs_lost += 1;
@@ -520,8 +527,14 @@ impl Protocol {
             } else if let Some(first) = self.tried_longest_ago(&handoff.tried) {
                 handoff.to = first;
             }
-            if handoff.may_detour {
-                self.detour(&ring, &handoff.span, &except, &mut handoff.to, now);
+            self.avoid_dial(&ring, &handoff.span, &except, &mut handoff.to, handoff.may_detour, now);
+            // One lost packet is likelier than a death, and a second copy is quicker than a handshake.
+            if !self.is_meshed()
+                && handoff.tried.len() == 1
+                && !self.members.is_linked(&handoff.to)
+                && self.members.is_linked(&silent)
+            {
+                handoff.to = silent.clone();
             }
             self.members.put_ring(ring);
         }
@@ -537,11 +550,28 @@ impl Protocol {
         } else {
             self.ack_wait(&handoff.to, handoff.batch.payload.len())
         };
+        if times == 0 || !self.is_still_in_stream(&handoff) {
+            self.send_handoff(number, &Arc::clone(&handoff.batch), &handoff.to, &handoff.span);
+        }
         handoff.sent = now.time;
         self.timers.set(Timer::Handoff(number), now.time + handoff.wait);
-        self.send_handoff(number, &Arc::clone(&handoff.batch), &handoff.to, &handoff.span);
         self.spreader.handoffs.insert(number, handoff);
         self.probe_silent(&silent, now);
+    }
+
+    /// Whether a batch only announces joiners in a mass start. Dials and retries for it would delay the start.
+    fn is_left_to_push_pull(&self, batch: &Batch, now: Now) -> bool {
+        let is_join = |part: &Part| matches!(part, Part::Claim(claim) if Self::read_claim(claim, now).is_some_and(|body| body.node_id != batch.origin && !body.left));
+        batch.payload.first() == Some(&kind::CLAIM)
+            && self.is_mass_start(now)
+            && Self::spread_parts(&batch.payload).is_ok_and(|parts| parts.iter().all(is_join))
+    }
+
+    /// Whether a hand-off went on a stream to a relay that has been silent since. QUIC retransmits it, and a copy would
+    /// only queue behind it.
+    fn is_still_in_stream(&self, handoff: &Handoff) -> bool {
+        let relay = self.members.get(&handoff.to).filter(|_| handoff.batch.payload.len() > BULK_FROM);
+        relay.is_some_and(|relay| relay.linked && relay.heard.is_none_or(|heard| heard <= handoff.sent))
     }
 
     /// Cycles through relays already tried: the last may be dead, while the first only lost a packet.

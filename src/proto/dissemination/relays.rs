@@ -19,10 +19,10 @@ use crate::{
 const FAN: usize = 8;
 /// Random draws before falling back to a full scan.
 const DRAWS: usize = 4;
-/// The number of neighbours on each side of a range that may serve it.
-const DETOUR: usize = 16;
 /// The largest range served directly when all its possible relays have just started.
 const DIRECT_MAX: usize = 2 * FAN;
+/// The largest batch that is copied to each member that has just started: a claim with its certificates fits.
+const COPIED_LEN_MAX: usize = 8 * 1024;
 
 impl Protocol {
     /// Splits `span` among relays; without a span, the whole ring, zone by zone.
@@ -56,17 +56,15 @@ impl Protocol {
         let me = self.members.me();
         let may_detour =
             span.is_none_or(|span| span.zone == me.body.zone && (span.lo..=span.hi).contains(&me.place));
-        if may_detour {
-            let except: Vec<_> = [Some(&batch.origin), from].into_iter().flatten().cloned().collect();
-            for (to, span, _) in handed.iter_mut().filter(|(.., leaf)| !leaf) {
-                self.detour(&ring, span, &except, to, now);
-            }
+        let except: Vec<_> = [Some(&batch.origin), from].into_iter().flatten().cloned().collect();
+        for (to, span, _) in handed.iter_mut().filter(|(.., leaf)| !leaf) {
+            self.avoid_dial(&ring, span, &except, to, may_detour, now);
         }
         // Members that still await their first dial catch up by push-pull. But in a small cluster, a few handshakes
         // cost less than a write that stays at its writer for a second. A node that leaves has no later chance.
         let dials_now = batch.has_local_writes && ring.len() <= FAN || self.members.me().body.left;
         self.members.put_ring(ring);
-        if !dials_now {
+        if !dials_now && self.is_meshed() {
             handed.retain(|(to, ..)| !self.is_awaited(to, now));
         }
         for (to, span, leaf) in handed {
@@ -74,27 +72,66 @@ impl Protocol {
         }
     }
 
-    /// Replaces an unconnected relay with a connected neighbour of the range, which reaches all of it without a
-    /// handshake that could be lost. Only a node inside its own range may detour, which prevents loops.
-    pub(super) fn detour(
+    /// Replaces an unconnected relay with a connected member outside the range, since a lost handshake costs a second.
+    pub(super) fn avoid_dial(
         &mut self,
         ring: &[RingPlace],
         span: &Span,
         except: &[NodeId],
         to: &mut NodeId,
+        may_detour: bool,
         now: Now,
     ) {
+        if self.can_relay(to) {
+            return;
+        }
+        if !self.is_meshed() {
+            self.approach(ring, span, except, to);
+        }
+        if may_detour && (self.is_meshed() || is_settling(self.members.me(), now)) && !self.can_relay(to) {
+            self.detour(ring, span, except, to, now);
+        }
+    }
+
+    fn can_relay(&self, id: &NodeId) -> bool {
+        self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive && member.linked)
+    }
+
+    /// Routes greedily through the overlay: to the connected member nearest to the range, if it is nearer than this
+    /// node, so there are no loops. Failing that, to the range's nearest member, whose connection is worth keeping.
+    fn approach(&mut self, ring: &[RingPlace], span: &Span, except: &[NodeId], to: &mut NodeId) {
+        let me = self.members.me();
+        if span.zone != me.body.zone {
+            return;
+        }
+        let distance = |hash: u64| span.lo.saturating_sub(hash).max(hash.saturating_sub(span.hi));
+        let mine = distance(me.place);
+        let around = Span {
+            zone: span.zone.clone(),
+            lo: span.lo.saturating_sub(mine),
+            hi: span.hi.saturating_add(mine),
+        };
+        let untried = |span| members::within(ring, span).iter().filter(|at| !except.contains(&at.node_id));
+        let nearer = untried(&around).filter(|at| distance(at.hash) < mine && self.can_relay(&at.node_id));
+        let is_alive =
+            |at: &&RingPlace| self.members.get(&at.node_id).is_some_and(|m| m.status == NodeStatus::Alive);
+        if let Some(nearest) = nearer.min_by_key(|at| distance(at.hash)) {
+            *to = nearest.node_id.clone();
+            self.counters.detours += 1;
+        } else if let Some(first) = untried(span).filter(is_alive).min_by_key(|at| at.hash.abs_diff(me.place))
+        {
+            *to = first.node_id.clone();
+        }
+    }
+
+    /// Picks any connected member, which is better connected than this node. Only a node inside its own range may
+    /// detour, which prevents loops.
+    fn detour(&mut self, ring: &[RingPlace], span: &Span, except: &[NodeId], to: &mut NodeId, now: Now) {
         let linked = |id: &NodeId| {
             self.members.get(id).filter(|member| member.status == NodeStatus::Alive && member.linked)
         };
-        if linked(to).is_some() {
-            return;
-        }
         let part = members::part_within(ring, span);
-        // In a full mesh any member will do.
-        let reach = if self.reach() >= ring.len() { ring.len() } else { DETOUR };
-        let before = &ring[part.start.saturating_sub(reach)..part.start];
-        let after = &ring[part.end..(part.end + reach).min(ring.len())];
+        let (before, after) = (&ring[..part.start], &ring[part.end..]);
         let near: Vec<_> = before
             .iter()
             .chain(after)
@@ -113,7 +150,7 @@ impl Protocol {
         }
     }
 
-    /// Cuts a range of one zone into up to `FAN` ranges of equally many nodes, and finds a relay for each.
+    /// Cuts a range of one zone into about `FAN` ranges, and finds a relay for each.
     fn split(
         &mut self,
         ring: &[RingPlace],
@@ -141,15 +178,13 @@ impl Protocol {
         let mut lo = span.lo;
         let mut at = 0;
         while at < nodes.len() {
-            let mut end = (at + size).min(nodes.len());
             let first = nodes[at].hash;
             if let Some(hole) = holes.iter().rev().find(|hole| **hole < first) {
                 lo = lo.max(hole.saturating_add(1));
             }
             let hole = holes.iter().find(|hole| **hole > first).copied();
-            if let Some(hole) = hole {
-                end = at + nodes[at..end].iter().take_while(|node| node.hash < hole).count();
-            }
+            let stretch = &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
+            let end = at + self.first_range_len(stretch, size, batch, now);
             // Extend to the next range, to cover members that this node does not know.
             let next = nodes.get(end).map_or(span.hi, |next| next.hash.saturating_sub(1).min(span.hi));
             let hi = hole.map_or(next, |hole| next.min(hole - 1)).max(nodes[end - 1].hash);
@@ -157,6 +192,25 @@ impl Protocol {
             lo = hi.saturating_add(1);
             at = end;
         }
+    }
+
+    /// The length of the first range in a stretch of the ring, ideally `size`. In the overlay it ends halfway between
+    /// two connected members, so that every range has one. A member that has just started relays as little as possible.
+    fn first_range_len(&self, stretch: &[&RingPlace], size: usize, batch: &Batch, now: Now) -> usize {
+        if self.is_meshed() {
+            return size.min(stretch.len());
+        }
+        let mut relays = (0..stretch.len()).filter(|at| self.can_relay(&stretch[*at].node_id));
+        let Some(mut last) = relays.next() else { return stretch.len() };
+        let is_new = self.members.get(&stretch[last].node_id).is_some_and(|member| is_settling(member, now));
+        let size = if is_new && batch.payload.len() <= COPIED_LEN_MAX { 1 } else { size };
+        for next in relays {
+            if next >= size {
+                return last.midpoint(next) + 1;
+            }
+            last = next;
+        }
+        stretch.len()
     }
 
     /// Assigns a range to a relay, or to two if the batch is urgent. Suspects get copies but never relay.
@@ -175,6 +229,7 @@ impl Protocol {
             Some(relay) => {
                 if batch.urgent
                     && let Some(second) = self.choose_relay(nodes, std::slice::from_ref(&relay), now)
+                    && (self.is_meshed() || self.can_relay(&second))
                 {
                     handed.push((second, span.clone(), false));
                 }
@@ -191,7 +246,7 @@ impl Protocol {
     fn is_reached_better_without(&self, relay: &NodeId, nodes: usize, batch: &Batch, now: Now) -> bool {
         let settling =
             self.members.get(relay).is_some_and(|member| member.linked && is_settling(member, now));
-        settling && (2..=DIRECT_MAX).contains(&nodes) && batch.payload.len() <= BATCH_LEN
+        settling && self.is_meshed() && (2..=DIRECT_MAX).contains(&nodes) && batch.payload.len() <= BATCH_LEN
     }
 
     /// Sends a copy to each connected node of a range, and one to each run of unconnected nodes.

@@ -1,6 +1,8 @@
 //! Accusations: SWIM's suspect and dead reports. They start and confirm suspicions, but remain hints: a member is
 //! declared dead only after failing this node's own last check.
 
+use std::time::Duration;
+
 use super::{
     claims::AHEAD_MAX_MS,
     suspicion::{self, Suspicion},
@@ -72,10 +74,13 @@ impl Protocol {
         let members = self.members.live();
         let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
         let by_neighbour = self.is_neighbour(&accusation.accuser, member);
+        // A check that must dial takes a ping timeout, so it begins that much earlier.
+        let dials = !member.linked && !self.is_meshed() && self.config.has(Rule::VerifyFirst);
+        let lead = if dials { self.config.ping_timeout } else { Duration::ZERO };
         if member.status == NodeStatus::Alive {
             let mut suspicion = Suspicion::new(accusation.accuser.clone(), &self.config, members, now.time);
             (suspicion.reported_dead, suspicion.by_neighbour) = (accusation.dead, by_neighbour);
-            self.timers.set(Timer::Suspicion(id.clone()), suspicion.ends());
+            self.timers.set(Timer::Suspicion(id.clone()), (suspicion.ends() - lead).max(now.time));
             self.members.update(id, now.time, |member| member.set_suspect(suspicion, cause));
             self.counters.suspicions += 1;
             self.event(EventKind::NodeSuspect, id, cause, now);
@@ -86,7 +91,7 @@ impl Protocol {
                     suspicion.reported_dead |= accusation.dead;
                     suspicion.by_neighbour |= by_neighbour;
                     if suspicion.confirm(accusation.accuser.clone(), now.time) {
-                        ends = Some(suspicion.ends());
+                        ends = Some(suspicion.ends() - lead);
                     }
                 }
             });
@@ -246,6 +251,7 @@ impl Protocol {
         });
         self.event(EventKind::NodeDead, id, cause, now);
         self.outputs.push_back(Output::NodeFailed(id.clone()));
+        self.replan_overlay(now);
         self.await_return(id, now);
     }
 
@@ -254,6 +260,7 @@ impl Protocol {
         self.end_isolation(now);
         if matches!(was, NodeStatus::Dead | NodeStatus::Left) {
             self.members.note_return(id);
+            self.replan_overlay(now);
             self.swim.isolation.forget_death(id);
             if self.members.is_linked(id) {
                 self.begin_exchange(id, now);

@@ -44,8 +44,7 @@ impl Protocol {
             if !self.members.is_live(&id) {
                 continue;
             }
-            let meets_all = self.members.live() <= self.config.max_connections;
-            if meets_all && self.members.is_linked(&id) {
+            if self.is_meshed() && self.members.is_linked(&id) {
                 continue;
             }
             if let Some(claim) = self.claim_with_chain(&id) {

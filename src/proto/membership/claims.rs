@@ -180,6 +180,7 @@ impl Protocol {
             None => self.admit(body, signed, origin, now),
         }
         self.note_term(&id);
+        self.replan_overlay(now);
         ClaimOutcome::News
     }
 

@@ -154,13 +154,18 @@ impl Protocol {
             return self.end_port_check(id);
         }
         check.tries += 1;
-        let mut until = now.time + self.direct_timeout(id).max(ANSWER_MIN) * check.tries;
+        let is_unmeasured = !self.is_meshed() && !self.members.is_linked(id);
+        let estimate = self
+            .shortest_round_trip(id)
+            .filter(|_| is_unmeasured)
+            .map_or(Duration::MAX, |least| least * ROUND_TRIPS);
+        let mut until = now.time + self.direct_timeout(id).min(estimate).max(ANSWER_MIN) * check.tries;
         match check.stage {
             Stage::FirstProbe => self.probe_port(id, check.probe),
             Stage::Pings(_) => {
                 // One busy moment inflates a rarely used path's smoothed round trip for minutes.
-                let path = self.members.get(id).and_then(|member| member.rtt).filter(|_| check.tries == 1);
-                let limit = path.map_or(Duration::MAX, |rtt| (rtt.least * ROUND_TRIPS).max(REOPEN));
+                let path = self.shortest_round_trip(id).filter(|_| check.tries == 1);
+                let limit = path.map_or(Duration::MAX, |least| (least * ROUND_TRIPS).max(REOPEN));
                 let (seq, ends) = self.probe_on_all_paths(id, limit, now);
                 (check.stage, until) = (Stage::Pings(seq), ends);
             }
@@ -171,6 +176,18 @@ impl Protocol {
             Stage::LastProbe => return self.declare_killed(id, check, now),
         }
         self.await_port_check(id, check, until);
+    }
+
+    /// The path's shortest round trip. For a member outside the overlay, the median of its zone stands in.
+    fn shortest_round_trip(&self, id: &NodeId) -> Option<Duration> {
+        let member = self.members.get(id)?;
+        if member.linked || self.is_meshed() {
+            return member.rtt.map(|rtt| rtt.least);
+        }
+        let zone = self.members.others().filter(|(_, other)| other.body.zone == member.body.zone);
+        let mut paths: Vec<_> = zone.filter_map(|(_, other)| Some(other.rtt?.least)).collect();
+        paths.sort_unstable();
+        paths.get(paths.len() / 2).copied()
     }
 
     /// Handles the failure of a check's pings, given the helpers and whether each sent a nack. Without a nack, from the

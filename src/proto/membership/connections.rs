@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     net::SocketAddr,
+    ops::Range,
     time::Duration,
 };
 
@@ -15,7 +16,8 @@ use crate::{
     EventKind, NodeId, NodeStatus,
     proto::{Now, Output, Protocol, Time, timers::Timer},
     wire::{
-        CloseCode, Judgement, codec,
+        CloseCode, Judgement,
+        codec::{self, Packet},
         hello::Introduction,
         message::{CoreHello, SeenAt, SignedClaim, kind},
     },
@@ -28,8 +30,6 @@ const DIAL_SPREAD_MAX: Duration = Duration::from_secs(2);
 const DIAL_WAIT: Duration = Duration::from_secs(1);
 const DIAL_BACK_OFF_MAX: Duration = Duration::from_secs(60);
 
-/// In large clusters, one in this many connections goes to the nearest ring neighbours on each side.
-const CLOSE_PART: usize = 12;
 /// Spreads the bits of a sum (Knuth's multiplicative hash).
 pub(crate) const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -43,6 +43,10 @@ pub(crate) fn is_settling(member: &Member, now: Now) -> bool {
 
 /// A new node starts dialling once its member table has been stable for this long.
 const CALM: Duration = Duration::from_secs(1);
+
+/// The new members that make a mass start, and the most that fit in a message.
+const INTRODUCED: Range<usize> = 16..256;
+const INTRODUCTION_LEN: usize = 192 * 1024;
 
 /// The most planned dials in flight. On busy machines more would only time out and start over.
 const DIALS_AHEAD: usize = 4;
@@ -170,6 +174,7 @@ impl Protocol {
             let claim = self.claim_with_chain(peer).unwrap_or(hello.claim);
             // This node may be the only one that knows the newcomer.
             self.spread_part(kind::CLAIM, &claim, false, now);
+            self.introduce_members(peer, now);
         }
         if self.members.get(peer).is_none() {
             return; // its claim was refused, which was counted
@@ -202,9 +207,27 @@ impl Protocol {
         self.purge_withdrawn(peer, now);
         self.advertise_lists_to(peer);
         // On first contact the smaller id starts a push-pull; an unsynced node always does.
-        if !self.bootstrap.is_synced() || (!known && self.me < *peer) {
+        let is_wanted =
+            !self.is_meshed() && self.members.get(peer).is_some_and(|m| now.time < m.early_sync.0);
+        if !self.bootstrap.is_synced() || is_wanted || (!known && self.me < *peer) {
             self.begin_exchange(peer, now);
         }
+    }
+
+    /// Sends a newcomer the claims of other new members. In a mass start it would wait long for its turn to push-pull.
+    fn introduce_members(&mut self, newcomer: &NodeId, now: Now) {
+        let is_new = |m: &Member| m.status == NodeStatus::Alive && m.linked && is_settling(m, now);
+        let others = self.members.ids_where(|member| is_new(member) && member.body.node_id != *newcomer);
+        if others.len() < INTRODUCED.start {
+            return;
+        }
+        let mut packet = Packet::new();
+        for claim in others.iter().take(INTRODUCED.end).filter_map(|id| self.claim_with_chain(id)) {
+            if packet.len() < INTRODUCTION_LEN {
+                packet.push(kind::CLAIM, &claim);
+            }
+        }
+        self.send(newcomer, packet);
     }
 
     /// Informs a peer that it dialled from an IP other than its advertised one: it may be behind NAT unknowingly.
@@ -268,7 +291,7 @@ impl Protocol {
         // A ping into a dead connection proves nothing: the peer may have reset it after a restart.
         self.forget_probes_of(peer);
         if code == CloseCode::TOO_MANY_CONNECTIONS {
-            return; // redialling would evict another peer; dial on demand
+            return; // released, or evicted: redialling would evict another peer
         }
         if code == CloseCode::RATE_LIMITED {
             // The peer is alive, and would refuse an immediate dial.
@@ -291,6 +314,7 @@ impl Protocol {
             });
         });
         self.event(EventKind::NodeLeave, id, cause, now);
+        self.replan_overlay(now);
         self.await_return(id, now);
     }
 
@@ -305,61 +329,55 @@ impl Protocol {
 
     /// Schedules a dial to a live member ahead of need, if there is room.
     pub(in crate::proto) fn plan_dial(&mut self, id: &NodeId, now: Now) {
-        if self.swim.dials.links >= self.config.max_connections || self.is_leaving() {
+        if self.swim.dials.links >= self.config.max_connections || self.is_leaving() || !self.is_kept(id) {
             return;
         }
         let Some(member) = self.members.get(id).filter(|member| member.is_live() && !member.linked) else {
             return;
         };
-        if self.members.live() > self.config.max_connections && !self.is_kept_close(member.place) {
-            return;
-        }
         let back_off = match member.failed_dials {
             0 if self.me < *id => Duration::ZERO,
             0 => DIAL_WAIT,
             failed => DIAL_WAIT.saturating_mul(1 << failed.min(6)).min(DIAL_BACK_OFF_MAX),
         };
-        let members = u32::try_from(self.members.live()).unwrap_or(u32::MAX);
+        let members =
+            u32::try_from(if self.is_meshed() { self.members.live() } else { self.config.kept_connections })
+                .unwrap_or(u32::MAX);
         let spread = DIAL_SPREAD_PER_MEMBER.saturating_mul(members).min(DIAL_SPREAD_MAX);
         let jitter = self.jitter(spread.max(back_off / 4));
         self.timers.set(Timer::Dial(id.clone()), now.time + back_off + jitter);
     }
 
-    /// Whether to stay connected to a ring position in a cluster larger than `max_connections`.
-    ///
-    /// A node connects to all near neighbours and to about equally many at each scale of distance. A relay serves a
-    /// range around itself, so it has a connection into every subrange. With random peers it would often have to dial,
-    /// and a lost handshake costs a second.
-    ///
-    /// The result is symmetric. A limit of 512 selects about 300 of 1,000 or 490 of 10,000 nodes, which leaves the rest
-    /// for probes and gossip.
-    pub(crate) fn is_kept_close(&self, place: u64) -> bool {
-        let mine = self.members.me().place;
-        let distance = mine.wrapping_sub(place).min(place.wrapping_sub(mine));
-        let rank = (u128::from(distance) * self.members.live() as u128) >> 64;
-        let close = (self.config.max_connections / CLOSE_PART) as u128;
-        rank <= close || u128::from(mine.wrapping_add(place).wrapping_mul(MIX) >> 32) % rank < close
+    /// Like `plan_dial`, unless one is planned or running.
+    pub(super) fn plan_missing_dial(&mut self, id: &NodeId, now: Now) {
+        if !self.is_dial_pending(id) {
+            self.plan_dial(id, now);
+        }
     }
 
-    /// The number of ring neighbours on each side that are surely connected, less a quarter as ranks are estimates.
-    pub(in crate::proto) fn reach(&self) -> usize {
-        if self.members.live() > self.config.max_connections {
-            (self.config.max_connections / CLOSE_PART) * 3 / 4
-        } else {
-            usize::MAX
-        }
+    fn is_dial_pending(&self, id: &NodeId) -> bool {
+        let Dials { due, running, .. } = &self.swim.dials;
+        self.timers.at(&Timer::Dial(id.clone())).is_some() || due.contains(id) || running.contains_key(id)
     }
 
     /// Whether to wait for a member's planned first dial, because this node has just started or is behind with its
     /// dials. Dialling on demand would make nodes that start together all dial at once.
     pub(in crate::proto) fn is_awaited(&self, id: &NodeId, now: Now) -> bool {
-        let Dials { due, running, .. } = &self.swim.dials;
         let is_new = |member: &Member| !member.linked && member.rtt.is_none() && member.failed_dials == 0;
         self.members.get(id).is_some_and(is_new)
-            && (!due.is_empty() || is_settling(self.members.me(), now))
-            && (self.timers.at(&Timer::Dial(id.clone())).is_some()
-                || due.contains(id)
-                || running.contains_key(id))
+            && (!self.swim.dials.due.is_empty() || self.is_starting(now))
+            && (self.is_dial_pending(id) || self.timers.at(&Timer::Overlay).is_some())
+    }
+
+    /// Whether this node has just started. In a large cluster that lasts until it is synced.
+    fn is_starting(&self, now: Now) -> bool {
+        is_settling(self.members.me(), now) || !self.is_synced() && !self.is_meshed()
+    }
+
+    /// Whether most members, and many, have just started. They push-pull several times a second.
+    pub(in crate::proto) fn is_mass_start(&self, now: Now) -> bool {
+        let new = || self.members.others().filter(|(_, member)| is_settling(member, now)).count();
+        self.members.live() > INTRODUCED.start && 2 * new() > self.members.live()
     }
 
     /// The first peer, while connected. When many nodes start together, it is a seed that is connected to most.
@@ -370,7 +388,7 @@ impl Protocol {
 
     pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId, now: Now) {
         // In a mass start, the first members must not be dialled by everyone while the rest are still joining.
-        if is_settling(self.members.me(), now) && now.time.since(self.members.changed) < CALM {
+        if self.is_starting(now) && now.time.since(self.members.changed) < CALM + self.overload_delay() {
             return self.plan_dial(id, now);
         }
         if !self.swim.dials.due.contains(id) {
@@ -390,7 +408,9 @@ impl Protocol {
         while self.swim.dials.running.len() < DIALS_AHEAD
             && let Some(id) = self.swim.dials.due.pop_front()
         {
-            if self.members.get(&id).is_some_and(|member| member.is_live() && !member.linked) {
+            if self.is_kept(&id)
+                && self.members.get(&id).is_some_and(|member| member.is_live() && !member.linked)
+            {
                 self.dial(&id);
                 self.swim.dials.running.insert(id, now.time);
             }

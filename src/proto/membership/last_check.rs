@@ -16,6 +16,8 @@ use crate::{
 const CHECK_MIN: Duration = Duration::from_millis(50);
 /// Pings to a suspect that is checked before its minimum suspicion timeout.
 const EARLY_PINGS: usize = 3;
+/// The longest wait for a handshake with such a suspect.
+const DIAL_PATIENCE: Duration = Duration::from_millis(2_500);
 /// The size of the control group.
 const CHECK_OTHERS: usize = 3;
 
@@ -73,6 +75,10 @@ impl Protocol {
         let Some(member) = self.members.get(suspect) else { return };
         // An early check is more patient: a false report plus a short pause or a lost packet must not cause a death.
         let is_early = member.suspicion.as_ref().is_some_and(|suspicion| suspicion.is_early(now.time));
+        // A lost handshake is repeated only after a while, so a check that must dial outlasts a few repetitions.
+        let left = member.suspicion.as_ref().filter(|_| !member.linked && !self.is_meshed());
+        let to_dial =
+            left.map_or(Duration::ZERO, |suspicion| suspicion.ends().since(now.time).min(DIAL_PATIENCE));
         let mut wait =
             if member.linked && !is_early { self.direct_timeout(suspect) } else { self.config.ping_timeout };
         for _ in 0..if is_early { EARLY_PINGS } else { 1 } {
@@ -91,7 +97,7 @@ impl Protocol {
         }
         let (asked, neighbours) = (others.len(), neighbours.len());
         self.swim.checks.0.insert(suspect.clone(), Check { begun: now.time, asked, answered: 0, neighbours });
-        let wait = wait.max(CHECK_MIN).min(self.config.ping_timeout.max(CHECK_MIN));
+        let wait = wait.max(CHECK_MIN).min(self.config.ping_timeout.max(CHECK_MIN)).max(to_dial);
         self.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait);
     }
 

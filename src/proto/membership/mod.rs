@@ -7,7 +7,7 @@
 //! - The short cut for killed processes: `closed_port`, where `port_trust` allows it.
 //! - This node: `own_claim`, `refutation`, `epoch`, `leave`.
 //! - Passing updates on: `piggyback`, `announcements`.
-//! - Reaching peers: `seeds`, `connections`, `rejoin`, `peer_selection`.
+//! - Reaching peers: `seeds`, `connections`, `overlay`, `rejoin`, `peer_selection`.
 
 mod accusations;
 mod announcements;
@@ -21,6 +21,7 @@ mod isolation;
 mod last_check;
 mod leave;
 pub(super) mod members;
+mod overlay;
 mod own_claim;
 mod peer_selection;
 mod piggyback;
@@ -57,6 +58,7 @@ pub(super) struct Swim {
     announcements: announcements::Announcements,
     seeds: seeds::Seeds,
     dials: connections::Dials,
+    overlay: overlay::Overlay,
 }
 
 impl Swim {
@@ -80,6 +82,7 @@ impl Swim {
             announcements: announcements::Announcements::default(),
             seeds: seeds::Seeds::default(),
             dials: connections::Dials::default(),
+            overlay: overlay::Overlay::default(),
         }
     }
 
@@ -99,6 +102,7 @@ impl Protocol {
         }
         self.end_isolation(now);
         self.forget_zones();
+        self.sweep_overlay(now);
         self.members.sweep_forgotten(reclaim * 2, now.time);
         self.swim.prober.sweep(now.time);
         self.swim.claim_requests.sweep(now.time);

@@ -18,7 +18,7 @@ impl Protocol {
     /// Picks helpers for pinging `id`, preferring its ring neighbours, which are connected to it, then its zone. For a
     /// remote zone a third come from elsewhere, since the link to that zone may be what fails.
     pub(in crate::proto) fn some_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
-        let (others, reach) = (self.members.ring().len(), self.reach() / 3);
+        let (others, reach) = (self.members.ring().len(), self.reach());
         let mut except = BTreeSet::from([id.clone()]);
         let Some(place) = self.members.get(id).map(RingPlace::of) else {
             return self.some_alive_within(0..others, count, &except);
@@ -29,11 +29,13 @@ impl Protocol {
         let mut some = Vec::new();
         if reach < others {
             let rank = self.members.ring().partition_point(|other| *other < place);
-            let near = rank.saturating_sub(reach).max(part.start)..(rank + reach).min(part.end);
+            let near = rank.saturating_sub(reach).max(part.start)..(rank + reach + 1).min(part.end);
             some = self.some_alive_within(near, most, &except);
+            some.retain(|helper| self.members.is_linked(helper));
+            except.extend(some.iter().cloned());
         }
         if some.len() < most {
-            some = self.some_alive_within(part.clone(), most, &except);
+            some.extend(self.some_alive_within(part.clone(), most - some.len(), &except));
         }
         // Fill up from the larger part of the ring outside that zone.
         let elsewhere = if part.start > others - part.end { 0..part.start } else { part.end..others };

@@ -110,8 +110,11 @@ impl Protocol {
         self.outputs.push_back(Output::AskSeed { number });
     }
 
+    /// Whether a member is connected, or needs no connection because its neighbours in the overlay watch it.
     fn is_here(&self, id: &NodeId) -> bool {
-        self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive && member.linked)
+        self.members
+            .get(id)
+            .is_some_and(|member| member.status == NodeStatus::Alive && (member.linked || self.is_woven()))
     }
 
     /// Pings a seed's member if it has been quiet.
@@ -120,7 +123,11 @@ impl Protocol {
             return;
         };
         let id = id.clone();
-        if self.members.get(&id).is_some_and(|member| !member.is_heard_within(UNHEARD, now.time)) {
+        if self
+            .members
+            .get(&id)
+            .is_some_and(|member| member.linked && !member.is_heard_within(UNHEARD, now.time))
+        {
             self.ask_sign_of_life(&id, now);
         }
         let next = self.shared_out(UNHEARD);

@@ -53,12 +53,17 @@ impl Protocol {
     /// The remote probe target of this period, if any. A zone's nodes work through the remote members together.
     pub(super) fn next_remote_target(&mut self, period: u64) -> Option<NodeId> {
         let home = self.part_of(&self.my_zone().clone());
-        let me = RingPlace::of(self.members.me());
+        let (me, is_meshed) = (RingPlace::of(self.members.me()), self.is_meshed());
         let ring = self.members.ring();
         if !period.is_multiple_of(REMOTE_EVERY) || home.is_empty() || home.len() == ring.len() {
             return None; // a node alone in its zone probes remote members every period anyway
         }
         let rank = ring[home.clone()].partition_point(|other| *other < me) as u64;
+        if !is_meshed {
+            let partners = self.remote_partners();
+            let at = (period / REMOTE_EVERY + rank) % partners.len() as u64;
+            return partners.into_iter().nth(usize::try_from(at).ok()?);
+        }
         let (remote, nodes) = ((ring.len() - home.len()) as u64, home.len() as u64 + 1);
         // Rotate the pairs, so that a member is not always judged over the same bad path.
         let turn = period / REMOTE_EVERY;

@@ -168,8 +168,11 @@ impl Protocol {
         let peers = exchanged.values().filter(|was_synced| **was_synced).count();
         // The members of a lost zone stay suspect for up to a day.
         let may_cover = |m: &Member| m.is_live() && !m.unsynced && !self.is_zone_lost(&m.body.zone);
-        let others = self.members.others().filter(|(_, member)| may_cover(member)).count();
-        (peers >= PEERS.min(others).max(1)).then_some(peers.min(PEERS))
+        let others =
+            self.members.others().filter(|(id, member)| may_cover(member) && self.will_meet(id)).count();
+        // After a mass start there is one founder, and asking everybody for a second would take long.
+        let needed = if exchanged.len() > FOUNDERS + 1 { 1 } else { PEERS.min(others).max(1) };
+        (peers >= needed).then_some(peers.min(PEERS))
     }
 
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or is expected.
@@ -187,7 +190,7 @@ impl Protocol {
                 }
                 founders += 1;
             }
-            others += 1;
+            others += usize::from(self.will_meet(id));
             let age = now.time.since(member.since);
             (oldest, newest) = (oldest.max(age), newest.min(age));
         }

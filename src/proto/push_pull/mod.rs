@@ -38,8 +38,9 @@ use crate::{
         limits,
         message::{
             Covers, Digests, ExchangeOpen, Forget, MemberRow, ReadRecord, RecordBatch, SignedClaim,
-            SpentDates, SyncStatus, Wants, kind,
+            SpentDates, SyncStatus, Wants, WireRecord, kind,
         },
+        packed,
     },
 };
 
@@ -232,6 +233,9 @@ impl Protocol {
         let wait = wait.clamp(EARLY_MIN, self.config.push_pull_interval.max(EARLY_MIN));
         self.members.note(peer, |member| member.early_sync = (now.time + wait, wait * 2));
         self.counters.early_syncs += 1;
+        if !self.is_meshed() && self.members.is_live(peer) && !self.members.is_linked(peer) {
+            self.dial(peer); // the exchange starts once connected
+        }
         self.begin_exchange(peer, now);
     }
 
@@ -456,7 +460,7 @@ impl Protocol {
     ) -> Result<(), Malformed> {
         let parts = self.parts(frame)?;
         self.progress(stream, now);
-        let tells_state = |kind| matches!(kind, kind::RECORDS | kind::COVERS | kind::DONE);
+        let tells_state = |kind| matches!(kind, kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.brought += frame.len();
             if !exchange.unsynced && parts.iter().any(|(kind, _)| tells_state(*kind)) {
@@ -471,7 +475,16 @@ impl Protocol {
                 kind::CLAIM => self.on_synced_claim(peer, stream, &codec::decode(&body)?, now),
                 kind::FORGET => drop(self.forget_member(&codec::decode(&body)?, now)),
                 kind::CHAIN => self.on_chain(peer, &codec::decode(&body)?, true, now),
-                kind::RECORDS => self.on_slice(peer, stream, &body, now)?,
+                // Decoded without copying: a joiner may receive a million records.
+                kind::RECORDS => {
+                    let batch: RecordBatch<ReadRecord<'_>> = codec::decode(&body)?;
+                    self.on_slice(peer, stream, &batch, || codec::decode_records(&body), now)?;
+                }
+                kind::PACKED => {
+                    let mut keys = String::new();
+                    let batch = packed::decode_in_place(&body, &mut keys)?;
+                    self.on_slice(peer, stream, &batch, || packed::decode(&body), now)?;
+                }
                 kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?, now),
                 kind::BYGONE => self.on_bygone(stream, &codec::decode(&body)?)?,
                 kind::SPENT => spent = codec::decode(&body)?,
@@ -582,15 +595,21 @@ impl Protocol {
         }
     }
 
-    fn on_slice(&mut self, peer: &NodeId, stream: StreamId, body: &Bytes, now: Now) -> Result<(), Malformed> {
-        // Decoded without copying: a joiner may receive a million records.
-        let batch: RecordBatch<ReadRecord<'_>> = codec::decode(body)?;
+    /// Merges a slice of the delta. `to_verify` decodes it in the form that signed types need.
+    fn on_slice<K: AsRef<str>, B: AsRef<[u8]>>(
+        &mut self,
+        peer: &NodeId,
+        stream: StreamId,
+        batch: &RecordBatch<WireRecord<K, B>>,
+        to_verify: impl FnOnce() -> Result<RecordBatch, Malformed>,
+        now: Now,
+    ) -> Result<(), Malformed> {
         self.counters.records_synced += batch.records.len() as u64;
         let place = (StateType::from(&batch.state_type), batch.source.clone(), batch.epoch);
         let refused = if self.config.signed.covers(place.0.as_str()) {
-            self.take_records(peer, codec::keep_records(body, batch), now)
+            self.take_records(peer, to_verify()?, now)
         } else {
-            self.merge_records(peer, &batch, now)
+            self.merge_records(peer, batch, now)
         };
         if !refused.is_empty()
             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)

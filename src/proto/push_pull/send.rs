@@ -25,6 +25,7 @@ use crate::{
             Accusation, Bygone, Covers, DotSums, Dots, ExchangeOpen, Forget, MemberRow, RecordBatch,
             RowStatus, SyncStatus, Wants, WireRecord, kind,
         },
+        packed,
     },
 };
 
@@ -343,6 +344,7 @@ impl Protocol {
                 self.send_rows(stream);
             }
             self.consider_rows(&peer, &rows, now);
+            self.probe_unwatched(&peer, |id| rows.contains_key(id), now);
         }
         let mut vectors = self.by_type(&wants.vectors);
         let mut held = self.holdings_by_type(&wants);
@@ -519,7 +521,9 @@ impl Protocol {
             let (batches, more) = self.store.delta_in_place(&part.of, &part.theirs, FRAME_LEN, now);
             for batch in &batches {
                 part.note_sent(&self.store, batch);
-                packet.push_long(kind::RECORDS, batch, FRAME_LEN);
+                if self.version_with(peer) < 2 || !packed::push(packet, batch) {
+                    packet.push_long(kind::RECORDS, batch, if more { FRAME_LEN } else { 0 });
+                }
             }
             return more;
         }

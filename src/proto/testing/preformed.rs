@@ -61,12 +61,6 @@ impl Formed {
             core.members.share(id, linked);
         }
         core.assume_links(ranks.len(), now);
-    }
-}
-
-impl Protocol {
-    /// This node's position on the ring.
-    pub(crate) fn place(&self) -> u64 {
-        self.members.me().place
+        core.plan_overlay(now);
     }
 }

@@ -225,57 +225,16 @@ fn a_range_of_one_dead_and_one_that_lost_a_packet_is_tried_in_turn() {
 
 #[test]
 #[ignore = "takes several seconds"]
-fn in_a_large_cluster_connections_are_kept_at_every_scale() {
-    let fleet = fleet(&[0; 120], &BTreeSet::new());
-    let mut cores: Vec<_> = fleet.into_values().collect();
-    for core in &mut cores {
-        core.config.max_connections = 60;
-    }
-    cores.sort_unstable_by_key(|core| core.members.me().place);
-    let places: Vec<_> = cores.iter().map(|core| core.members.me().place).collect();
-    let mut kept = 0;
-    for (rank, core) in cores.iter().enumerate() {
-        let next = (rank + 1) % cores.len();
-        assert!(core.is_kept_close(places[next]), "its neighbour on the ring");
-        for (other, place) in places.iter().enumerate().filter(|(other, _)| *other != rank) {
-            kept += usize::from(core.is_kept_close(*place));
-            assert_eq!(core.is_kept_close(*place), cores[other].is_kept_close(places[rank]), "of both");
-        }
-    }
-    let each = kept / cores.len();
-    assert!((20..60).contains(&each), "{each} on average");
-}
-
-#[test]
-#[ignore = "takes several seconds"]
 fn in_a_large_cluster_each_is_probed_once_a_period_by_one_that_is_connected() {
     let mut cores: Vec<_> = fleet(&[0; 120], &BTreeSet::new()).into_values().collect();
-    for core in &mut cores {
-        core.config.max_connections = 96;
-    }
-    let place = |cores: &[Protocol], id: &NodeId| {
-        cores.iter().find(|core| core.id() == id).map(|core| core.members.me().place).unwrap()
-    };
-    let first = cores[0].next_target(at(1_000)).unwrap();
-    cores[0].config.max_connections = 1;
-    assert_eq!(cores[0].some_alive_near(&first, 3).len(), 3, "where nobody is near, anybody helps");
-    cores[0].config.max_connections = 96;
-    let (mut all, mut close, mut reached) = (0, 0, 0);
     for period in 10..20 {
         let mut probed = BTreeSet::new();
-        for rank in 0..cores.len() {
-            let target = cores[rank].next_target(at(period * 1_000)).unwrap();
-            let at_target = place(&cores, &target);
-            all += 1;
-            close += usize::from(cores[rank].is_kept_close(at_target));
-            let helper = cores[rank].some_alive_near(&target, 1).pop().unwrap();
-            assert_ne!(helper, target);
-            let helper = cores.iter().find(|core| *core.id() == helper).unwrap();
-            reached += usize::from(helper.is_kept_close(at_target));
+        for core in &mut cores {
+            let target = core.next_target(at(period * 1_000)).unwrap();
+            assert!(core.choose_overlay().contains(&target));
+            assert_eq!(core.some_alive_near(&target, 3).len(), 3);
             probed.insert(target);
         }
         assert_eq!(probed.len(), cores.len(), "each once");
     }
-    assert!(close * 100 > all * 97, "{close} of {all} by a connection");
-    assert!(reached * 100 > all * 97, "{reached} of {all} helpers have a connection to the target");
 }

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{NodeId, proto::ProtoCounters, sim::World};
 
-/// The default limit of connections.
-pub(super) const LINKS: usize = 512;
+/// The default of `kept-connections`.
+pub(super) const LINKS: usize = 16;
 
 /// One setting of an experiment.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,7 +33,8 @@ impl Case {
     /// A formed cluster that has run for `idle`.
     pub(super) fn world(&self, seed: u64, idle: Duration) -> World {
         let mut world = World::for_counting(seed);
-        world.settings.max_connections = self.links;
+        world.settings.kept_connections = self.links;
+        world.settings.max_connections = world.settings.max_connections.max(2 * self.links);
         world.link.loss = self.loss;
         world.start_formed(self.nodes);
         world.run(idle);

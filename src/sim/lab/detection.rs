@@ -170,5 +170,5 @@ median at every size, where the formula's is four seconds away. A death reaches 
 
 Indirect pings wait only as long as the measured paths need, 150 ms here, instead of a whole ping time-out.
 
-Beyond 512 nodes, the limit of connections, the final check usually needs a handshake, which a dead node never \
-answers. That adds half a second between the first node to know and the last.";
+Beyond 32 nodes the final check usually needs a handshake, which a dead node never \
+answers. It begins half a second earlier to make up for that.";

@@ -33,8 +33,8 @@ pub(super) const COMMAND: Command = Command {
 const BEFORE: &str = "\
 A node of a formed cluster writes one record of 16 bytes. The time until every live node has it is sampled every 25 \
 µs. Links take 0.25 ms ± 20 % each way. The dead nodes crash at the moment of the write; shares below one node are \
-omitted. The mesh is full up to the default limit of 512 connections. Larger clusters have those that the core dials \
-in advance; 1,000 nodes also run as a full mesh (links 999). Each update gets a new cluster, except that up to ten \
+omitted. The mesh is full up to 32 nodes. Larger clusters have the overlay, of 16 connections \
+per node; 1,000 nodes also run as a full mesh (links 999). Each update gets a new cluster, except that up to ten \
 share one if no node is dead and loss is at most 1 %. With few runs, p99 is the maximum. *Copies* are hand-offs per \
 live node in the first 25 ms, including retries and those to dead nodes. *Duplicates* reached a node that had the \
 update. *Bytes* are per live node, less idle traffic, in the same 25 ms, and *with digests* until every node has had \
@@ -48,9 +48,8 @@ The spread takes milliseconds where ticks take hundreds of them, and about one c
 4·⌈log10(n + 1)⌉. Bytes with digests are two thirds more than without: each node sends one digest to two others. At \
 5 % dead, most extra copies go to dead nodes: a range with a single silent member is tried five times.
 
-Three rules keep the worst case short: retries alternate between the members of a range; beyond 512 members, \
-connections are dialled ahead of need; and a range in which a relay has no connection is served by a neighbour of \
-that range.
+Three rules keep the worst case short: retries alternate between the members of a range; ranges are cut \
+so that each has a connected member; and if that one is silent, the range goes to the connected member nearest to it.
 
 The simulator's peak memory per node, by cluster size: MEMORY.";
 
@@ -280,7 +279,7 @@ fn row(
     let within = all.iter().filter(|ms| **ms <= 10.0).count();
     table.row(vec![
         case.nodes.to_string(),
-        case.links.min(case.nodes - 1).to_string(),
+        if case.nodes <= 2 * case.links { case.nodes - 1 } else { case.links }.to_string(),
         loss.to_string(),
         dead.to_string(),
         updates.len().to_string(),

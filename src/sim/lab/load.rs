@@ -35,7 +35,7 @@ keys. Bytes are those that the core hands to the transport, in messages and on s
 overhead of QUIC, UDP and IP, and keep-alives.";
 const AFTER: &str = "\
 Idle traffic is independent of cluster size: one ping and one ack each second, and a push-pull of hashes every 10 s. \
-Beyond 512 members (the limit of connections) it probes neighbours on the ring, to which it is connected. Probing \
+Beyond 32 members it probes neighbours on the ring, to which it is connected. Probing \
 arbitrary members would need a handshake of about 7 kB for most probes.
 
 Under writes a node sends each update about once (copies per update), with its share of acknowledgements and \

@@ -20,6 +20,7 @@ pub(super) const COMMAND: Command = Command {
     options: &[
         ("seeds", "0..8", "sim seeds, a range or one"),
         ("nodes", "32", "cluster size"),
+        ("kept", "16", "`kept-connections`"),
         ("span", "10m", "virtual duration of the faults, such as 90s or 1h"),
         ("troubles", "drawn", "by each seed; or `all`, or a list such as Crashes,Twins"),
         ("threads", "2", "simulations run in parallel"),
@@ -48,6 +49,7 @@ struct Run {
 }
 
 fn run(args: &Args) -> Result<(), Failure> {
+    let kept = args.get("kept")?;
     let seeds: Vec<u64> = args.seeds()?.collect();
     let (nodes, span, trace) = (args.get("nodes")?, args.span("span")?, args.text("trace") == "yes");
     if seeds.is_empty() || nodes < NODES_MIN || span < SPAN_MIN {
@@ -61,20 +63,29 @@ fn run(args: &Args) -> Result<(), Failure> {
     }
     let begun = clock::monotonic();
     let runs = crew::work("seeds", args.get("threads")?, &seeds, |seed| {
-        run_seed(*seed, nodes, span, kinds.as_ref(), trace)
+        run_seed(*seed, (nodes, kept), span, kinds.as_ref(), trace)
     });
     let taken = begun.elapsed();
     println!("{}", summary(&runs, taken));
     if !args.text("csv").is_empty() {
         series(&runs).write_csv(args.text("csv").as_ref())?;
     }
-    let command = format!("run {}", args.quote(&["nodes", "span", "troubles"]));
+    let command = format!("run {}", args.quote(&["nodes", "kept", "span", "troubles"]));
     crew::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
 
-fn run_seed(seed: u64, nodes: usize, span: Duration, kinds: Option<&BTreeSet<Trouble>>, trace: bool) -> Run {
+fn run_seed(
+    seed: u64,
+    (nodes, kept): (usize, usize),
+    span: Duration,
+    kinds: Option<&BTreeSet<Trouble>>,
+    trace: bool,
+) -> Run {
     let begun = clock::monotonic();
-    let (world, outcome) = crew::run_checked(seed, trace, |world| storm::storm(world, nodes, span, kinds));
+    let (world, outcome) = crew::run_checked(seed, trace, |world| {
+        world.settings.kept_connections = kept;
+        storm::storm(world, nodes, span, kinds)
+    });
     let counters: Vec<_> = world.procs.iter().map(|process| process.core.counters()).collect();
     let lived = Duration::from_micros(world.now);
     #[expect(clippy::cast_precision_loss, reason = "a cluster has few nodes")]

@@ -5,6 +5,7 @@
 mod args;
 mod byzantine;
 mod cases;
+mod connections;
 mod corroboration;
 mod crew;
 mod detection;
@@ -52,6 +53,7 @@ const COMMANDS: &[Command] = &[
     lifeguard::COMMAND,
     corroboration::COMMAND,
     dissemination::COMMAND,
+    connections::COMMAND,
     load::COMMAND,
     partition::COMMAND,
     restart_storm::COMMAND,

@@ -43,9 +43,7 @@ before the next node returns. There are no ghosts and no false deaths. Compare m
 never reach the restarted node.
 
 Two rules keep false suspicions rare: a ping is sent again if its connection turns out to belong to an earlier \
-epoch, and a solicited probe ends with the epoch it was for. With 512 nodes one false accusation remains, which 141 \
-others receive and which is refuted a millisecond later. Its cause is unknown, as is that of the 477 suspicions \
-among 1,000 nodes.
+epoch, and a solicited probe ends with the epoch it was for.
 
 Cost: bytes and connections of each node grow with n. Each of n new claims goes to all, each newcomer gets the table \
 and the store from two peers, and every pair reconnects, which costs real handshakes (about 0.8 ms of work and 7 kB \

@@ -29,7 +29,7 @@ pub(super) const COMMAND: Command = Command {
 };
 
 const BEFORE: &str = "\
-Formed clusters with the limit of 512 connections, link delay 0.25 ms, no loss, one core. The first half of a run \
+Formed clusters with 16 connections per node, link delay 0.25 ms, no loss, one core. The first half of a run \
 has only probes, push-pulls, gossip ticks and keep-alives; in the second, random nodes also write. *Virtual to \
 real*: simulated seconds per real second, excluding setup. *Memory*: the program's peak for each node.";
 

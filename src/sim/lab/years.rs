@@ -13,7 +13,7 @@ pub(super) const COMMAND: Command = Command {
         ("seed", "0", "sim seed"),
         ("nodes", "100", "size of the cluster"),
         ("days", "365", "days of one virtual minute each"),
-        ("connections", "512", "`max-connections`; fewer are quicker to simulate"),
+        ("connections", "16", "`kept-connections`"),
     ],
     run,
 };
@@ -26,7 +26,7 @@ fn run(args: &Args) -> Result<(), Failure> {
         return Err("there must be six nodes at least, and 60,000 restarts at most".into());
     }
     let mut world = World::for_counting(args.get("seed")?);
-    world.settings.max_connections = args.get("connections")?;
+    world.settings.kept_connections = args.get("connections")?;
     let sizes = years::live(&mut world, nodes, days);
     let mut table = Table::new(&[&["most until day"], &DAY_SIZES[..]].concat());
     for (month, days) in sizes.chunks(MONTH).enumerate() {

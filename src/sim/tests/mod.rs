@@ -11,6 +11,7 @@ mod liars;
 mod lifetimes;
 mod lists;
 mod membership;
+mod overlay;
 mod paths;
 mod restarts;
 mod signatures;

@@ -1,0 +1,68 @@
+//! Resumes TLS sessions, which saves both ends a signature and its check when a released connection is dialled again.
+//!
+//! TLS verifies no certificate in a resumed handshake, but `hello` validates the session's chain as it does any other.
+//! Tickets stay in memory, serve once, and end with the credentials under which they were made. There is no early data.
+
+use std::{
+    hash::{BuildHasher as _, RandomState},
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+};
+
+use quinn::{ClientConfig, ServerConfig};
+
+use crate::{
+    Error,
+    identity::Credentials,
+    net::{endpoint, tls::Tls},
+    sync::lock,
+};
+
+/// quinn's configurations, which own the tickets.
+pub(super) struct SessionConfigs {
+    credentials: Arc<Credentials>,
+    pub(super) server: Arc<ServerConfig>,
+    pub(super) client: ClientConfig,
+    /// The client configuration for `Transport::call`.
+    pub(super) caller: ClientConfig,
+}
+
+pub(super) struct Sessions {
+    tls: Arc<Tls>,
+    current: Mutex<Arc<SessionConfigs>>,
+    names: RandomState,
+}
+
+impl Sessions {
+    pub(super) fn new(tls: &Arc<Tls>) -> Result<Self, Error> {
+        let current = Mutex::new(configure(tls, None)?);
+        Ok(Self { tls: Arc::clone(tls), current, names: RandomState::new() })
+    }
+
+    /// The configurations for the credentials in force.
+    pub(super) fn configs(&self) -> Arc<SessionConfigs> {
+        let mut current = lock(&self.current);
+        if !Arc::ptr_eq(&current.credentials, &self.tls.in_force().get()) {
+            *current =
+                configure(&self.tls, Some(&current.server)).expect("the same provider worked at the start");
+        }
+        Arc::clone(&current)
+    }
+
+    /// The name under which rustls files an address's ticket. It is neither sent nor checked.
+    pub(super) fn server_name(&self, address: SocketAddr) -> String {
+        format!("n{:x}", self.names.hash_one(address))
+    }
+}
+
+fn configure(tls: &Arc<Tls>, before: Option<&ServerConfig>) -> Result<Arc<SessionConfigs>, Error> {
+    let credentials = Arc::clone(&tls.in_force().get());
+    let [client, caller] = endpoint::client_configs(tls)?;
+    let mut server = endpoint::server_config(tls)?;
+    if let Some(before) = before {
+        // Keeps the key with which the endpoint validates address tokens.
+        let crypto = std::mem::replace(&mut server, before.clone()).crypto;
+        server.crypto = crypto;
+    }
+    Ok(Arc::new(SessionConfigs { credentials, server: Arc::new(server), client, caller }))
+}

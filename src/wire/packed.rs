@@ -1,0 +1,272 @@
+//! Packs a run of unsigned records, each as its difference from the one before. Since wire version 2.
+//!
+//! Values are not compressed: their size would reveal secrets to whoever can write a value beside them.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use bytestring::ByteString;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    NodeId,
+    wire::{
+        codec::{self, Malformed, Packet},
+        message::{RecordBatch, TypeName, WireRecord, kind},
+    },
+};
+
+/// Shorter runs are not worth packing.
+const RECORDS_MIN: usize = 16;
+/// The longest prefix that a key takes from its predecessor, and the least mean size of a record. Together they bound
+/// the memory that a sender can make a reader use.
+const PREFIX_MAX: u8 = 64;
+const MEAN_LEN_MIN: usize = 8;
+
+/// A record's sequence number, version, timestamp, time to live, key length and value length.
+type Numbers = [u64; 6];
+/// The usual step of each number. Bit `n` of a record's first byte is set if number `n` takes another.
+const STEPS: Numbers = [1, 1, 0, 0, 0, 0];
+const DELETED: u8 = 1 << 6;
+const HAS_TTL: u8 = 1 << 7;
+
+const CUT: Malformed = Malformed("packed records that end in the middle");
+const BAD_KEY: Malformed = Malformed("a packed key with an impossible prefix, or that is no text");
+
+#[derive(Serialize, Deserialize)]
+struct PackedBatch<'a> {
+    state_type: TypeName,
+    source: NodeId,
+    epoch: u64,
+    #[serde(borrow)]
+    records: &'a serde_bytes::Bytes,
+    carried: Vec<(u64, u64)>,
+}
+
+/// Adds a batch in packed form if that is possible and worthwhile. Returns whether it did.
+pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
+    packet: &mut Packet,
+    batch: &RecordBatch<WireRecord<K, B>>,
+) -> bool {
+    let RecordBatch { state_type, source, epoch, records, carried } = batch;
+    if records.len() < RECORDS_MIN || records.iter().any(|record| !record.proof.as_ref().is_empty()) {
+        return false;
+    }
+    let bytes = pack(records);
+    if bytes.len() < records.len() * MEAN_LEN_MIN {
+        return false;
+    }
+    let (state_type, source, carried) = (state_type.clone(), source.clone(), carried.clone());
+    let body =
+        PackedBatch { state_type, source, epoch: *epoch, records: serde_bytes::Bytes::new(&bytes), carried };
+    packet.push_long(kind::PACKED, &body, bytes.len() + 256);
+    true
+}
+
+fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(records.len() * 64);
+    let (mut last, mut last_key) = (Numbers::default(), &[][..]);
+    for record in records {
+        let (key, value) = (record.key.as_ref().as_bytes(), record.value.as_ref());
+        let ttl_ms = record.ttl_ms.unwrap_or(0);
+        let numbers =
+            [record.seq, record.version, record.timestamp_ms, ttl_ms, key.len() as u64, value.len() as u64];
+        let is_shared = |at: usize| key.get(at).is_some_and(|byte| last_key.get(at) == Some(byte));
+        let prefix = (0..PREFIX_MAX).find(|at| !is_shared(usize::from(*at))).unwrap_or(PREFIX_MAX);
+        let flags = bytes.len();
+        bytes.extend([
+            (u8::from(record.deleted) * DELETED) | (u8::from(record.ttl_ms.is_some()) * HAS_TTL),
+            prefix,
+        ]);
+        for (at, number) in numbers.iter().enumerate() {
+            let step = number.wrapping_sub(last[at]);
+            if step != STEPS[at] {
+                bytes[flags] |= 1 << at;
+                put_step(&mut bytes, step);
+            }
+        }
+        bytes.extend_from_slice(&key[prefix.into()..]);
+        bytes.extend_from_slice(value);
+        (last, last_key) = (numbers, key);
+    }
+    bytes
+}
+
+/// Zigzag and LEB128, so that a small step back is short too.
+fn put_step(bytes: &mut Vec<u8>, step: u64) {
+    let mut rest = (step << 1) ^ (step >> 63).wrapping_neg();
+    while rest >= 0x80 {
+        bytes.push(rest.to_le_bytes()[0] | 0x80);
+        rest >>= 7;
+    }
+    bytes.push(rest.to_le_bytes()[0]);
+}
+
+fn take_step(bytes: &mut &[u8]) -> Result<u64, Malformed> {
+    let mut zigzag = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = take(bytes, 1)?[0];
+        zigzag |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Ok((zigzag >> 1) ^ (zigzag & 1).wrapping_neg());
+        }
+    }
+    Err(Malformed("a packed number that never ends"))
+}
+
+fn take<'a>(bytes: &mut &'a [u8], len: u64) -> Result<&'a [u8], Malformed> {
+    usize::try_from(len).ok().and_then(|len| bytes.split_off(..len)).ok_or(CUT)
+}
+
+/// Decodes a packed batch into records that share its buffer.
+pub(crate) fn decode(body: &Bytes) -> Result<RecordBatch, Malformed> {
+    let (batch, keys) = unpack(body)?;
+    let keys = ByteString::from(keys);
+    resolve(batch, |at| Some(keys.slice_ref(keys.get(at)?)), |value| body.slice_ref(value))
+}
+
+/// Decodes a packed batch into records that borrow from it, and from `keys`.
+pub(crate) fn decode_in_place<'a>(
+    body: &'a [u8],
+    keys: &'a mut String,
+) -> Result<RecordBatch<WireRecord<&'a str, &'a [u8]>>, Malformed> {
+    let batch;
+    (batch, *keys) = unpack(body)?;
+    let keys = &*keys;
+    resolve(batch, |at| keys.get(at), |value| value)
+}
+
+/// A batch whose keys are ranges of one text.
+type Unpacked<'a> = RecordBatch<WireRecord<Range<usize>, &'a [u8]>>;
+
+fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
+    let PackedBatch { state_type, source, epoch, records: bytes, carried } = codec::decode(body)?;
+    let (mut rest, most): (&[u8], _) = (bytes, bytes.len() / MEAN_LEN_MIN);
+    let (mut records, mut keys) = (Vec::with_capacity(most / 4), Vec::with_capacity(bytes.len()));
+    let (mut numbers, mut key) = (Numbers::default(), 0..0);
+    while !rest.is_empty() {
+        if records.len() == most {
+            return Err(Malformed("more packed records than their size allows"));
+        }
+        let &[flags, prefix] = take(&mut rest, 2)? else { return Err(CUT) };
+        for (at, number) in numbers.iter_mut().enumerate() {
+            *number =
+                number.wrapping_add(if flags & (1 << at) == 0 { STEPS[at] } else { take_step(&mut rest)? });
+        }
+        let [seq, version, timestamp_ms, ttl_ms, key_len, value_len] = numbers;
+        if prefix > PREFIX_MAX || usize::from(prefix) > key.len() || u64::from(prefix) > key_len {
+            return Err(BAD_KEY);
+        }
+        keys.extend_from_within(key.start..key.start + usize::from(prefix));
+        keys.extend_from_slice(take(&mut rest, key_len - u64::from(prefix))?);
+        key = key.end..keys.len();
+        let (deleted, ttl_ms) = (flags & DELETED != 0, (flags & HAS_TTL != 0).then_some(ttl_ms));
+        let (key, value) = (key.clone(), take(&mut rest, value_len)?);
+        records.push(WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof: &[] });
+    }
+    let keys = String::from_utf8(keys).map_err(|_| BAD_KEY)?;
+    Ok((RecordBatch { state_type, source, epoch, records, carried }, keys))
+}
+
+fn resolve<'a, K, B: Default>(
+    RecordBatch { state_type, source, epoch, records, carried }: Unpacked<'a>,
+    key_at: impl Fn(Range<usize>) -> Option<K>,
+    value_of: impl Fn(&'a [u8]) -> B,
+) -> Result<RecordBatch<WireRecord<K, B>>, Malformed> {
+    let records = records.into_iter().map(
+        |WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, .. }| {
+            let (key, value) = (key_at(key).ok_or(BAD_KEY)?, value_of(value));
+            Ok(WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof: B::default() })
+        },
+    );
+    Ok(RecordBatch { state_type, source, epoch, records: records.collect::<Result<_, _>>()?, carried })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::wire::version_1;
+
+    fn record(seq: u64, key: &str, value: Vec<u8>) -> WireRecord {
+        let (key, value, proof) = (key.into(), value.into(), Bytes::new());
+        WireRecord { seq, key, version: seq, timestamp_ms: 5, deleted: false, ttl_ms: None, value, proof }
+    }
+
+    fn batch(records: Vec<WireRecord>) -> RecordBatch {
+        let state_type = TypeName { name: "routes".into(), per_node: false };
+        RecordBatch {
+            state_type,
+            source: NodeId::new("a").unwrap(),
+            epoch: 7,
+            records,
+            carried: vec![(1, 2)],
+        }
+    }
+
+    fn run(value_len: usize) -> RecordBatch {
+        batch((0..100).map(|seq| record(seq, &format!("{seq:016x}"), vec![1; value_len])).collect())
+    }
+
+    fn parts_of(batch: &RecordBatch) -> Option<Bytes> {
+        let mut packet = Packet::new();
+        push(&mut packet, batch).then(|| packet.into_parts())
+    }
+
+    /// A body with these packed bytes, and a field of a later version.
+    fn body_with(records: &[u8]) -> Bytes {
+        let RecordBatch { state_type, source, epoch, carried, .. } = batch(Vec::new());
+        codec::encode(&(state_type, source, epoch, serde_bytes::Bytes::new(records), carried, "later")).into()
+    }
+
+    #[test]
+    fn any_records_are_unpacked_as_they_were() {
+        let fields = (any::<([u64; 3], bool, Option<u64>, Vec<u8>)>(), "(k{70})?[aäö]{0,4}");
+        let records = fields.prop_map(|(([seq, version, timestamp_ms], deleted, ttl_ms, value), key)| {
+            WireRecord { version, timestamp_ms, deleted, ttl_ms, ..record(seq, &key, value) }
+        });
+        proptest!(ProptestConfig::with_cases(32), |(records in prop::collection::vec(records, 0..20))| {
+            prop_assert_eq!(decode(&body_with(&pack(&records))), Ok(batch(records)));
+        });
+    }
+
+    #[test]
+    fn the_packed_bytes_are_as_specified() {
+        let second = WireRecord { ttl_ms: Some(64), timestamp_ms: 4, ..record(2, "ac", vec![8]) };
+        assert_eq!(
+            pack(&[record(1, "ab", vec![7]), second]),
+            b"\x34\0\x0a\x04\x02ab\x07\x8c\x01\x01\x80\x01c\x08"
+        );
+    }
+
+    #[test]
+    fn signed_short_and_tiny_runs_stay_unpacked() {
+        let (mut signed, mut short) = (run(32), run(32));
+        signed.records[99].proof = Bytes::from_static(b"proof");
+        short.records.truncate(RECORDS_MIN - 1);
+        assert_eq!([signed, short, run(1)].map(|batch| parts_of(&batch)), [None, None, None]);
+        assert!(parts_of(&run(32)).unwrap().len() < 100 * 36);
+    }
+
+    #[test]
+    fn a_relay_unpacks_for_wire_version_1() {
+        let relayed = version_1::without_unknown_fields(&parts_of(&run(32)).unwrap());
+        assert_eq!(codec::bare_parts(&relayed), Ok(vec![(kind::RECORDS, codec::encode(&run(32)).into())]));
+    }
+
+    #[test]
+    fn malformed_runs_are_refused() {
+        let split_character = b"\x30\0\x02\x0a\xc3value\0\0\xa4value";
+        for bytes in [&[0; 64][..], &[0xff; 64], b"\x10\x01\x10abcdefg", b"\x20\0\x7eshort", split_character]
+        {
+            assert!(decode(&body_with(bytes)).is_err(), "{bytes:x?}");
+        }
+        let good = pack(&run(9).records);
+        proptest!(|(at in 0..good.len(), flipped in 1..=u8::MAX)| {
+            let mut bytes = good.clone();
+            bytes[at] ^= flipped;
+            prop_assert_ne!(decode(&body_with(&bytes)), Ok(run(9)));
+        });
+    }
+}
