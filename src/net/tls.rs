@@ -37,11 +37,19 @@ pub(crate) const SERVER_NAME: &str = "phalanx.cluster";
 pub(crate) struct Tls {
     in_force: InForce,
     provider: Arc<CryptoProvider>,
+    /// The handshakes in which a peer signed, which a resumed one skips.
+    #[cfg(test)]
+    pub(super) full_handshakes: std::sync::atomic::AtomicUsize,
 }
 
 impl Tls {
     pub(crate) fn new(in_force: InForce) -> Arc<Self> {
-        Arc::new(Self { in_force, provider: identity::provider() })
+        Arc::new(Self {
+            in_force,
+            provider: identity::provider(),
+            #[cfg(test)]
+            full_handshakes: 0.into(),
+        })
     }
 
     pub(crate) fn in_force(&self) -> &InForce {
@@ -148,6 +156,8 @@ impl Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        #[cfg(test)]
+        self.0.full_handshakes.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let algorithms = &self.0.provider.signature_verification_algorithms;
         verify_tls13_signature(message, certificate, signed, algorithms)
     }

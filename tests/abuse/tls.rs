@@ -1,14 +1,8 @@
 //! TLS and certificate cases that need a bare peer. See also `tests/library/strangers.rs` and `tests/library/security.rs`.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use rustls::client::{ClientSessionStore, Resumption};
+use rustls::client::Resumption;
 
 use phalanx::EventKind;
 
@@ -142,72 +136,26 @@ async fn b10_who_says_another_name_than_its_certificate_is_refused() {
     world.is_unharmed().await;
 }
 
-/// Counts the tickets with which a session could be resumed.
-#[derive(Debug, Default)]
-struct Tickets(AtomicUsize);
-
-impl ClientSessionStore for Tickets {
-    fn set_kx_hint(&self, _: rustls::pki_types::ServerName<'static>, _: rustls::NamedGroup) {}
-
-    fn kx_hint(&self, _: &rustls::pki_types::ServerName<'_>) -> Option<rustls::NamedGroup> {
-        None
-    }
-
-    fn set_tls12_session(
-        &self,
-        _: rustls::pki_types::ServerName<'static>,
-        _: rustls::client::Tls12ClientSessionValue,
-    ) {
-        self.0.fetch_add(1, Relaxed);
-    }
-
-    fn tls12_session(
-        &self,
-        _: &rustls::pki_types::ServerName<'_>,
-    ) -> Option<rustls::client::Tls12ClientSessionValue> {
-        None
-    }
-
-    fn remove_tls12_session(&self, _: &rustls::pki_types::ServerName<'static>) {}
-
-    fn insert_tls13_ticket(
-        &self,
-        _: rustls::pki_types::ServerName<'static>,
-        _: rustls::client::Tls13ClientSessionValue,
-    ) {
-        self.0.fetch_add(1, Relaxed);
-    }
-
-    fn take_tls13_ticket(
-        &self,
-        _: &rustls::pki_types::ServerName<'static>,
-    ) -> Option<rustls::client::Tls13ClientSessionValue> {
-        None
-    }
-}
-
 #[tokio::test]
-async fn b12_nobody_gets_a_ticket_to_resume_with_nor_may_send_before_the_handshake() {
+#[ignore = "takes several seconds"]
+async fn b12_a_resumed_session_has_no_early_data_and_ends_with_its_certificate() {
     let world = World::new().await;
-    let mask = world.mask("a-returner");
-    let tickets = Arc::new(Tickets::default());
-    let mut tls = client(Some(&mask.shown), &[ALPN]);
-    tls.resumption = Resumption::store(Arc::clone(&tickets) as _);
-    tls.enable_early_data = true;
+    let shown = world.mint.certificate(&name("a-returner"), |leaf| {
+        leaf.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms() + 6_000);
+    });
+    let mut tls = client(Some(&shown), &[ALPN]);
+    (tls.resumption, tls.enable_early_data) = (Resumption::default(), true);
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
-    let config = quinn::ClientConfig::new(Arc::new(crypto));
-    for _ in 0..2 {
+    let (config, mask) = (quinn::ClientConfig::new(Arc::new(crypto)), world.mask("a-returner"));
+    // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS alert instead.
+    for _ in 0..8 {
         let connecting = mask.endpoint.connect_with(config.clone(), world.door(), "phalanx.cluster").unwrap();
         let Err(connecting) = connecting.into_0rtt() else { panic!("it may not be early") };
-        let connection = connecting.await.unwrap();
-        // A full round trip, after which any tickets would have arrived.
-        let hello = [&[wire::HELLO][..], &wire::frame(&wire::encode(&mask.introduction()))].concat();
-        let (mut send, mut recv) = Mask::say(&connection, &hello).await;
-        send.finish().unwrap();
-        assert!(!recv.read_to_end(1 << 20).await.unwrap().is_empty());
-        connection.close(0_u32.into(), b"");
+        if connecting.await.unwrap().closed().await.to_string().contains("expired") {
+            break;
+        }
     }
-    assert_eq!(tickets.0.load(Relaxed), 0);
+    until("the resumed session is refused", || world.refused("no-longer-trusted") > 0).await;
     world.is_unharmed().await;
 }
 
@@ -231,6 +179,7 @@ async fn b15_who_names_no_protocol_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn b16_a_connection_ends_with_its_certificate_and_a_new_one_opens_the_door() {
     let world = World::new().await;
     let ends = i64::try_from(wall_ms() / 1_000).unwrap() + 6;

@@ -49,17 +49,14 @@ async fn a_session_is_resumed_until_a_reload_and_never_for_a_revoked_peer() {
     let world = world(Weather::default());
     let (server, identity) = (world.node("server"), world.authority.issue(&id("bad")).unwrap());
     let bad = world.node_as(introduction("bad", 1), config("bad", "edge"), &identity);
-    let mut received = Vec::new();
     for times in 1..=2 {
         bad.transport.dial_seed(server.address()).await.unwrap();
-        let conn = lock(&bad.transport.shared.pool).current(&server.id()).unwrap();
-        received.push(conn.connection.stats().udp_rx.bytes);
         server.transport.release(&bad.id());
         assert!(lock(&server.transport.shared.pool).open(&bad.id()).is_some(), "only the dialler releases");
         bad.transport.release(&server.id());
         until(|| server.host.said("disconnected") == times).await;
     }
-    assert!(received[1] + 300 < received[0], "no certificate is sent again: {received:?}");
+    assert_eq!(server.transport.shared.tls.full_handshakes.load(Relaxed), 1);
     world.authority.revoke(&identity).unwrap();
     let warned = world.authority.issue(&server.id()).unwrap().with_crl_pem(&world.authority.crl_pem());
     reload(&server.transport, &warned.unwrap());
