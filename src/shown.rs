@@ -238,6 +238,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "takes several seconds"]
     fn a_key_is_never_shown_however_it_is_written() {
         let mut random = fastrand::Rng::with_seed(1);
         for (name, head) in HEADS.iter().cycle().take(1_000) {

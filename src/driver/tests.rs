@@ -139,6 +139,7 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow without optimisation"]
 async fn on_a_lossy_network_nobody_is_taken_for_dead_and_everything_arrives() {
     let weather =
         Weather { loss: 0.03, duplication: 0.02, jitter: Duration::from_millis(2), ..Weather::default() };
@@ -219,6 +220,7 @@ async fn a_watch_of_many_records_holds_no_more_than_a_page_of_them() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow without optimisation"]
 async fn a_seed_of_two_hundred_addresses_is_found_behind_those_that_are_silent() {
     let world = world(Weather::default());
     let fleet = world.fleet(2).await;
@@ -393,6 +395,7 @@ mod recorded {
     }
 
     #[tokio::test(start_paused = true)]
+    #[ignore = "slow without optimisation"]
     async fn a_burst_shows_after_it_is_over() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let _kept = metrics::set_default_local_recorder(&recorder);

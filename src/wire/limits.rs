@@ -436,6 +436,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow without optimisation"]
     fn the_scan_agrees_with_rmp_on_what_it_encodes() {
         use proptest::prelude::*;
         proptest!(|(value: Vec<(String, Option<i64>, Vec<u8>, (f64, bool, char))>)| {

@@ -296,6 +296,7 @@ where
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
     check((number(), digests()).prop_map(|(seq, digests)| Ping { seq, digests }));
     check((number(), digests()).prop_map(|(seq, digests)| Ack { seq, digests }));

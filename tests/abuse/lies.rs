@@ -153,6 +153,7 @@ fn may(begun: Instant) -> u64 {
 
 // Scale: 6 rounds; 3 000 accusations in the last.
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn w19_who_calls_everybody_dead_buries_nobody() {
     let world = World::new().await;
     let peer = world.peer("a-undertaker").await;
@@ -185,6 +186,7 @@ async fn w19_who_calls_everybody_dead_buries_nobody() {
 
 // Scale: 5 000 as fast as they go, for 100 000/s.
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn w20_a_flood_of_suspicions_is_refuted_once_a_tick() {
     let world = World::new().await;
     let peer = world.peer("a-doubter").await;

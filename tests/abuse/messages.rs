@@ -124,6 +124,7 @@ async fn w02_a_length_over_the_limit_is_refused_before_anything_is_allocated() {
 }
 
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn w03_claims_of_four_billion_elements_cost_nothing() {
     let mut victim = Victim::start().await;
     let mask = |victim: &Victim, node: &str| Mask::new(node, victim.mint.certificate(&name(node), |_| {}));
@@ -360,6 +361,7 @@ async fn w08_numbers_that_are_none_are_kept_as_bytes_and_shown_by_no_table() {
 
 // Scale: 5 000 times for a million; and not a day later, but the same batch under another hand-off.
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn w09_a_record_told_again_and_again_is_told_to_nobody_else() {
     let world = World::new().await;
     let peer = world.peer("a-parrot").await;

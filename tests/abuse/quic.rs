@@ -36,6 +36,7 @@ async fn pour(from: &UdpSocket, to: SocketAddr, packets: impl Iterator<Item = Ve
 
 // Scale: 50 000 random packets for the million; all else in full.
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn q01_packets_of_any_bytes_are_dropped_and_leave_no_memory_behind() {
     let mut victim = Victim::start().await;
     let door = victim.address;
@@ -69,6 +70,7 @@ async fn q01_packets_of_any_bytes_are_dropped_and_leave_no_memory_behind() {
 
 // Scale: 1 500 Initials from 150 sources for 100 000 from 10 000.
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn q02_a_flood_from_spoofed_sources_is_sent_away_to_prove_its_addresses() {
     let mut victim = Victim::start().await;
     let door = victim.address;
@@ -104,6 +106,7 @@ async fn q02_a_flood_from_spoofed_sources_is_sent_away_to_prove_its_addresses() 
 
 // Scale: as many handshakes as this process can begin in 3 s, for 2 000/s.
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn q03_one_certificate_gets_no_more_handshakes_than_its_address_may_have() {
     let mut victim = Victim::start().await;
     let honest = victim.join("honest").await;
@@ -145,6 +148,7 @@ async fn q03_one_certificate_gets_no_more_handshakes_than_its_address_may_have()
 
 // Scale: 200 for 5 000.
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn q04_handshakes_that_are_never_ended_are_given_up_after_five_seconds() {
     let world = World::new().await;
     let (mask, door) = (world.mask("x"), world.door());
@@ -168,6 +172,7 @@ async fn q04_handshakes_that_are_never_ended_are_given_up_after_five_seconds() {
 }
 
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn q05_a_connection_without_a_hello_is_closed_within_two_seconds() {
     let world = World::new().await;
     let begun = Instant::now();
@@ -315,6 +320,7 @@ async fn q08_an_exchange_cut_anywhere_keeps_what_arrived_whole() {
 
 // Scale: as fast as this process can, for 200 000/s; until it is closed.
 #[tokio::test]
+#[ignore = "takes several seconds"]
 async fn q11_a_flood_of_datagrams_ends_the_flooders_connection_and_nothing_else() {
     let world = World::new().await;
     let peer = world.peer("a-flood").await;

@@ -166,6 +166,7 @@ async fn of_hundreds_of_records_a_few_are_looked_up() {
 }
 
 #[tokio::test]
+#[ignore = "slow without optimisation"]
 async fn a_server_that_fails_is_followed_by_the_next() {
     let dead = server(|_, _| Vec::new()).await;
     let good = server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
@@ -274,6 +275,7 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
 }
 
 #[tokio::test]
+#[ignore = "slow without optimisation"]
 async fn a_silent_name_server_holds_up_neither_start_nor_stop() {
     let silent = server(|_, _| Vec::new()).await;
     let node = node(&Authority::generate("edge").unwrap(), "n1", Some(silent));

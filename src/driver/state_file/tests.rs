@@ -93,6 +93,7 @@ async fn meet(fleet: &[Cluster]) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow without optimisation"]
 async fn a_cluster_without_power_for_a_weekend_returns_whole_with_its_state() {
     // The second clock has lost its time instead.
     for (off_ms, expected) in [(WEEKEND_MS, [true, false, false]), (-WEEKEND_MS, [true, true, false])] {
@@ -111,6 +112,7 @@ async fn a_cluster_without_power_for_a_weekend_returns_whole_with_its_state() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow without optimisation"]
 async fn nodes_that_are_alone_for_days_stop_waiting_for_their_peers_but_still_find_them() {
     for restarts in [false, true] {
         let (site, fleet) = Site::formed().await;

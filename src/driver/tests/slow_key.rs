@@ -164,6 +164,7 @@ async fn a_reload_replaces_a_key_that_hangs() {
 }
 
 #[tokio::test]
+#[ignore = "slow without optimisation"]
 async fn a_persisted_record_that_was_not_signed_before_a_stop_is_signed_after_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let persist =

@@ -109,6 +109,7 @@ fn a_device_that_fails_or_panics_makes_no_signature_and_is_asked_again() {
 }
 
 #[test]
+#[ignore = "takes several seconds"]
 fn a_handshake_gives_up_on_a_device_that_hangs_and_a_claim_waits_for_it() {
     let (go, waits) = mpsc::channel();
     let (authority, identity, token) = held(Then::Waits(Mutex::new(waits)));

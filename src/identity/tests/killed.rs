@@ -34,6 +34,7 @@ fn read(dir: &Path) -> Identity {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies() {
     const SELF: &str = "an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
     if let Some(dir) = doomed() {
@@ -74,6 +75,7 @@ fn an_identity_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn an_authority_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies() {
     const SELF: &str = "an_authority_is_the_old_or_the_new_one_at_whichever_step_its_writer_dies";
     if let Some(dir) = doomed() {

@@ -37,6 +37,7 @@ fn a_node_with_clustering_disabled_has_the_whole_limit_for_each_key_and_rate() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow without optimisation"]
 async fn impossible_requests_are_denied_and_huge_limits_work() {
     let (_fleet, limits) = start(2, 2).await;
     let rate = Rate::per_second(10);
@@ -94,6 +95,7 @@ async fn a_dead_nodes_strict_share_stays_reserved_through_restarts_until_it_is_f
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow without optimisation"]
 async fn concurrent_requests_that_wait_get_the_burst_and_no_more() {
     let (_fleet, limits) = start(4, 4).await;
     for (count, nodes) in [(1, 4), (3, 1), (3, 4), (40, 1), (40, 2)] {

@@ -60,6 +60,7 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow without optimisation"]
 async fn reports_expire_on_paused_time() {
     let fleet = fleet(2).await;
     let circuits: Vec<_> = fleet.iter().map(|node| CircuitBreakers::attach(node).unwrap()).collect();

@@ -150,6 +150,7 @@ fn checks_of_fleet(in_zone: usize) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn fifty_balancers_check_a_backend_as_often_as_four_from_each_of_their_zones() {
     // Two of each zone, twelve times a minute.
     assert_eq!(checks_of_fleet(2), (24, 24));

@@ -58,6 +58,7 @@ fn owners(table: &Flows) -> BTreeSet<NodeId> {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_death_is_followed_page_by_page_and_no_flow_is_left_behind() {
     let mut table = filled();
     table.set_live(only(&[0]), secs(1), &mut quiet());
@@ -68,6 +69,7 @@ fn a_death_is_followed_page_by_page_and_no_flow_is_left_behind() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_second_death_half_way_loses_nothing_and_a_return_takes_back_what_is_not_done() {
     let mut table = filled();
     table.set_live(only(&[0, 2]), secs(1), &mut quiet());

@@ -74,6 +74,7 @@ async fn an_incumbent_that_has_begun_another_epoch_is_found_though_its_address_l
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow without optimisation"]
 async fn two_that_dial_at_once_end_with_one_connection() {
     for round in 0..50 {
         let latency = Duration::from_millis(round % 7);

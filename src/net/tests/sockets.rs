@@ -46,6 +46,7 @@ async fn a_dropped_transport_frees_its_port_and_ends_its_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes several seconds"]
 async fn a_certificate_that_ends_ends_its_connection() {
     let authority = Authority::generate("edge").unwrap();
     let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());

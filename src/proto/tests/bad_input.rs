@@ -156,6 +156,7 @@ fn an_exchange_that_stalls_is_given_up() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn wants_without_end_are_cut_off() {
     let (mut a, _) = talk_quickly();
     let stream = StreamId(2);

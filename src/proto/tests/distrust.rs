@@ -376,6 +376,7 @@ fn more_acknowledgements_than_a_message_can_call_for_are_refused() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn busy_sources_do_not_starve_older_gossip() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));

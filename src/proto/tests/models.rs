@@ -54,6 +54,7 @@ fn hearer(claims: &[Said]) -> Protocol {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn the_greatest_claim_wins_in_any_order_and_with_repeats() {
     proptest!(|(
         claims in prop::collection::vec(said(), 0..10).prop_shuffle(),

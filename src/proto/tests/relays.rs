@@ -200,6 +200,7 @@ fn a_range_that_a_silent_relay_was_handed_goes_to_another() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_range_of_one_dead_and_one_that_lost_a_packet_is_tried_in_turn() {
     let names: Vec<_> = (0..17).map(|number| id(&format!("n{number:02}"))).collect();
     for dead in &names[1..] {

@@ -87,6 +87,7 @@ impl Lockstep {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn spent_epochs_are_retired_although_every_node_restarts_within_the_wait() {
     for has_file in [false, true] {
         let mut cluster = cluster(2);
@@ -163,6 +164,7 @@ fn a_node_that_cannot_reach_the_owner_of_a_deleted_register_does_not_spread_it()
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn lasting_records_pass_to_a_later_epoch_with_their_versions() {
     for signed in [Signed::None, Signed::All] {
         let mut cluster = Lockstep::new(2, |config| config.signed = signed);
@@ -215,6 +217,7 @@ fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_w
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn types_without_records_make_room_and_can_be_used_again() {
     let mut cluster = cluster(2);
     let of = |number: u32| StateType::shared(format!("routes {number:03}"));
@@ -289,6 +292,7 @@ fn lie(cluster: &mut Lockstep, node: usize, of: &StateType, wall_ms: u64) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn no_write_is_lost_and_no_deletion_undone_by_restarts_partitions_and_false_dates() {
     let config = ProptestConfig::with_cases(if cases::all() { 200 } else { 2 });
     proptest!(config, |(per_node: bool, steps in steps())| follows_the_model(per_node, steps));

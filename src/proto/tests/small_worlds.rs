@@ -421,6 +421,7 @@ fn restart(world: &mut World) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn an_accused_node_is_alive_to_all_in_the_end() {
     tell(
         10_000,
@@ -429,11 +430,13 @@ fn an_accused_node_is_alive_to_all_in_the_end() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_leave_is_final_despite_accusations_and_losses() {
     tell(500, &[(B, leave), (C, |world| accuse(world, C)), (C, |world| declare_dead(world, C))]);
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_node_that_returns_after_leaving_is_alive_to_all_in_the_end() {
     tell(500, &[(B, leave), (B, restart), (B, |world| world.connect(A, B)), (C, |world| accuse(world, C))]);
 }

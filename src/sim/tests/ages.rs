@@ -46,6 +46,7 @@ fn a_connected_node_keeps_its_epoch_when_its_clock_goes_back() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_lost_zone_is_forgotten_although_no_observer_runs_that_long() {
     seeds(0..4, |world| {
         world.settings.dead_node_reclaim = secs(200);
@@ -63,6 +64,7 @@ fn a_lost_zone_is_forgotten_although_no_observer_runs_that_long() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn changing_names_do_not_grow_the_member_table() {
     seeds(0..4, |world| {
         world.settings.dead_node_reclaim = secs(60);

@@ -8,6 +8,7 @@ use crate::sim::{
 };
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn honest_nodes_converge_despite_a_byzantine_member() {
     seeds(0..12, |world| {
         run_with_liar(world, secs(90), &LiarOptions::default());

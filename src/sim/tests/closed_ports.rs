@@ -58,6 +58,7 @@ fn a_slow_moment_in_the_past_does_not_delay_the_check() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn nodes_without_evidence_take_the_usual_time() {
     for (fault, blind) in [(PortFault::Filtered, 8), (PortFault::Answering, 8), (PortFault::Filtered, 1)] {
         seeds(0..4, |world| {

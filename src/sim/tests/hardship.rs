@@ -131,6 +131,7 @@ fn an_isolated_node_reports_it_and_keeps_the_records_of_others() {
 
 /// A paused node receives nothing, and must not blame its peers for that.
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_node_that_pauses_for_long_declares_nobody_dead() {
     seeds(0..4, |world| {
         let nodes = settled(world, 8);

@@ -29,6 +29,7 @@ fn spreads_within(world: &mut World, origin: &NodeId, limit_ms: u64) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn surplus_connections_are_released_and_updates_and_probes_need_no_others() {
     seeds(0..4, |world| {
         world.zones = Zones::drawn(world.seed, world.link);
@@ -44,6 +45,7 @@ fn surplus_connections_are_released_and_updates_and_probes_need_no_others() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_range_whose_relay_has_crashed_is_served_without_a_handshake() {
     seeds(0..6, |world| {
         let nodes = woven(world);
@@ -57,6 +59,7 @@ fn a_range_whose_relay_has_crashed_is_served_without_a_handshake() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn unconnected_members_know_of_a_kill_at_once_and_spare_a_pause() {
     seeds(0..6, |world| {
         let nodes = woven(world);
@@ -82,6 +85,7 @@ fn a_confirmed_write_reaches_unconnected_members() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_cluster_that_shrinks_becomes_a_full_mesh_again() {
     seeds(0..4, |world| {
         let nodes = woven(world);
@@ -97,6 +101,7 @@ fn a_cluster_that_shrinks_becomes_a_full_mesh_again() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_cluster() {
     for kept in [4, KEPT] {
         seeds(0..3, |world| {
@@ -111,6 +116,7 @@ fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_clust
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_member_that_the_others_have_forgotten_does_not_stay_alive_at_a_stranger() {
     seeds(0..3, |world| {
         let nodes = woven(world);

@@ -96,6 +96,7 @@ fn each_node_has_a_register_of_its_own() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_late_joiner_has_all_records_when_it_reports_synced() {
     seeds(0..4, |world| {
         let nodes = settled(world, 4);

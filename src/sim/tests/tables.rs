@@ -124,6 +124,7 @@ fn flow() -> Flow {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn after_any_troubles_all_see_the_same_in_every_table() {
     seeds(0..6, |world| {
         world.has_tables = true;

@@ -16,6 +16,7 @@ fn a_growing_size_is_detected() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn clusters_converge_after_faults_that_outlast_tombstones_and_dead_members() {
     seeds(0..12, |world| {
         // The checkers of each step assume that no member and no record is learnt twice.

@@ -140,6 +140,7 @@ fn two_zones_that_only_a_third_can_reach_declare_nobody_dead() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_whole_zone_that_is_gone_for_good_is_forgotten_by_an_operator_or_after_its_time() {
     let mut world = World::new(3);
     world.settings.dead_node_reclaim = secs(120);

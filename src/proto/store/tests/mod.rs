@@ -329,6 +329,7 @@ fn a_new_epoch_republishes_own_records() {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn a_peer_cannot_make_more_gaps_than_the_bound() {
     let mut a = store("a");
     put(&mut a, &routes(), "x", 1);

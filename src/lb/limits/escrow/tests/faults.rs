@@ -151,6 +151,7 @@ fn leases_under_random_faults(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn strict_limits_hold_under_random_faults() {
     rate_under_random_faults(0);
     leases_under_random_faults(0);

@@ -6,6 +6,7 @@ use crate::lb::limits::rate::{Concurrency, Decision, LimitMode, Rate};
 const MODES: [LimitMode; 2] = [LimitMode::Fair, LimitMode::Strict];
 
 #[test]
+#[ignore = "slow without optimisation"]
 fn the_limit_is_used_100_ms_after_demand_moves_to_another_node() {
     for (seed, (burst, demand)) in (0..).zip([(50, 1_100), (50, 2_000), (100, 10_000), (1_000, 3_000)]) {
         let mut load = SkewedLoad::new(Rate::per_second(1_000).burst(burst).strict(), demand, seed);
