@@ -21,7 +21,7 @@ fn doomed() -> Option<PathBuf> {
 /// Reruns a test in a child process that exits at the given step. Returns whether it did.
 fn killed(test: &str, dir: &Path, step: u32) -> bool {
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.args(["--exact", &format!("identity::tests::killed::{test}")]);
+    child.args(["--include-ignored", "--exact", &format!("identity::tests::killed::{test}")]);
     let status = child.env(DIR, dir).env(STEP, step.to_string()).stdout(Stdio::null()).status().unwrap();
     assert!(status.success() || status.code() == Some(CODE), "{status}");
     !status.success()

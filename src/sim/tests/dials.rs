@@ -70,6 +70,7 @@ fn simultaneous_dials_end_with_one_connection_in_every_order_of_their_handshakes
 #[ignore = "takes several seconds"]
 fn nodes_that_start_at_once_know_one_another_before_each_connects_to_each() {
     seeds(0..10, |world| {
+        world.settings.kept_connections = 32;
         let nodes = world.start(if cases::all() { 64 } else { 32 });
         world.run_until(Duration::from_millis(700), World::all_agree);
         let all = nodes.len() * (nodes.len() - 1) / 2;

@@ -88,8 +88,8 @@ fn changes_cost_under_1_3_times_their_records_whatever_there_is_besides() {
             let before = total(world);
             world.run_until(secs(60), World::all_agree);
             let cost = total(world) - before;
-            // The constant allows for membership traffic.
-            assert!(cost < wire * 13 / 10 + 1_200, "{cost} bytes for {wire} of records, {changes} changes");
+            // The constant allows for membership traffic and the openings of exchanges.
+            assert!(cost < wire * 13 / 10 + 1_400, "{cost} bytes for {wire} of records, {changes} changes");
         });
     }
 }
