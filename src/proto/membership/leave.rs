@@ -35,10 +35,11 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn end_leave_if_spread(&mut self) {
-        let is_said = self.timers.at(&Timer::Sign).is_none()
+        let is_said = self.is_leaving()
+            && self.timers.at(&Timer::Sign).is_none()
             && self.oldest_to_sign().is_none()
             && !self.is_last_source();
-        if self.is_leaving() && is_said && self.spreader.is_idle() && !self.store.has_unspread() {
+        if is_said && self.spreader.is_idle() && !self.store.has_unspread() {
             self.end_leave();
         }
     }
