@@ -8,7 +8,7 @@ use std::{
 use crate::{
     ClusterEvent, EventKind, NodeId, NodeStatus,
     proto::{
-        Now, Output, Protocol, ProtocolConfig,
+        AHEAD_MAX_MS, Now, Output, Protocol, ProtocolConfig,
         testing::fixtures::{core_with, drain, id},
     },
     wire::{CloseCode, StreamEvent, StreamId, codec, hello::Introduction, limits},
@@ -138,7 +138,9 @@ impl CheckedCore {
             self.lives.drain(at..at + gone);
             match self.lives.get_mut(at) {
                 Some((known, before)) if known == id => {
-                    assert!(life >= *before, "{id} went back from {before:?} to {life:?}");
+                    // A node abandons an epoch that is over a day ahead of its clock.
+                    let is_corrected = *id == self.me && life.0.saturating_add(AHEAD_MAX_MS) < before.0;
+                    assert!(life >= *before || is_corrected, "{id} went back from {before:?} to {life:?}");
                     *before = life;
                 }
                 _ => self.lives.insert(at, (id.clone(), life)),
