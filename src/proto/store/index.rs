@@ -1,19 +1,30 @@
 //! Maps 32-bit key hashes to slot numbers. The caller compares the keys.
-
-use hashbrown::HashTable;
+//!
+//! Linear probing keeps a lookup and the insertion after it in one cache line, which a batch can fetch ahead. A Swiss
+//! table needs a second line that cannot be fetched, and a joiner would wait for memory at each record.
 
 /// The number of shards, so that no write has to rehash a million entries.
 const PARTS: usize = 1 << PART_BITS;
 const PART_BITS: u32 = 6;
-/// Spreads 32 bits over 64 (Knuth's multiplicative hash), since the table uses the highest and lowest bits.
-const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// A key hash and a slot number.
+type Bucket = (u32, u32);
+const VACANT: Bucket = (0, u32::MAX);
 
 #[derive(Clone, Debug)]
-pub(super) struct Index([HashTable<(u32, u32)>; PARTS]);
+pub(super) struct Index([Shard; PARTS]);
+
+/// Invariant: at most three quarters of the buckets are in use, and no vacant one lies between an entry and its home.
+#[derive(Clone, Debug, Default)]
+struct Shard {
+    /// None, or a power of two.
+    buckets: Vec<Bucket>,
+    len: usize,
+}
 
 impl Default for Index {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| HashTable::new()))
+        Self(std::array::from_fn(|_| Shard::default()))
     }
 }
 
@@ -22,35 +33,85 @@ fn part(hash: u32) -> usize {
     (hash >> (u32::BITS - PART_BITS)) as usize
 }
 
-fn spread(hash: u32) -> u64 {
-    u64::from(hash).wrapping_mul(MIX)
-}
-
 impl Index {
-    pub(super) fn find(&self, hash: u32, mut is_it: impl FnMut(u32) -> bool) -> Option<u32> {
-        let found = self.0[part(hash)].find(spread(hash), |(of, number)| *of == hash && is_it(*number));
-        found.map(|(_, number)| *number)
+    pub(super) fn find(&self, hash: u32, is_it: impl FnMut(u32) -> bool) -> Option<u32> {
+        let shard = &self.0[part(hash)];
+        shard.probe(hash, is_it).ok().map(|at| shard.buckets[at].1)
+    }
+
+    /// Loads the home buckets of these hashes. No branch depends on them, so the cache misses overlap.
+    pub(super) fn prefetch(&self, hashes: &[u32]) {
+        let home = |hash: &u32| {
+            let shard = &self.0[part(*hash)];
+            shard.buckets.get(shard.wrap(*hash as usize))
+        };
+        std::hint::black_box(hashes.iter().filter_map(home).fold(0, |all, bucket| all ^ bucket.0));
     }
 
     pub(super) fn insert(&mut self, hash: u32, number: u32) {
-        self.0[part(hash)].insert_unique(spread(hash), (hash, number), |(of, _)| spread(*of));
+        let shard = &mut self.0[part(hash)];
+        shard.len += 1;
+        if 4 * shard.len > 3 * shard.buckets.len() {
+            let larger = vec![VACANT; (2 * shard.buckets.len()).max(4)];
+            let old = std::mem::replace(&mut shard.buckets, larger);
+            old.into_iter().filter(|bucket| *bucket != VACANT).for_each(|bucket| shard.put(bucket));
+        }
+        shard.put((hash, number));
     }
 
     pub(super) fn remove(&mut self, hash: u32, number: u32) {
-        let found = self.0[part(hash)].find_entry(spread(hash), |place| *place == (hash, number));
-        if let Ok(found) = found {
-            found.remove();
+        let shard = &mut self.0[part(hash)];
+        if let Ok(at) = shard.probe(hash, |other| other == number) {
+            shard.vacate(at);
         }
     }
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn len(&self) -> usize {
-        self.0.iter().map(HashTable::len).sum()
+        self.0.iter().map(|shard| shard.len).sum()
     }
 
     #[cfg(test)]
-    fn iter(&self) -> impl Iterator<Item = (u32, u32)> {
-        self.0.iter().flatten().copied()
+    fn iter(&self) -> impl Iterator<Item = Bucket> {
+        self.0.iter().flat_map(|shard| &shard.buckets).copied().filter(|bucket| *bucket != VACANT)
+    }
+}
+
+impl Shard {
+    fn wrap(&self, at: usize) -> usize {
+        at & self.buckets.len().wrapping_sub(1)
+    }
+
+    /// The position of the matching entry, or else that of the first vacant bucket.
+    fn probe(&self, hash: u32, mut is_it: impl FnMut(u32) -> bool) -> Result<usize, usize> {
+        let mut at = self.wrap(hash as usize);
+        loop {
+            match self.buckets.get(at) {
+                None | Some(&VACANT) => return Err(at),
+                Some(&(of, number)) if of == hash && is_it(number) => return Ok(at),
+                Some(_) => at = self.wrap(at + 1),
+            }
+        }
+    }
+
+    fn put(&mut self, bucket: Bucket) {
+        let (Ok(at) | Err(at)) = self.probe(bucket.0, |_| false);
+        self.buckets[at] = bucket;
+    }
+
+    /// Removes an entry, and moves later ones into the gap (Knuth, TAOCP §6.4, Algorithm R).
+    fn vacate(&mut self, mut gap: usize) {
+        let mut at = self.wrap(gap + 1);
+        while self.buckets[at] != VACANT {
+            let home = self.buckets[at].0 as usize;
+            if self.wrap(at.wrapping_sub(home)) >= self.wrap(at.wrapping_sub(gap)) {
+                self.buckets[gap] = self.buckets[at];
+                gap = at;
+            }
+            at = self.wrap(at + 1);
+        }
+        self.buckets[gap] = VACANT;
+        self.len -= 1;
     }
 }
 
@@ -67,6 +128,7 @@ mod tests {
         proptest!(|(steps in prop::collection::vec((any::<bool>(), 0..9_u32, 0..9_u32), 0..200))| {
             let (mut index, mut model) = (Index::default(), BTreeSet::new());
             for (insert, hash, number) in steps {
+                let hash = hash + 1_020; // around the end of the buckets, at every size
                 if !insert {
                     index.remove(hash, number);
                     model.remove(&(hash, number));

@@ -593,6 +593,7 @@ impl RecordTable {
     /// Prefetches the index entries of these keys, so that their cache misses overlap. Returns the keys' hashes.
     pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a str>, source: &NodeId) -> Vec<u32> {
         let hashes: Vec<_> = keys.map(|key| self.key_hash(key, source)).collect();
+        self.index.prefetch(&hashes);
         let found: Vec<_> = hashes.iter().filter_map(|hash| self.index.find(*hash, |_| true)).collect();
         let held: Vec<_> = found.into_iter().filter_map(|place| self.slots.get(place)).collect();
         std::hint::black_box(held.into_iter().filter(|held| held.key_bytes().first() == Some(&0)).count());
