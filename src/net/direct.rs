@@ -106,6 +106,7 @@ async fn ask_once(
     shared.counters.directs_sent.one();
     let write = async {
         write_frame_within(DIRECT_COMES, &mut stream, head).await?;
+        shared.expect_frame(body.len());
         write_frame_within(DIRECT_COMES, &mut stream, body).await?;
         sent.store(true, Relaxed);
         let _ = stream.finish();
@@ -209,6 +210,7 @@ async fn take(
         _ = send.stopped() => return Err(FrameFault::Lost),
     };
     within(DIRECT_COMES, send.write_all(&[outcome])).await?;
+    shared.expect_frame(bytes.len());
     write_frame_within(DIRECT_COMES, send, bytes).await?;
     let _ = send.finish();
     let _ = timeout(ACKNOWLEDGED, send.stopped()).await;

@@ -1,8 +1,8 @@
 //! The QUIC transport: carries bytes to and from a `NodeId`. It knows no protocol rule, decodes only the hello, and
 //! passes on nothing from a peer before admitting it.
 //!
-//! Set-up: `endpoint`, `tls`, `sessions`, `first` (Initial packets), `handshake` and `client_hello` (slow keys),
-//! `hello` (admission), `own_dials`, `reach` (failed dials).
+//! Set-up: `socket`, `endpoint`, `tls`, `sessions`, `first` (Initial packets), `handshake` and `client_hello`
+//! (slow keys), `hello` (admission), `own_dials`, `reach` (failed dials).
 //!
 //! Connections: `conn` (one), `pool` (all), `serve` (from admission to close), `close`, `silence`, `port_probe`.
 //!
@@ -28,6 +28,7 @@ pub(crate) mod reach;
 mod serve;
 mod sessions;
 mod silence;
+mod socket;
 mod stats;
 mod stream;
 #[cfg(test)]
@@ -57,11 +58,11 @@ pub(crate) use self::stats::Peak;
 use self::{
     budget::{HandshakeGate, PeerBudgets, Penalties},
     conn::Conn,
-    endpoint::ClosableSocket,
     own_dials::OwnDials,
     pool::Pool,
     serve::HostEvents,
     sessions::Sessions,
+    socket::ClosableSocket,
     stats::NetCounters,
     stream::Streams,
     tls::Tls,

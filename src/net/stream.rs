@@ -93,6 +93,7 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
         while let Some(bytes) = messages.recv().await {
             let size = bytes.len();
             is_writing = true;
+            shared.expect_frame(size);
             write_frame(&mut send, bytes).await?;
             is_writing = false;
             conn.messages.bytes.fetch_sub(size, Relaxed);
@@ -269,6 +270,12 @@ impl Moved {
 }
 
 impl Shared {
+    pub(super) fn expect_frame(&self, len: usize) {
+        if let Some(socket) = &self.socket {
+            socket.expect_frame(len);
+        }
+    }
+
     pub(crate) fn count_fault(&self, fault: &FrameFault) {
         match fault {
             FrameFault::Silent | FrameFault::TooSlow => self.counters.streams_too_slow.one(),
@@ -346,6 +353,7 @@ async fn write_exchange(
             return send.finish().map_err(|_| FrameFault::Lost);
         };
         let size = bytes.len();
+        shared.expect_frame(size);
         write_frame(send, bytes).await?;
         moved.add(size);
         shared.counters.frames_sent.one();

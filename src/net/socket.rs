@@ -1,0 +1,258 @@
+//! The UDP socket, which serves as both client and server.
+
+use std::{
+    fmt,
+    io::{self, IoSliceMut},
+    net::SocketAddr,
+    pin::Pin,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use arc_swap::ArcSwapOption;
+use quinn::{
+    AsyncUdpSocket, UdpPoller,
+    udp::{RecvMeta, Transmit, UdpSocketState},
+};
+use tokio::io::Interest;
+
+use crate::{Error, error::OneLine, sync::lock};
+
+/// A burst of handshakes or of delegations must fit; the system may cap it lower (`net.core.rmem_max`).
+const SOCKET_BUFFER: usize = 4 << 20;
+/// Linux reports twice what programs may fill, since it counts its own overhead (socket(7)).
+const REPORTED: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
+/// Whether one system call receives a batch of packets.
+const ALL_AT_ONCE: bool = cfg!(any(target_os = "linux", target_os = "android"));
+/// The most packets per system call. quinn offers 32 buffers, and each that was ever used stays resident.
+const RECEIVED_AT_ONCE: usize = 8;
+/// The smallest frame that is sent with segmentation offload. quinn gives every connection that sends while offload is
+/// on a buffer of ten packets, and never shrinks it.
+const OFFLOAD_FROM: usize = 8 * 1024;
+
+/// The node's UDP socket. Unlike quinn's own, it can be closed before connections have drained, and a receive error
+/// neither ends the endpoint nor causes a busy loop.
+pub(crate) struct ClosableSocket {
+    live: ArcSwapOption<Live>,
+    address: SocketAddr,
+    /// After an error, when to try again.
+    pause: Mutex<Option<Pin<Box<tokio::time::Sleep>>>>,
+    errors: AtomicU64,
+    /// The bytes still to be sent with segmentation offload.
+    bulk: AtomicUsize,
+}
+
+struct Live {
+    io: tokio::net::UdpSocket,
+    state: UdpSocketState,
+}
+
+impl ClosableSocket {
+    pub(crate) fn bind(address: SocketAddr) -> Result<Arc<Self>, Error> {
+        let bind = || -> io::Result<Self> {
+            let socket = socket2::Socket::new(
+                socket2::Domain::for_address(address),
+                socket2::Type::DGRAM,
+                Some(socket2::Protocol::UDP),
+            )?;
+            if address.is_ipv6() {
+                let _ = socket.set_only_v6(false); // `::` is for both, whatever the system's default is
+            }
+            // As large as the system allows: small ones only cost speed in a burst.
+            let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
+            let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+            let bytes = socket.recv_buffer_size().map_or(SOCKET_BUFFER, |reported| reported / REPORTED);
+            if bytes < SOCKET_BUFFER / 2 {
+                tracing::info!(
+                    bytes,
+                    wanted = SOCKET_BUFFER,
+                    "the system gives the socket a small receive buffer; a burst may overflow it (net.core.rmem_max)"
+                );
+            }
+            socket.bind(&address.into())?;
+            socket.set_nonblocking(true)?;
+            let socket: std::net::UdpSocket = socket.into();
+            let state = UdpSocketState::new((&socket).into())?;
+            let address = socket.local_addr()?;
+            let io = tokio::net::UdpSocket::from_std(socket)?;
+            let live = ArcSwapOption::from_pointee(Live { io, state });
+            Ok(Self { live, address, pause: Mutex::default(), errors: 0.into(), bulk: 0.into() })
+        };
+        bind().map(Arc::new).map_err(|source| {
+            let remedy = match source.kind() {
+                io::ErrorKind::AddrInUse => "stop the process that uses it, or take another port",
+                io::ErrorKind::PermissionDenied => "take a port above 1023, or give the process the right",
+                io::ErrorKind::AddrNotAvailable => "take an address that this machine has",
+                _ => "check address and port",
+            };
+            Error::Bind { address, source, remedy: remedy.into() }
+        })
+    }
+
+    /// Frees the port at once. Later packets from quinn are dropped.
+    pub(crate) fn close(&self) {
+        self.live.store(None);
+    }
+
+    /// Turns segmentation offload on for a large frame, with a margin for packet headers.
+    pub(crate) fn expect_frame(&self, len: usize) {
+        if len >= OFFLOAD_FROM {
+            let add = |bulk: usize| Some((bulk + len + len / 16).min(SOCKET_BUFFER));
+            let _ = self.bulk.fetch_update(Relaxed, Relaxed, add); // never fails
+        }
+    }
+
+    pub(crate) fn errors(&self) -> u64 {
+        self.errors.load(Relaxed)
+    }
+}
+
+impl fmt::Debug for ClosableSocket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Socket({})", self.address)
+    }
+}
+
+impl AsyncUdpSocket for ClosableSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(Poller { socket: self, waiting: None })
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let Some(live) = &*self.live.load() else { return Ok(()) };
+        let spend = |bulk: usize| (bulk > 0).then(|| bulk.saturating_sub(transmit.contents.len()));
+        let _ = self.bulk.fetch_update(Relaxed, Relaxed, spend); // usually there is none
+        live.io.try_io(Interest::WRITABLE, || live.state.send((&live.io).into(), transmit))
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let mut pause = lock(&self.pause);
+        if let Some(sleep) = pause.as_mut() {
+            ready!(sleep.as_mut().poll(cx));
+            *pause = None;
+        }
+        let Some(live) = self.live.load_full() else { return Poll::Pending };
+        let used = bufs.len().min(RECEIVED_AT_ONCE);
+        let (bufs, meta) = (&mut bufs[..used], &mut meta[..used]);
+        loop {
+            if let Err(error) = ready!(live.io.poll_recv_ready(cx)) {
+                return Poll::Ready(Err(error));
+            }
+            // A partial batch means that the socket is drained, which saves a system call.
+            let mut taken = None;
+            let result = live.io.try_io(Interest::READABLE, || {
+                let count = live.state.recv((&live.io).into(), bufs, meta)?;
+                taken = Some(count);
+                if ALL_AT_ONCE && count < bufs.len() { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+            });
+            if let Some(count) = taken {
+                return Poll::Ready(Ok(count));
+            }
+            match result {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => {
+                    // quinn would end the endpoint, and with it every connection.
+                    if self.errors.fetch_add(1, Relaxed) == 0 {
+                        tracing::warn!(error = %OneLine(&error), "the socket fails to receive; trying again every 10 ms");
+                    }
+                    let mut sleep = Box::pin(tokio::time::sleep(Duration::from_millis(10)));
+                    if sleep.as_mut().poll(cx).is_pending() {
+                        *pause = Some(sleep);
+                        return Poll::Pending;
+                    }
+                }
+            }
+        }
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.address)
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        if self.bulk.load(Relaxed) == 0 {
+            return 1;
+        }
+        self.live.load().as_ref().map_or(1, |live| live.state.max_gso_segments())
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.live.load().as_ref().map_or(1, |live| live.state.gro_segments())
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.live.load().as_ref().is_none_or(|live| live.state.may_fragment())
+    }
+}
+
+/// Waits until the socket takes another packet. Holds the socket only while it waits.
+struct Poller {
+    socket: Arc<ClosableSocket>,
+    waiting: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
+}
+
+impl fmt::Debug for Poller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Poller")
+    }
+}
+
+impl UdpPoller for Poller {
+    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(live) = self.socket.live.load_full() else {
+            self.waiting = None; // it holds the socket
+            return Poll::Ready(Ok(()));
+        };
+        // Fast path, which registers no waker.
+        if self.waiting.is_none() && live.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
+            return Poll::Ready(Ok(()));
+        }
+        let waiting = self.waiting.get_or_insert_with(|| Box::pin(async move { live.io.writable().await }));
+        let result = ready!(waiting.as_mut().poll(cx));
+        self.waiting = None;
+        Poll::Ready(result)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_closed_socket_is_free_though_somebody_waits_to_write() {
+        let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let (address, mut cx) = (socket.address, Context::from_waker(std::task::Waker::noop()));
+        let mut poller = Arc::clone(&socket).create_io_poller();
+        assert!(poller.as_mut().poll_writable(&mut cx).is_pending(), "the system was not asked yet");
+        socket.close();
+        assert!(poller.as_mut().poll_writable(&mut cx).is_ready());
+        std::net::UdpSocket::bind(address).unwrap();
+    }
+
+    #[tokio::test]
+    async fn segmentation_offload_is_on_only_until_large_frames_are_sent() {
+        let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let live = socket.live.load_full().unwrap();
+        socket.expect_frame(OFFLOAD_FROM - 1);
+        assert_eq!(socket.max_transmit_segments(), 1);
+        socket.expect_frame(OFFLOAD_FROM);
+        assert_eq!(socket.max_transmit_segments(), live.state.max_gso_segments());
+        let (destination, contents) = (socket.address, &[0; OFFLOAD_FROM / 8]);
+        for _ in 0..9 {
+            live.io.writable().await.unwrap();
+            let packet = Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None };
+            socket.try_send(&packet).unwrap();
+        }
+        assert_eq!(socket.max_transmit_segments(), 1);
+    }
+}
