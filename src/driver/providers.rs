@@ -172,6 +172,8 @@ struct Queue {
     /// Barriers, dropped when the queue is empty.
     marks: Vec<mpsc::Sender<()>>,
     busy: bool,
+    /// A stop waits for the current call.
+    is_awaited: bool,
     closed: bool,
 }
 
@@ -257,8 +259,11 @@ impl Worker {
         queue.records = Pending::default();
         queue.failed.clear();
         queue.ask = None;
+        queue.is_awaited = true;
         let waited = self.changed.wait_timeout_while(queue, limit, |queue| queue.busy);
-        !waited.unwrap_or_else(PoisonError::into_inner).0.busy
+        let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        queue.is_awaited = false;
+        !queue.busy
     }
 
     fn stats(&self) -> ProviderStats {
@@ -360,7 +365,9 @@ impl Worker {
     fn next(&self) -> Option<Work> {
         let mut queue = lock(&self.queue);
         queue.busy = false;
-        self.changed.notify_all();
+        if queue.is_awaited {
+            self.changed.notify_all();
+        }
         while queue.is_idle() && !queue.closed {
             queue.marks.clear();
             queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
