@@ -52,7 +52,7 @@ fn cases(options: &Options, has_network: bool) -> Vec<Case> {
 fn spans(case: &Case) -> (u64, u64) {
     let quick = |quick, whole| if case.quick { quick } else { whole };
     let one = |work: &Work| match work {
-        Work::Start => (3, 80),
+        Work::Start => (5, 90),
         Work::Update => (8, 12),
         Work::Idle => quick((32, 40), (47, 55)),
         Work::Crash => (10, 65),

@@ -17,7 +17,7 @@ const BEGIN: &str = "<!-- written by benches/peers: begin -->";
 const END: &str = "<!-- written by benches/peers: end -->";
 
 /// The measures and sizes that the page shows. The terminal and the CSV file get all of them.
-const HEADLINES: [(&str, usize); 11] = [("update-p50", 64), ("update-late", 64), ("rate", 8), ("join", 1_000_000), ("join-memory", 1_000_000), ("repair", 100), ("crash", 32), ("freeze-3", 32), ("start", 128), ("idle-memory", 64), ("idle-bytes", 64)];
+const HEADLINES: [(&str, usize); 12] = [("update-p50", 64), ("update-late", 64), ("rate", 8), ("join", 1_000_000), ("join-memory", 1_000_000), ("repair", 100), ("crash", 32), ("freeze-3", 32), ("start", 128), ("start-update-p50", 128), ("idle-memory", 64), ("idle-bytes", 64)];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Better {
@@ -28,7 +28,7 @@ enum Better {
 }
 
 /// What the table says, in order: a row for each size (`{}`) at which it was measured.
-const MEASURES: [(&str, Better, &str); 20] = [
+const MEASURES: [(&str, Better, &str); 22] = [
     ("update-p50", Better::Less, "An update is at all {} nodes: median, ms"),
     ("update-p90", Better::Less, "An update is at all {} nodes: 90 of 100, ms"),
     ("update-max", Better::Less, "An update is at all {} nodes: slowest of 50, ms"),
@@ -49,6 +49,8 @@ const MEASURES: [(&str, Better, &str); 20] = [
         "{} nodes, twice as many busy loops as processors: taken for dead though alive",
     ),
     ("start", Better::Less, "{} nodes start at once: all see all, ms"),
+    ("start-update-p50", Better::Less, "… an update of the next second is at all {}: median, ms"),
+    ("start-update-max", Better::Less, "… an update of the next second is at all {}: slowest of 10, ms"),
     ("idle-processor", Better::Less, "Idle, {} nodes: processor time of each, ms/s"),
     ("idle-memory", Better::Less, "Idle, {} nodes: memory of each, MiB"),
     ("idle-bytes", Better::Less, "Idle, {} nodes: sent by each, B/s"),

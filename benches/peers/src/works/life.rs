@@ -18,6 +18,7 @@ use crate::{
 };
 
 const UPDATES: u64 = 50;
+const FIRST_UPDATES: u64 = 10;
 /// Between two updates: no part of any interval, so that they meet a tick at every phase.
 const APART: Duration = Duration::from_millis(97);
 /// An update that is not everywhere by then waits for a comparison of everything.
@@ -25,12 +26,16 @@ const LATE: Duration = Duration::from_secs(5);
 const START_LIMIT: Duration = Duration::from_secs(60);
 const CRASH_LIMIT: Duration = Duration::from_secs(60);
 
-/// From the first node's start until each has seen all.
+/// From the first node's start until each has seen all; then the updates of the next second.
 pub(super) fn start(case: &Case) -> Result<(), Failure> {
-    let shape = Shape { nodes: case.size, apart: 0, at_once: true, quiet: false, listens: Listens::Not };
+    let shape = Shape { nodes: case.size, apart: 0, at_once: true, quiet: false, listens: Listens::Tells };
     let fleet = Fleet::start(case.system, shape)?;
     fleet.until_all_see(case.size, START_LIMIT);
     tell_within("start", case.size, millis(fleet.begun.elapsed()), millis(START_LIMIT));
+    let times = time_updates(&fleet, case.size, FIRST_UPDATES);
+    for (measure, percent) in [("start-update-p50", 50.0), ("start-update-max", 100.0)] {
+        tell_within(measure, case.size, table::percentile(&times, percent), millis(LATE));
+    }
     Ok(())
 }
 
@@ -65,12 +70,21 @@ pub(super) fn live(case: &Case) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Small updates to everyone, by nodes in turn.
 fn updates(fleet: &Fleet, size: usize) {
+    let times = time_updates(fleet, size, UPDATES);
+    for (measure, percent) in [("update-p50", 50.0), ("update-p90", 90.0), ("update-max", 100.0)] {
+        tell_within(measure, size, table::percentile(&times, percent), millis(LATE));
+    }
+    let late = times.iter().filter(|time| **time >= millis(LATE)).count();
+    tell("update-late", size, late as f64);
+}
+
+/// Lets nodes write small updates in turn. Returns the sorted milliseconds until each was at all.
+fn time_updates(fleet: &Fleet, size: usize, count: u64) -> Vec<f64> {
     let here = fleet.nodes.iter().filter(|node| node.process().is_none()).count();
     let writers = if here == 0 { fleet.nodes.len() } else { here };
     let mut round = Round { written: Vec::new(), arrived: BTreeMap::new() };
-    for update in 0..UPDATES {
+    for update in 0..count {
         let by = round.written.len() % writers;
         round.written.push((by, Instant::now()));
         fleet.nodes[by].write(update..update + 1);
@@ -87,12 +101,7 @@ fn updates(fleet: &Fleet, size: usize) {
             is_complete(&round)
         });
     }
-    let times = table::sorted((0..UPDATES).map(|update| millis(round.took(update, size - 1))).collect());
-    for (measure, percent) in [("update-p50", 50.0), ("update-p90", 90.0), ("update-max", 100.0)] {
-        tell_within(measure, size, table::percentile(&times, percent), millis(LATE));
-    }
-    let late = times.iter().filter(|time| **time >= millis(LATE)).count();
-    tell("update-late", size, late as f64);
+    table::sorted((0..count).map(|update| millis(round.took(update, size - 1))).collect())
 }
 
 /// Who wrote each update, and when; and when it came to whom.
