@@ -78,6 +78,8 @@ use crate::{ClusterEvent, EventData, EventKind, NodeId, NodeInfo, NodeStatus, wi
 const SWEEP_MAX: Duration = Duration::from_secs(10);
 /// A wake-up later than this means that the process was paused.
 const LATE: Duration = Duration::from_millis(100);
+/// The room for outputs that stays after a burst.
+const OUTPUTS_KEPT: usize = 16;
 /// The length of `Protocol::queues`.
 #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
 pub(crate) const QUEUES: usize = 10;
@@ -212,6 +214,7 @@ impl Protocol {
             Timer::Bootstrap => self.poll_synced(now),
             Timer::Greet => self.greet(now),
             Timer::Announce => self.announce(now),
+            Timer::Joiners => self.announce_gathered(now),
             Timer::Flush => self.flush(now),
             Timer::Handoff(number) => self.redelegate(number, now),
             Timer::Gossip => self.gossip(now),
@@ -246,6 +249,7 @@ impl Protocol {
         self.note_collected();
         self.retire_epochs(now);
         self.sweep_lists(now);
+        self.outputs.shrink_to(OUTPUTS_KEPT);
     }
 }
 

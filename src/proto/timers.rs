@@ -26,6 +26,8 @@ pub(crate) enum Timer {
     PortCheck(NodeId),
     /// Choose the connections to keep.
     Overlay,
+    /// Announces the joiners gathered in a mass start.
+    Joiners,
     /// Probe the next untested port.
     PortTest,
     /// Spread a death that a closed port revealed.

@@ -25,7 +25,7 @@ const DEPTH_MAX: usize = 12;
 pub(crate) struct Malformed(pub(crate) &'static str);
 
 /// A packet under construction.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Packet {
     bytes: BytesMut,
 }

@@ -55,6 +55,8 @@ pub(crate) mod kind {
     pub(crate) const LACKED: u8 = 135;
     pub(crate) const PORT_CLOSED: u8 = 136;
     pub(crate) const HANDING_OVER: u8 = 137;
+    /// Follows `OPEN` if batches are queued in the message stream. Has no body.
+    pub(crate) const BACKLOG: u8 = 138;
     pub(crate) const SPENT: u8 = 140;
     pub(crate) const ABSENCE: u8 = 141;
     pub(crate) const COLLECTED: u8 = 150;

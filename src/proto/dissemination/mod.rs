@@ -1,7 +1,8 @@
 //! Spreads updates through a tree of relays. Each *hand-off* gives a relay a batch and a range of the ring to serve; an
 //! unacknowledged range goes to another relay.
 //!
-//! - This file: batching, hand-offs and retries.
+//! - This file: batching and hand-offs.
+//! - `retries`: their acks and timeouts.
 //! - `relays`: splitting the ring and choosing a relay for each range.
 //! - `gossip`: digests that repair what the relays lose.
 //! - `confirm`: confirmed writes.
@@ -9,6 +10,7 @@
 pub(super) mod confirm;
 pub(super) mod gossip;
 mod relays;
+mod retries;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,14 +21,9 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    NodeId, NodeStatus,
+    NodeId,
     proto::{
-        Now, Protocol, Time,
-        inbox::Part,
-        membership::{closed_port::PortCue, members},
-        records::signatures::RecordPath,
-        store::SendLane,
-        timers::Timer,
+        Now, Protocol, Time, inbox::Part, records::signatures::RecordPath, store::SendLane, timers::Timer,
     },
     wire::{
         codec::{self, Malformed, Packet},
@@ -35,20 +32,10 @@ use crate::{
     },
 };
 
-/// The shortest wait for an acknowledgement.
-const WAIT_MIN: Duration = Duration::from_millis(2);
-/// The wait on a path that was not measured yet.
-const WAIT_UNKNOWN: Duration = Duration::from_millis(50);
-/// The extra wait per amount of payload.
-const WAIT_PER: (usize, Duration) = (16 * 1024, Duration::from_millis(1));
-/// Attempts per range before it is left to gossip.
-const TRIES_MAX: usize = 5;
 /// The retry budget earned per hand-off, capped at `REPEATS_SAVED` retries. Higher loss means overload, which retries
 /// would worsen; gossip and push-pull deliver the rest.
 const REPEATS_PER_MILLE: u32 = 500;
 const REPEATS_SAVED: u32 = 200;
-/// Timed-out hand-offs remembered, so that a late ack still yields a round-trip sample.
-const LATE_MAX: usize = 1_024;
 /// An ack that takes longer says nothing about the path.
 const LATE_KEPT: Duration = Duration::from_secs(30);
 /// Consecutive updates are batched for this long.
@@ -67,8 +54,6 @@ const FLUSH_MAX: usize = 32;
 const SIGNED_MAX: u64 = 256;
 /// Above this many unacknowledged hand-offs, new writes wait in the outbox, which keeps only a key's latest value.
 const PENDING_MAX: usize = 4_096;
-/// The most acks in a message; more than any message has parts.
-const TOOK_MAX: usize = 1_024;
 /// Above this many unacknowledged hand-offs, this node refuses to relay.
 const HANDOFFS_MAX: usize = 65_536;
 /// How long a batch is remembered to suppress duplicates.
@@ -76,6 +61,9 @@ const SEEN_FOR: Duration = Duration::from_secs(5);
 const SEEN_MAX: usize = 65_536;
 /// The most ranges served per batch.
 const SPANS_MAX: usize = 64;
+/// From this many ranges of one batch on, upstream relays are timing out on acks that are merely late. Each of their
+/// retries starts another tree, so retrying those in turn would grow exponentially with the depth.
+const SPANS_RETRIED: usize = 3;
 
 #[derive(Clone, Debug)]
 struct Batch {
@@ -85,6 +73,23 @@ struct Batch {
     payload: Bytes,
     urgent: bool,
     has_local_writes: bool,
+    /// The ranges of it that this node has served before. Counted only in the overlay, whose trees are deep.
+    repetitions: usize,
+}
+
+impl Batch {
+    fn begins_with_claim(&self) -> bool {
+        self.payload.first() == Some(&kind::CLAIM)
+    }
+
+    /// Whether to send copies rather than make a new member dial. It cannot relay claims to members that it lacks.
+    fn is_worth_copying(&self, len_max: usize) -> bool {
+        self.payload.len() <= len_max || self.begins_with_claim()
+    }
+
+    fn needs_stream(&self) -> bool {
+        self.payload.len() > BULK_FROM
+    }
 }
 
 /// An unacknowledged request to serve a range.
@@ -100,7 +105,7 @@ struct Handoff {
     leaf: bool,
     /// A relay outside the range may serve it.
     may_detour: bool,
-    /// The timeout was already extended once because this node woke up late.
+    /// The timeout was already extended once because of an overload.
     excused: bool,
 }
 
@@ -122,8 +127,8 @@ pub(super) struct Spreader {
     seen_order: VecDeque<(Time, Seen)>,
     /// The retry budget, in thousandths.
     repeats: u32,
-    /// The send times of timed-out hand-offs.
-    late: BTreeMap<(u64, NodeId), Time>,
+    /// The send times of timed-out hand-offs, and whether each went on a stream.
+    late: BTreeMap<(u64, NodeId), (Time, bool)>,
     /// Hand-offs in the current message, to acknowledge at its end.
     took: Vec<u64>,
     flushed: Option<Time>,
@@ -142,13 +147,18 @@ impl Spreader {
 
     /// Forgets batches that are too old to arrive again, or too many.
     pub(super) fn sweep(&mut self, now: Time) {
-        self.late.retain(|_, sent| now.since(*sent) < LATE_KEPT);
+        self.late.retain(|_, (sent, _)| now.since(*sent) < LATE_KEPT);
         while let Some((at, old)) = self.seen_order.front()
             && (now.since(*at) > SEEN_FOR || self.seen_order.len() > SEEN_MAX)
         {
             self.seen.remove(old);
             self.seen_order.pop_front();
         }
+    }
+
+    /// Whether timed-out batches may still wait in the stream to a peer, as after an outage.
+    pub(super) fn has_backlog(&self, peer: &NodeId) -> bool {
+        self.late.iter().any(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer)
     }
 
     /// Takes a retry from the budget if there is one.
@@ -181,12 +191,26 @@ impl Spreader {
     }
 }
 
+/// Whether a range needs no hand-offs, given the ranges of its batch that this node has served.
+fn is_served(span: &Span, before: &[Span]) -> bool {
+    // A part of an earlier range may return on a detour, so the first few are served again.
+    let covers = |other: &Span| other.zone == span.zone && other.lo <= span.lo && span.hi <= other.hi;
+    before.len() >= SPANS_MAX
+        || before.contains(span)
+        || before.len() >= SPANS_RETRIED && before.iter().any(covers)
+}
+
 /// The origin's side.
 impl Protocol {
     /// Spreads a part to every member.
     pub(super) fn spread_part<T: serde::Serialize>(&mut self, kind: u8, body: &T, urgent: bool, now: Now) {
         let mut packet = Packet::new();
         packet.push(kind, body);
+        self.spread_packet(packet, urgent, now);
+    }
+
+    /// Spreads parts in one batch, whatever their size.
+    pub(super) fn spread_packet(&mut self, packet: Packet, urgent: bool, now: Now) {
         self.spreader.waiting.push_back(packet.into_parts());
         self.spreader.urgent |= urgent;
         self.flush_soon(now);
@@ -291,6 +315,7 @@ impl Protocol {
             payload: payload.into_parts(),
             urgent,
             has_local_writes,
+            repetitions: 0,
         });
         if much {
             self.spreader.bulk.push(Arc::downgrade(&batch));
@@ -317,10 +342,9 @@ impl Protocol {
             return Ok(()); // without an ack, another relay gets the range
         }
         let key = (head.origin.clone(), head.epoch, head.number, self.members.hash_of(&payload));
-        let spans = self.spreader.seen.get(&key);
-        let (known, served) =
-            (spans.is_some(), spans.is_some_and(|s| s.len() >= SPANS_MAX || s.contains(&head.span)));
-        if served || head.origin == self.me {
+        let spans = self.spreader.seen.get(&key).map_or(&[][..], Vec::as_slice);
+        let (known, repetitions) = (!spans.is_empty(), if self.is_meshed() { 0 } else { spans.len() });
+        if is_served(&head.span, spans) || head.origin == self.me {
             self.counters.duplicates += 1;
         } else if !known && !self.may_relay(from, &mut parts, now) {
             // Keep the valid records. Relaying would get this node blamed, and without an ack an honest sender retries.
@@ -337,6 +361,7 @@ impl Protocol {
                 payload,
                 urgent: false,
                 has_local_writes: false,
+                repetitions,
             });
             // Relay first, so that the next hop need not wait for the merge.
             if self.is_synced() || !self.is_left_to_push_pull(&batch, now) {
@@ -413,7 +438,10 @@ impl Protocol {
         now: Now,
     ) {
         self.spreader.last_handoff += 1;
-        self.spreader.repeats = (self.spreader.repeats + REPEATS_PER_MILLE).min(REPEATS_SAVED * 1_000);
+        // Otherwise one node's retries would pay for those of the next.
+        if batch.repetitions == 0 {
+            self.spreader.repeats = (self.spreader.repeats + REPEATS_PER_MILLE).min(REPEATS_SAVED * 1_000);
+        }
         let number = self.spreader.last_handoff;
         let wait = self.ack_wait(&to, batch.payload.len());
         self.send_handoff(number, batch, &to, &span);
@@ -421,14 +449,6 @@ impl Protocol {
         let handoff = Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, excused: false };
         self.timers.set(Timer::Handoff(number), now.time + wait);
         self.spreader.handoffs.insert(number, handoff);
-    }
-
-    /// `2·srtt + 4·rttvar` of the path, at least 2 ms, at most half a gossip tick; more for bulk.
-    fn ack_wait(&self, to: &NodeId, len: usize) -> Duration {
-        let path = self.members.get(to).filter(|member| member.linked).and_then(|member| member.rtt);
-        let wait = path.map_or(WAIT_UNKNOWN, |rtt| rtt.smooth * 2 + rtt.var * 4).max(WAIT_MIN);
-        let bulk = WAIT_PER.1 * u32::try_from(len / WAIT_PER.0).unwrap_or(u32::MAX);
-        wait.min(self.config.gossip_interval / 2).max(WAIT_MIN) + bulk + self.overload_delay()
     }
 
     fn send_handoff(&mut self, number: u64, batch: &Batch, to: &NodeId, span: &Span) {
@@ -449,165 +469,5 @@ impl Protocol {
             self.dial(to);
         }
         self.send(to, packet);
-    }
-
-    pub(super) fn on_took(&mut self, from: &NodeId, took: &Took, now: Now) {
-        if took.handoffs.len() > TOOK_MAX {
-            self.counters.malformed += 1;
-            return;
-        }
-        for number in &took.handoffs {
-            self.measure_late(from, *number, now);
-            let Some(handoff) = self.spreader.handoffs.get(number) else { continue };
-            if handoff.to != *from && !handoff.tried.contains(from) {
-                continue; // only a relay that was asked can acknowledge
-            }
-            if handoff.tried.is_empty() {
-                let sample = now.time.since(handoff.sent);
-                self.members.note_rtt(from, sample);
-            }
-            self.timers.clear(&Timer::Handoff(*number));
-            self.spreader.handoffs.remove(number);
-        }
-        self.go_on(now);
-    }
-
-    /// Continues a flush or a leave after a hand-off has ended.
-    fn go_on(&mut self, now: Now) {
-        if self.store.has_unspread() || !self.spreader.waiting.is_empty() {
-            self.flush_soon(now);
-        }
-        self.end_leave_if_spread();
-    }
-
-    fn measure_late(&mut self, from: &NodeId, number: u64, now: Now) {
-        if let Some(sent) = self.spreader.late.remove(&(number, from.clone())) {
-            self.members.note_rtt(from, now.time.since(sent));
-        }
-    }
-
-    /// Passes a timed-out hand-off to another relay and probes the silent one.
-    pub(super) fn redelegate(&mut self, number: u64, now: Now) {
-        let Some(mut handoff) = self.spreader.handoffs.remove(&number) else { return };
-        let late = now.time.since(handoff.sent + handoff.wait);
-        if late > handoff.wait / 2 && !std::mem::replace(&mut handoff.excused, true) {
-            // This node is running late, so the ack may be waiting unread.
-            self.timers
-                .set(Timer::Handoff(number), now.time + late.max(handoff.wait).max(self.overload_delay()));
-            self.spreader.handoffs.insert(number, handoff);
-            return;
-        }
-        if self.is_left_to_push_pull(&handoff.batch, now) {
-            return self.go_on(now);
-        }
-        let silent = handoff.to.clone();
-        self.counters.handoffs_lost += 1;
-        self.check_port(&silent, PortCue::MissedHandoff, now);
-        // Free the bulk window, so that a silent relay does not hold up the others.
-        self.spreader.bulk.retain(|batch| !std::ptr::eq(batch.as_ptr(), Arc::as_ptr(&handoff.batch)));
-        handoff.tried.push(silent.clone());
-        self.spreader.late.insert((number, silent.clone()), handoff.sent);
-        if self.spreader.late.len() > LATE_MAX {
-            self.spreader.late.pop_first(); // the oldest has the lowest number
-        }
-        if handoff.tried.len() >= TRIES_MAX || !self.spreader.may_repeat() {
-            self.counters.handoffs_given_up += 1;
-            self.probe_silent(&silent, now);
-            self.go_on(now);
-            return;
-        }
-        if !handoff.leaf {
-            let ring = self.members.take_ring();
-            let span = &handoff.span;
-            let inside: Vec<_> = members::within(&ring, span).iter().collect();
-            let mut except = handoff.tried.clone();
-            except.push(handoff.batch.origin.clone());
-            if let Some(other) = self.choose_relay(&inside, &except, now) {
-                handoff.to = other;
-            } else if let Some(first) = self.tried_longest_ago(&handoff.tried) {
-                handoff.to = first;
-            }
-            self.avoid_dial(&ring, &handoff.span, &except, &mut handoff.to, handoff.may_detour, now);
-            // One lost packet is likelier than a death, and a second copy is quicker than a handshake.
-            if !self.is_meshed()
-                && handoff.tried.len() == 1
-                && !self.members.is_linked(&handoff.to)
-                && self.members.is_linked(&silent)
-            {
-                handoff.to = silent.clone();
-            }
-            self.members.put_ring(ring);
-        }
-        if !self.members.is_live(&handoff.to) {
-            self.go_on(now);
-            return; // it died meanwhile, and nobody else is in the range
-        }
-        // Back off only from the third attempt. One loss does not mean a slow path, and an earlier back-off dominates
-        // the tail latency of a lossy cluster.
-        let times = handoff.tried.iter().filter(|id| **id == handoff.to).count();
-        handoff.wait = if times > 1 {
-            handoff.wait * 2
-        } else {
-            self.ack_wait(&handoff.to, handoff.batch.payload.len())
-        };
-        if times == 0 || !self.is_still_in_stream(&handoff) {
-            self.send_handoff(number, &Arc::clone(&handoff.batch), &handoff.to, &handoff.span);
-        }
-        handoff.sent = now.time;
-        self.timers.set(Timer::Handoff(number), now.time + handoff.wait);
-        self.spreader.handoffs.insert(number, handoff);
-        self.probe_silent(&silent, now);
-    }
-
-    /// Whether a batch only announces joiners in a mass start. Dials and retries for it would delay the start.
-    fn is_left_to_push_pull(&self, batch: &Batch, now: Now) -> bool {
-        let is_join = |part: &Part| matches!(part, Part::Claim(claim) if Self::read_claim(claim, now).is_some_and(|body| body.node_id != batch.origin && !body.left));
-        batch.payload.first() == Some(&kind::CLAIM)
-            && self.is_mass_start(now)
-            && Self::spread_parts(&batch.payload).is_ok_and(|parts| parts.iter().all(is_join))
-    }
-
-    /// Whether a hand-off went on a stream to a relay that has been silent since. QUIC retransmits it, and a copy would
-    /// only queue behind it.
-    fn is_still_in_stream(&self, handoff: &Handoff) -> bool {
-        let relay = self.members.get(&handoff.to).filter(|_| handoff.batch.payload.len() > BULK_FROM);
-        relay.is_some_and(|relay| relay.linked && relay.heard.is_none_or(|heard| heard <= handoff.sent))
-    }
-
-    /// Cycles through relays already tried: the last may be dead, while the first only lost a packet.
-    fn tried_longest_ago(&self, tried: &[NodeId]) -> Option<NodeId> {
-        let last = |id: &NodeId| tried.iter().rposition(|other| other == id);
-        let alive = tried
-            .iter()
-            .filter(|id| self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive));
-        alive.min_by_key(|id| last(id)).cloned()
-    }
-
-    fn probe_silent(&mut self, id: &NodeId, now: Now) {
-        let heard =
-            self.members.get(id).is_some_and(|m| m.is_heard_within(self.config.ping_interval, now.time));
-        if !heard {
-            self.probe_now(id, now);
-        }
-    }
-
-    /// Restarts the ack timeouts of hand-offs that were queued for a connection that is now established.
-    pub(super) fn expect_handoffs_from(&mut self, peer: &NodeId, now: Now) {
-        let mut waiting = Vec::new();
-        for (number, handoff) in self.spreader.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer)
-        {
-            handoff.sent = now.time;
-            waiting.push((*number, handoff.batch.payload.len()));
-        }
-        for (number, len) in waiting {
-            self.timers.set_by(Timer::Handoff(number), now.time + self.ack_wait(peer, len));
-        }
-    }
-
-    /// Times out the hand-offs to a disconnected peer at once.
-    pub(super) fn hurry_handoffs_to(&mut self, peer: &NodeId, now: Now) {
-        for (number, _) in self.spreader.handoffs.iter().filter(|(_, handoff)| handoff.to == *peer) {
-            self.timers.set(Timer::Handoff(*number), now.time);
-        }
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     proto::{
         Now, Protocol,
         membership::{
-            connections::is_settling,
+            mass_start::is_settling,
             members::{self, Members, RingPlace},
         },
     },
@@ -21,7 +21,7 @@ const FAN: usize = 8;
 const DRAWS: usize = 4;
 /// The largest range served directly when all its possible relays have just started.
 const DIRECT_MAX: usize = 2 * FAN;
-/// The largest batch that is copied to each member that has just started: a claim with its certificates fits.
+/// The largest batch of records that is copied to each member that has just started.
 const COPIED_LEN_MAX: usize = 8 * 1024;
 
 impl Protocol {
@@ -45,7 +45,10 @@ impl Protocol {
                 }
                 let whole = Span { zone: zone[0].zone.clone(), lo: 0, hi: u64::MAX };
                 if whole.zone == my_zone {
-                    self.split(zone, &whole, batch, from, &mut handed, now);
+                    match self.hub().filter(|_| batch.is_worth_copying(COPIED_LEN_MAX)) {
+                        Some(hub) => handed.push((hub.clone(), whole, false)),
+                        None => self.split(zone, &whole, batch, from, &mut handed, now),
+                    }
                 } else {
                     // One copy crosses to each other zone.
                     let nodes: Vec<_> = zone.iter().collect();
@@ -88,7 +91,10 @@ impl Protocol {
         if !self.is_meshed() {
             self.approach(ring, span, except, to);
         }
-        if may_detour && (self.is_meshed() || is_settling(self.members.me(), now)) && !self.can_relay(to) {
+        if may_detour
+            && (self.is_meshed() || self.is_new_relay(self.members.me(), now))
+            && !self.can_relay(to)
+        {
             self.detour(ring, span, except, to, now);
         }
     }
@@ -138,7 +144,7 @@ impl Protocol {
             .filter(|at| at.zone == span.zone && !except.contains(&at.node_id))
             .filter_map(|at| linked(&at.node_id))
             .collect();
-        let settled: Vec<_> = near.iter().filter(|member| !is_settling(member, now)).collect();
+        let settled: Vec<_> = near.iter().filter(|member| !self.is_new_relay(member, now)).collect();
         let first = self.entrance();
         let chosen = match settled.len() {
             0 => near.iter().find(|member| Some(&member.body.node_id) == first).or(near.first()),
@@ -202,8 +208,9 @@ impl Protocol {
         }
         let mut relays = (0..stretch.len()).filter(|at| self.can_relay(&stretch[*at].node_id));
         let Some(mut last) = relays.next() else { return stretch.len() };
-        let is_new = self.members.get(&stretch[last].node_id).is_some_and(|member| is_settling(member, now));
-        let size = if is_new && batch.payload.len() <= COPIED_LEN_MAX { 1 } else { size };
+        let is_new =
+            self.members.get(&stretch[last].node_id).is_some_and(|member| self.is_new_relay(member, now));
+        let size = if is_new && batch.is_worth_copying(COPIED_LEN_MAX) { 1 } else { size };
         for next in relays {
             if next >= size {
                 return last.midpoint(next) + 1;
@@ -246,7 +253,7 @@ impl Protocol {
     fn is_reached_better_without(&self, relay: &NodeId, nodes: usize, batch: &Batch, now: Now) -> bool {
         let settling =
             self.members.get(relay).is_some_and(|member| member.linked && is_settling(member, now));
-        settling && self.is_meshed() && (2..=DIRECT_MAX).contains(&nodes) && batch.payload.len() <= BATCH_LEN
+        settling && self.is_meshed() && (2..=DIRECT_MAX).contains(&nodes) && batch.is_worth_copying(BATCH_LEN)
     }
 
     /// Sends a copy to each connected node of a range, and one to each run of unconnected nodes.

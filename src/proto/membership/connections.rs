@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     net::SocketAddr,
-    ops::Range,
     time::Duration,
 };
 
@@ -16,8 +15,7 @@ use crate::{
     EventKind, NodeId, NodeStatus,
     proto::{Now, Output, Protocol, Time, timers::Timer},
     wire::{
-        CloseCode, Judgement,
-        codec::{self, Packet},
+        CloseCode, Judgement, codec,
         hello::Introduction,
         message::{CoreHello, SeenAt, SignedClaim, kind},
     },
@@ -32,21 +30,6 @@ const DIAL_BACK_OFF_MAX: Duration = Duration::from_secs(60);
 
 /// Spreads the bits of a sum (Knuth's multiplicative hash).
 pub(crate) const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
-
-/// A node this young is not fully connected yet. Clock skew only costs a few extra copies or dials.
-const SETTLING_MS: u64 = 4_000;
-
-/// Whether a member has just started. An epoch far in the future was raised, and says nothing about the start.
-pub(crate) fn is_settling(member: &Member, now: Now) -> bool {
-    now.wall_ms.abs_diff(member.body.epoch) < SETTLING_MS
-}
-
-/// A new node starts dialling once its member table has been stable for this long.
-const CALM: Duration = Duration::from_secs(1);
-
-/// The new members that make a mass start, and the most that fit in a message.
-const INTRODUCED: Range<usize> = 16..256;
-const INTRODUCTION_LEN: usize = 192 * 1024;
 
 /// The most planned dials in flight. On busy machines more would only time out and start over.
 const DIALS_AHEAD: usize = 4;
@@ -171,10 +154,7 @@ impl Protocol {
         let was_forgotten = self.members.forgotten(peer).is_some();
         let claimed = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly, now);
         if claimed == ClaimOutcome::News && introduction.your_epoch == 0 {
-            let claim = self.claim_with_chain(peer).unwrap_or(hello.claim);
-            // This node may be the only one that knows the newcomer.
-            self.spread_part(kind::CLAIM, &claim, false, now);
-            self.introduce_members(peer, now);
+            self.announce_joiner(peer, now);
         }
         if self.members.get(peer).is_none() {
             return; // its claim was refused, which was counted
@@ -212,22 +192,6 @@ impl Protocol {
         if !self.bootstrap.is_synced() || is_wanted || (!known && self.me < *peer) {
             self.begin_exchange(peer, now);
         }
-    }
-
-    /// Sends a newcomer the claims of other new members. In a mass start it would wait long for its turn to push-pull.
-    fn introduce_members(&mut self, newcomer: &NodeId, now: Now) {
-        let is_new = |m: &Member| m.status == NodeStatus::Alive && m.linked && is_settling(m, now);
-        let others = self.members.ids_where(|member| is_new(member) && member.body.node_id != *newcomer);
-        if others.len() < INTRODUCED.start {
-            return;
-        }
-        let mut packet = Packet::new();
-        for claim in others.iter().take(INTRODUCED.end).filter_map(|id| self.claim_with_chain(id)) {
-            if packet.len() < INTRODUCTION_LEN {
-                packet.push(kind::CLAIM, &claim);
-            }
-        }
-        self.send(newcomer, packet);
     }
 
     /// Informs a peer that it dialled from an IP other than its advertised one: it may be behind NAT unknowingly.
@@ -337,13 +301,14 @@ impl Protocol {
         };
         let back_off = match member.failed_dials {
             0 if self.me < *id => Duration::ZERO,
-            0 => DIAL_WAIT,
+            0 => DIAL_WAIT + self.weaving_spread(),
             failed => DIAL_WAIT.saturating_mul(1 << failed.min(6)).min(DIAL_BACK_OFF_MAX),
         };
         let members =
             u32::try_from(if self.is_meshed() { self.members.live() } else { self.config.kept_connections })
                 .unwrap_or(u32::MAX);
         let spread = DIAL_SPREAD_PER_MEMBER.saturating_mul(members).min(DIAL_SPREAD_MAX);
+        let spread = if back_off.is_zero() { spread.max(self.weaving_spread()) } else { spread };
         let jitter = self.jitter(spread.max(back_off / 4));
         self.timers.set(Timer::Dial(id.clone()), now.time + back_off + jitter);
     }
@@ -365,19 +330,8 @@ impl Protocol {
     pub(in crate::proto) fn is_awaited(&self, id: &NodeId, now: Now) -> bool {
         let is_new = |member: &Member| !member.linked && member.rtt.is_none() && member.failed_dials == 0;
         self.members.get(id).is_some_and(is_new)
-            && (!self.swim.dials.due.is_empty() || self.is_starting(now))
+            && (!self.swim.dials.due.is_empty() || self.is_starting(now) || self.is_weaving())
             && (self.is_dial_pending(id) || self.timers.at(&Timer::Overlay).is_some())
-    }
-
-    /// Whether this node has just started. In a large cluster that lasts until it is synced.
-    fn is_starting(&self, now: Now) -> bool {
-        is_settling(self.members.me(), now) || !self.is_synced() && !self.is_meshed()
-    }
-
-    /// Whether most members, and many, have just started. They push-pull several times a second.
-    pub(in crate::proto) fn is_mass_start(&self, now: Now) -> bool {
-        let new = || self.members.others().filter(|(_, member)| is_settling(member, now)).count();
-        self.members.live() > INTRODUCED.start && 2 * new() > self.members.live()
     }
 
     /// The first peer, while connected. When many nodes start together, it is a seed that is connected to most.
@@ -387,8 +341,7 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId, now: Now) {
-        // In a mass start, the first members must not be dialled by everyone while the rest are still joining.
-        if self.is_starting(now) && now.time.since(self.members.changed) < CALM + self.overload_delay() {
+        if self.awaits_calm(now) {
             return self.plan_dial(id, now);
         }
         if !self.swim.dials.due.contains(id) {
@@ -405,7 +358,8 @@ impl Protocol {
 
     fn dial_next(&mut self, now: Now) {
         self.swim.dials.running.retain(|_, begun| now.time.since(*begun) < DIAL_MAX);
-        while self.swim.dials.running.len() < DIALS_AHEAD
+        let ahead = if self.weaving_spread().is_zero() { DIALS_AHEAD } else { 1 };
+        while self.swim.dials.running.len() < ahead
             && let Some(id) = self.swim.dials.due.pop_front()
         {
             if self.is_kept(&id)
@@ -444,7 +398,6 @@ impl Protocol {
         }
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
     pub(in crate::proto) fn links(&self) -> usize {
         self.swim.dials.links
     }

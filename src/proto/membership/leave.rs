@@ -23,6 +23,7 @@ impl Protocol {
         if self.is_leaving() {
             return;
         }
+        self.announce_gathered(now);
         self.update_claim(now, |body| {
             body.left = true;
             body.incarnation = body.incarnation.saturating_add(1);

@@ -45,8 +45,8 @@ pub(crate) struct Member {
     pub(crate) signed_types: Signed,
     /// The position on the ring.
     pub(crate) place: u64,
-    /// Invariant: `Some` exactly while the status is `Suspect`.
-    pub(crate) suspicion: Option<Suspicion>,
+    /// Invariant: `Some` exactly while the status is `Suspect`. Boxed, since few rows have one.
+    pub(crate) suspicion: Option<Box<Suspicion>>,
     pub(crate) port: PortTrust,
     /// Dials that failed in a row.
     pub(crate) failed_dials: u32,
@@ -149,7 +149,7 @@ impl Member {
 
     pub(crate) fn set_suspect(&mut self, suspicion: Suspicion, cause: &str) {
         self.set_status(NodeStatus::Suspect, cause, suspicion.since);
-        self.suspicion = Some(suspicion);
+        self.suspicion = Some(Box::new(suspicion));
     }
 
     pub(crate) fn is_live(&self) -> bool {

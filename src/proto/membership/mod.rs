@@ -6,8 +6,8 @@
 //!   their timeouts; `zones` and `isolation` distinguish partitions from deaths.
 //! - The short cut for killed processes: `closed_port`, where `port_trust` allows it.
 //! - This node: `own_claim`, `refutation`, `epoch`, `leave`.
-//! - Passing updates on: `piggyback`, `announcements`.
-//! - Reaching peers: `seeds`, `connections`, `overlay`, `rejoin`, `peer_selection`.
+//! - Passing updates on: `piggyback`, `announcements`, `mass_start`.
+//! - Reaching peers: `seeds`, `connections`, `overlay`, `overload`, `rejoin`, `peer_selection`.
 
 mod accusations;
 mod announcements;
@@ -20,8 +20,10 @@ mod forgetting;
 mod isolation;
 mod last_check;
 mod leave;
+pub(super) mod mass_start;
 pub(super) mod members;
 mod overlay;
+mod overload;
 mod own_claim;
 mod peer_selection;
 mod piggyback;
@@ -56,9 +58,11 @@ pub(super) struct Swim {
     leave: leave::Leave,
     piggyback: piggyback::Piggyback,
     announcements: announcements::Announcements,
+    mass_start: mass_start::MassStart,
     seeds: seeds::Seeds,
     dials: connections::Dials,
     overlay: overlay::Overlay,
+    overload: overload::Overload,
 }
 
 impl Swim {
@@ -80,9 +84,11 @@ impl Swim {
             leave: leave::Leave::default(),
             piggyback: piggyback::Piggyback::default(),
             announcements: announcements::Announcements::default(),
+            mass_start: mass_start::MassStart::default(),
             seeds: seeds::Seeds::default(),
             dials: connections::Dials::default(),
             overlay: overlay::Overlay::default(),
+            overload: overload::Overload::default(),
         }
     }
 

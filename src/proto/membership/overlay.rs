@@ -57,6 +57,10 @@ impl Protocol {
         2 * kept.iter().filter(|id| self.members.is_linked(id)).count() > kept.len()
     }
 
+    pub(super) fn lacks_connections(&self) -> bool {
+        self.swim.overlay.kept.iter().any(|id| !self.members.is_linked(id))
+    }
+
     /// The number of ring neighbours on each side that are kept.
     pub(in crate::proto) fn reach(&self) -> usize {
         if self.is_meshed() { usize::MAX } else { (self.degree() / NEAR_PART).max(1) }
@@ -76,6 +80,7 @@ impl Protocol {
 
     /// Chooses the members to keep, and plans the dials that are missing.
     pub(in crate::proto) fn plan_overlay(&mut self, now: Now) {
+        self.detect_mass_start(now);
         let chosen = self.choose_overlay();
         self.swim.overlay.revision = self.members.revision();
         self.swim.overlay.kept = if self.is_meshed() { BTreeSet::new() } else { chosen.clone() };
@@ -136,8 +141,7 @@ impl Protocol {
         if self.is_meshed() {
             return self.swim.overlay.surplus.clear();
         }
-        let Overlay { kept, revision, .. } = &self.swim.overlay;
-        if *revision != self.members.revision() || kept.iter().any(|id| !self.members.is_linked(id)) {
+        if self.swim.overlay.revision != self.members.revision() || self.lacks_connections() {
             self.plan_overlay(now);
         }
         let Overlay { kept, held_until, .. } = &self.swim.overlay;

@@ -16,8 +16,6 @@ use crate::{
 
 /// The shortest direct timeout, so that scheduling delay does not look like a failure.
 const DIRECT_MIN: Duration = Duration::from_millis(25);
-/// How long a late wake-up counts as overload, and the most that it delays anything.
-const OVERLOAD_MAX: Duration = Duration::from_millis(750);
 /// Unanswered pings are forgotten after this long.
 const PING_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -25,8 +23,6 @@ const PING_AGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub(super) struct Prober {
     schedule: Schedule,
-    /// The latest late wake-up, and how late it was.
-    late: (Time, Duration),
     last_ping: u64,
     pings: BTreeMap<u64, Pinged>,
     probes: BTreeMap<u64, Probe>,
@@ -71,13 +67,7 @@ pub(super) enum PingPurpose {
 
 impl Prober {
     pub(super) fn new(key: (u64, u64)) -> Self {
-        Self {
-            schedule: Schedule::new(key),
-            late: Default::default(),
-            last_ping: 0,
-            pings: BTreeMap::new(),
-            probes: BTreeMap::new(),
-        }
+        Self { schedule: Schedule::new(key), last_ping: 0, pings: BTreeMap::new(), probes: BTreeMap::new() }
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
@@ -257,20 +247,12 @@ impl Protocol {
             return;
         }
         self.counters.late_wakeups += 1;
-        self.swim.prober.late = (now.time, late);
+        self.swim.overload.note_late_wakeup(late, now.time);
         self.swim.awareness.degrade(1);
         self.swim.isolation.note_heard(self.swim.isolation.heard().max(now.time));
         self.cancel_probes(|_| true);
         self.postpone_checks(now);
         self.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
-    }
-
-    /// The extra time that a round trip takes while this process runs late, as its peers then probably do. Retries and
-    /// dials in the overlay wait for it, or they would feed the overload.
-    pub(in crate::proto) fn overload_delay(&self) -> Duration {
-        let (at, late) = self.swim.prober.late;
-        let is_recent = !self.is_meshed() && self.entered.since(at) < OVERLOAD_MAX;
-        if is_recent { (late * 4).min(OVERLOAD_MAX) } else { Duration::ZERO }
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]

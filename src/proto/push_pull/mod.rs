@@ -26,7 +26,7 @@ use crate::{
         Now, Output, Protocol, Time,
         membership::{
             claims::{ClaimOrigin, ClaimOutcome},
-            connections::is_settling,
+            mass_start::is_settling,
             members::MEMBERS_MAX,
         },
         store::{EntryKey, Vector, ranges::Ranges},
@@ -62,6 +62,8 @@ const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The interval for checking that rate.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
+/// The wait for a peer's backlog of hand-offs: this many round trips, within these bounds.
+const BACKLOG_WAIT: (u32, Duration, Duration) = (8, Duration::from_millis(100), Duration::from_secs(1));
 /// The first back-off between early exchanges; it doubles up to the push-pull interval.
 const EARLY_MIN: Duration = Duration::from_secs(1);
 /// Differing digests indicate a loss only after both sides have been unchanged for this long.
@@ -106,6 +108,8 @@ struct Exchange {
     /// The peer is not synced, so its state may be incomplete.
     unsynced: bool,
     opened: Option<ExchangeOpen>,
+    /// The earliest time to send the wants.
+    asks_from: Time,
     /// When this node sent its wants.
     asked: Option<Time>,
     sent_rows: bool,
@@ -164,7 +168,7 @@ impl Protocol {
         let alone = self.members.live() <= 1;
         self.check_synced(now); // an awaited peer may have died
         let synced = self.bootstrap.is_synced();
-        let next = if synced || alone { self.regular_interval(now) } else { JOIN_RETRY.min(interval) };
+        let next = if synced || alone { self.regular_interval(now) } else { self.join_retry().min(interval) };
         let jitter = self.jitter(next / 8);
         self.timers.set(Timer::PushPull, now.time + next - next / 16 + jitter);
         if self.is_leaving() {
@@ -188,6 +192,11 @@ impl Protocol {
         } else if !synced {
             self.dial(&peer); // connecting starts an exchange
         }
+    }
+
+    /// Longer while the overlay is being dialled: all would ask one seed, and each new connection starts an exchange.
+    fn join_retry(&self) -> Duration {
+        if self.hub().is_some() { JOIN_RETRY * 4 } else { JOIN_RETRY }
     }
 
     fn regular_interval(&self, now: Now) -> Duration {
@@ -301,11 +310,12 @@ impl Protocol {
     pub(super) fn ask_next(&mut self) {
         loop {
             let now = self.entered;
-            let mut waiting = self.sync.exchanges.iter();
-            let Some(stream) = waiting.find(|(_, exchange)| exchange.waits()).map(|(stream, _)| *stream)
-            else {
-                return;
-            };
+            let waiting = self.sync.exchanges.iter().filter(|(_, exchange)| exchange.waits());
+            let first = waiting.map(|(stream, exchange)| (exchange.asks_from.max(now), *stream)).min();
+            let Some((at, stream)) = first else { return };
+            if at > now {
+                return self.timers.set_by(Timer::AskNext, at);
+            }
             if self.sync.exchanges.values().any(|exchange| exchange.is_worth_waiting_for(now)) {
                 // A silent peer causes no event that would run this again.
                 self.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
@@ -353,6 +363,7 @@ impl Exchange {
             begun,
             unsynced: false,
             opened: None,
+            asks_from: begun,
             asked: None,
             sent_rows: false,
             brought: 0,
@@ -385,7 +396,7 @@ impl Protocol {
             StreamEvent::Lost => {
                 if self.drop_exchange(stream).is_some() && !self.bootstrap.is_synced() {
                     // The peer may be at its limit because many nodes started together.
-                    let wait = self.jitter(JOIN_RETRY);
+                    let wait = self.jitter(self.join_retry());
                     self.timers.set_by(Timer::PushPull, now.time + wait);
                 }
             }
@@ -495,6 +506,7 @@ impl Protocol {
                 kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
                 kind::COLLECTED => self.on_collected(&codec::decode(&body)?),
                 kind::SYNCED => self.on_opener_synced(stream, codec::decode(&body)?),
+                kind::BACKLOG => self.await_backlog(peer, stream),
                 kind::DONE => {
                     self.settle_bygone(peer, stream, now);
                     if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -525,6 +537,17 @@ impl Protocol {
             self.send_open(stream, now);
         }
         Ok(())
+    }
+
+    /// Delays the wants, or the delta would repeat the batches that are about to arrive.
+    fn await_backlog(&mut self, peer: &NodeId, stream: StreamId) {
+        let (round_trips, least, most) = BACKLOG_WAIT;
+        let path = self.members.get(peer).and_then(|member| member.rtt);
+        let wait = path.map_or(least, |rtt| (rtt.least * round_trips).clamp(least, most));
+        // Only the first counts, so that a peer cannot postpone the wants for ever.
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
+            exchange.asks_from = self.entered + wait;
+        }
     }
 
     fn on_opener_synced(&mut self, stream: StreamId, SyncStatus { synced }: SyncStatus) {

@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    ENTRIES_PER_FRAME, ENTRIES_SENT, Exchange, FRAME_LEN, FRAMES_AHEAD, Half, JOIN_RETRY, Plan,
-    RANGES_PER_ENTRY, RANGES_PER_FRAME, RANGES_SENT, REFUSED_MAX, ROWS_PER_FRAME, SIGNED_FRAME_LEN,
+    ENTRIES_PER_FRAME, ENTRIES_SENT, Exchange, FRAME_LEN, FRAMES_AHEAD, Half, Plan, RANGES_PER_ENTRY,
+    RANGES_PER_FRAME, RANGES_SENT, REFUSED_MAX, ROWS_PER_FRAME, SIGNED_FRAME_LEN,
 };
 use crate::{
     NodeId, NodeStatus, StateType,
@@ -152,6 +152,9 @@ impl Protocol {
         packet.push(kind::OPEN, &open);
         if !self.bootstrap.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
+        }
+        if self.sync.exchanges.get(&stream).is_some_and(|it| self.spreader.has_backlog(&it.peer)) {
+            packet.push_raw(kind::BACKLOG, &[]);
         }
         self.add_absence(&mut packet, now);
         self.add_lists(&mut packet);
@@ -606,8 +609,11 @@ impl Protocol {
             // Try new peers at once, and the others later, when they may be synced.
             let is_new =
                 |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);
-            let wait =
-                if is_progress && self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
+            let wait = if is_progress && self.hub().is_none() && self.members.others().any(is_new) {
+                Duration::ZERO
+            } else {
+                self.join_retry()
+            };
             self.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }

@@ -1,6 +1,7 @@
 //! Tests of the core's rules: bytes in, outputs out. Whole clusters are tested in `sim`.
 
 mod ages;
+mod backlog;
 mod bad_input;
 mod distrust;
 mod membership;

@@ -1,0 +1,89 @@
+//! Detects that this node or its surroundings are overloaded. Retries and dials in the overlay then wait, or they would
+//! feed the overload until it sustains itself.
+
+use std::time::Duration;
+
+use crate::{
+    NodeId,
+    proto::{Protocol, Time},
+};
+
+/// The most that a late wake-up delays anything, and the shortest time for which a sign of overload counts.
+const WAKEUP_MAX: Duration = Duration::from_millis(750);
+/// An ack that takes this much longer than two of the path's shortest round trips has waited in a queue.
+const QUEUED: Duration = Duration::from_millis(50);
+/// The most that slow acks delay anything. Gossip repairs losses meanwhile.
+const ACKS_MAX: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Overload {
+    /// The latest delay and the time until which it applies.
+    delay: Option<(Duration, Time)>,
+    /// The latest slow ack: its sender, its time in queues, and its arrival.
+    slow_ack: Option<(NodeId, Duration, Time)>,
+}
+
+impl Overload {
+    pub(super) fn note_late_wakeup(&mut self, late: Duration, now: Time) {
+        self.raise((late * 4).min(WAKEUP_MAX), now);
+    }
+
+    /// It takes two peers, since one may have been paused, or may stall on purpose.
+    fn note_slow_ack(&mut self, from: &NodeId, queued: Duration, now: Time) {
+        if let Some((other, before, at)) = self.slow_ack.replace((from.clone(), queued, now))
+            && other != *from
+            && now.since(at) < ACKS_MAX
+        {
+            self.raise((queued.min(before) * 4).min(ACKS_MAX), now);
+        }
+    }
+
+    fn raise(&mut self, delay: Duration, now: Time) {
+        if delay >= self.delay(now) {
+            self.delay = Some((delay, now + delay.max(WAKEUP_MAX)));
+        }
+    }
+
+    fn delay(&self, now: Time) -> Duration {
+        self.delay.filter(|(_, until)| now < *until).map_or(Duration::ZERO, |(delay, _)| delay)
+    }
+
+    pub(super) fn was_ever_seen(&self) -> bool {
+        self.delay.is_some()
+    }
+}
+
+impl Protocol {
+    /// Takes the time that a hand-off's ack took.
+    pub(in crate::proto) fn note_ack_time(&mut self, from: &NodeId, took: Duration) {
+        if took >= QUEUED
+            && let Some(path) = self.members.get(from).and_then(|member| member.rtt)
+            && took >= path.least * 2 + QUEUED
+        {
+            self.swim.overload.note_slow_ack(from, took.saturating_sub(path.least), self.entered);
+        }
+        self.members.note_rtt(from, took);
+    }
+
+    /// The extra time to allow for a round trip.
+    pub(in crate::proto) fn overload_delay(&self) -> Duration {
+        if self.is_meshed() { Duration::ZERO } else { self.swim.overload.delay(self.entered) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overload_takes_two_slow_peers_or_a_late_wakeup_and_then_passes() {
+        let (mut overload, ms) = (Overload::default(), Duration::from_millis);
+        for (peer, queued, delay) in [("a", 900, 0), ("a", 900, 0), ("b", 100, 400)] {
+            overload.note_slow_ack(&NodeId::new(peer).unwrap(), ms(queued), Time::ZERO);
+            assert_eq!(overload.delay(Time::ZERO), ms(delay));
+        }
+        overload.note_late_wakeup(ms(60_000), Time::ZERO);
+        assert_eq!(overload.delay(Time::ZERO), WAKEUP_MAX);
+        assert_eq!(overload.delay(Time::ZERO + WAKEUP_MAX), ms(0));
+    }
+}

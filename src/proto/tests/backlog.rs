@@ -1,0 +1,56 @@
+//! Bulk writes to a peer that is cut off for a moment.
+
+use bytes::Bytes;
+
+use super::repair::{pair, routes};
+use crate::{
+    Options, Value,
+    proto::{Protocol, testing::support::*},
+};
+
+const KEYS: usize = 250;
+
+/// Writes more than the bulk window holds, and returns the messages of the next `ms`, none of which is answered.
+fn write_unheard(core: &mut Protocol, ms: u64) -> Vec<Bytes> {
+    let value = Value::encode(&"x".repeat(1_024)).unwrap();
+    for key in 0..KEYS {
+        core.broadcast(&routes(), &key.to_string(), value.clone(), Options::default(), at(100)).unwrap();
+    }
+    (100..100 + ms).for_each(|ms| core.handle_timeout(at(ms)));
+    sent(&drain(core)).into_iter().map(|(_, bytes)| bytes).collect()
+}
+
+#[test]
+fn a_flush_goes_on_at_the_first_timeout_of_a_silent_relay() {
+    let (mut a, _) = pair();
+    write_unheard(&mut a, 10);
+    assert_eq!((a.counters.handoffs_given_up, a.store.has_unspread()), (0, false));
+}
+
+#[test]
+fn an_outage_that_a_stream_outlasts_is_no_round_trip() {
+    let (mut a, mut b) = pair();
+    // The first message is a datagram, and lost.
+    for message in write_unheard(&mut a, 100).iter().filter(|message| message.len() > 2_048) {
+        b.handle_message(&id("a"), message, at(3_000));
+    }
+    wire(&mut a, &mut b, &[]).pass(1, 3_000);
+    assert!(a.node(&id("b")).unwrap().rtt.unwrap().as_millis() < 10);
+}
+
+#[test]
+fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
+    let (mut a, mut b) = pair();
+    let queued = write_unheard(&mut a, 100);
+    assert!(queued.concat().len() < KEYS * 1_200);
+    b.begin_exchange(&id("a"), at(200));
+    let completed = b.counters.exchanges_completed;
+    let mut between = wire(&mut a, &mut b, &[]);
+    between.run(200, 220);
+    for message in &queued {
+        between.cores[1].handle_message(&id("a"), message, at(220));
+    }
+    between.run(220, 400);
+    assert_eq!((b.states(&routes()).len(), b.counters.records_synced), (KEYS, 0));
+    assert!(b.counters.exchanges_completed > completed);
+}
