@@ -159,7 +159,7 @@ impl Protocol {
         self.members.put_ring(ring);
     }
 
-    /// Whether a batch only announces joiners in a mass start. Dials and retries for it would delay the start.
+    /// Whether a batch only has the gathered joiners of a mass start, which dials and retries would delay.
     pub(super) fn is_left_to_push_pull(&self, batch: &Batch, now: Now) -> bool {
         let is_join = |part: &Part| {
             let Part::Claim(claim) = part else { return false };
@@ -167,7 +167,8 @@ impl Protocol {
         };
         batch.begins_with_claim()
             && self.is_mass_start(now)
-            && Self::spread_parts(&batch.payload).is_ok_and(|parts| parts.iter().all(is_join))
+            && Self::spread_parts(&batch.payload)
+                .is_ok_and(|parts| parts.len() > 1 && parts.iter().all(is_join))
     }
 
     /// Whether a hand-off went on a stream to a relay that has been silent since. QUIC retransmits it, and a copy would

@@ -154,7 +154,7 @@ impl Protocol {
         let was_forgotten = self.members.forgotten(peer).is_some();
         let claimed = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly, now);
         if claimed == ClaimOutcome::News && introduction.your_epoch == 0 {
-            self.announce_joiner(peer, now);
+            self.announce_joiner(peer, known, now);
         }
         if self.members.get(peer).is_none() {
             return; // its claim was refused, which was counted

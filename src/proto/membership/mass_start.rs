@@ -44,11 +44,16 @@ pub(crate) fn is_settling(member: &Member, now: Now) -> bool {
 
 impl Protocol {
     /// Spreads the claim of a node that has entered the cluster here, since no other member may know it.
-    pub(super) fn announce_joiner(&mut self, id: &NodeId, now: Now) {
+    pub(super) fn announce_joiner(&mut self, id: &NodeId, has_restarted: bool, now: Now) {
         let (others, is_first) = (self.new_peers(now), self.swim.mass_start.joiners.is_empty());
-        if is_first && others.len() < CROWD.start || self.is_leaving() {
+        let is_gathered = (!is_first || others.len() >= CROWD.start) && !self.is_leaving();
+        // A restart cannot wait, or peers would go on to suspect the previous epoch.
+        if has_restarted || !is_gathered {
             let claim = self.pack_claims(&mut [id].into_iter());
-            return self.spread_packet(claim, false, now);
+            self.spread_packet(claim, false, now);
+        }
+        if !is_gathered {
+            return;
         }
         let joiners = &mut self.swim.mass_start.joiners;
         if is_first && others.len() == CROWD.start {

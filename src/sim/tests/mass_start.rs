@@ -40,9 +40,12 @@ fn overloaded_nodes_dial_slowly_and_their_updates_go_through_the_seed() {
         }
         world.run(ms(750));
         for origin in &nodes {
-            let made = world.conns.len();
+            let (made, before) = (world.conns.len(), handoffs(world));
             world.broadcast(origin, &StateType::DRAIN, "b1", origin.as_str());
             world.run_until(ms(10), |world| world.all_read(&StateType::DRAIN, "b1", Some(origin.as_str())));
+            if nodes[..12].contains(origin) {
+                assert_eq!(handoffs(world) - before, NODES - 1, "no detours");
+            }
             world.run(ms(100));
             assert!(world.conns.len() - made < NODES, "{} handshakes", world.conns.len() - made);
         }
@@ -80,6 +83,6 @@ fn retries_stop_when_all_acks_are_merely_late() {
         };
         // The first round also has the suspicions that the sudden delay causes.
         let each = [round(), round()];
-        assert!(each[1] < 2 * NODES, "hand-offs per update: {each:?}");
+        assert!(each[1] < NODES * 7 / 4, "hand-offs per update: {each:?}");
     });
 }
