@@ -15,7 +15,7 @@ use crate::{
 
 /// A node this young is not fully connected yet. Clock skew only costs a few extra copies or dials.
 const SETTLING_MS: u64 = 4_000;
-/// The same age in a cluster with an overlay, whose dials may be spread out.
+/// A node this young may lack connections of the overlay, whose dials may be spread out.
 const WEAVING_MS: u64 = 15_000;
 /// After an overload, the dials of a mass start are spread over this time per member, with a cap. Nodes that share
 /// processors would otherwise do nothing but handshakes for seconds.
