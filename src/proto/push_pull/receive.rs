@@ -1,0 +1,355 @@
+//! The receiving half of a push-pull: accepts a stream, and checks and applies each frame.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+
+use super::{ENTRIES_MAX, Exchange, INBOUND_MAX, RANGES_MAX, REFUSED_MAX, STALLED, YIELDS};
+use crate::{
+    NodeId, StateType,
+    proto::{
+        Now, Output, Protocol,
+        membership::{
+            claims::{ClaimOrigin, ClaimOutcome},
+            members::MEMBERS_MAX,
+        },
+        store::{Vector, ranges::Ranges},
+        timers::Timer,
+    },
+    wire::{
+        CloseCode, StreamEvent, StreamId,
+        codec::{self, Malformed},
+        limits,
+        message::{
+            Covers, ExchangeOpen, ReadRecord, RecordBatch, SignedClaim, SpentDates, SyncStatus, Wants,
+            WireRecord, kind,
+        },
+        packed,
+    },
+};
+
+/// The wait for a peer's backlog of hand-offs: this many round trips, within these bounds.
+const BACKLOG_WAIT: (u32, Duration, Duration) = (8, Duration::from_millis(100), Duration::from_secs(1));
+
+impl Protocol {
+    pub(crate) fn handle_stream(&mut self, peer: &NodeId, stream: StreamId, input: StreamEvent, now: Now) {
+        self.enter(now);
+        match input {
+            StreamEvent::Opened => self.accept_exchange(peer, stream, now),
+            StreamEvent::Lost => {
+                if self.drop_exchange(stream).is_some() && !self.bootstrap.is_synced() {
+                    // The peer may be at its limit because many nodes started together.
+                    let wait = self.jitter(self.join_retry());
+                    self.timers.set_by(Timer::PushPull, now.time + wait);
+                }
+            }
+            StreamEvent::Sent => {
+                if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+                    exchange.ahead = exchange.ahead.saturating_sub(1);
+                    self.progress(stream, now);
+                    self.send_queued(stream);
+                    self.finish_if_sent(stream);
+                    self.pump(stream, now);
+                }
+            }
+            StreamEvent::Finished => {
+                // An end before `DONE` is an abort.
+                if self.sync.exchanges.get(&stream).is_some_and(|exchange| !exchange.heard_all) {
+                    self.reset_exchange(stream);
+                }
+            }
+            StreamEvent::Frame(frame) => {
+                if self.sync.exchanges.get(&stream).is_none_or(|exchange| exchange.peer != *peer) {
+                    return;
+                }
+                self.hear(peer, now);
+                if let Err(Malformed(fault)) = self.on_frame(peer, stream, &frame, now) {
+                    self.counters.malformed += 1;
+                    self.reset_exchange(stream);
+                    let code = CloseCode::PROTOCOL_VIOLATION;
+                    self.outputs.push_back(Output::Close { peer: peer.clone(), code, reason: fault });
+                }
+            }
+        }
+        self.ask_next();
+    }
+
+    fn accept_exchange(&mut self, peer: &NodeId, stream: StreamId, now: Now) {
+        self.hear(peer, now);
+        let inbound = self.sync.exchanges.values().filter(|exchange| exchange.inbound);
+        let of_peer = inbound.clone().any(|exchange| exchange.peer == *peer);
+        let is_welcome =
+            !of_peer && (!self.is_leaving() || self.is_last_source()) && self.members.is_live(peer);
+        let is_full = inbound.count() >= INBOUND_MAX;
+        if !is_welcome || is_full && !self.end_longest(now) {
+            self.counters.exchanges_refused += 1;
+            self.outputs.push_back(Output::Reset { stream });
+            return;
+        }
+        self.sync.exchanges.insert(stream, Exchange::new(peer.clone(), true, now.time));
+        self.progress(stream, now);
+    }
+
+    /// Aborts the oldest inbound exchange if it must yield.
+    fn end_longest(&mut self, now: Now) -> bool {
+        let inbound = self.sync.exchanges.iter().filter(|(_, exchange)| exchange.inbound);
+        let first = inbound.min_by_key(|(_, exchange)| exchange.begun);
+        let long = first.filter(|(_, exchange)| now.time.since(exchange.begun) >= YIELDS);
+        let Some(stream) = long.map(|(stream, _)| *stream) else { return false };
+        self.counters.exchanges_refused += 1;
+        self.reset_exchange(stream);
+        true
+    }
+
+    pub(super) fn progress(&mut self, stream: StreamId, now: Now) {
+        self.timers.set(Timer::Stalled(stream), now.time + STALLED);
+    }
+
+    fn on_frame(
+        &mut self,
+        peer: &NodeId,
+        stream: StreamId,
+        frame: &Bytes,
+        now: Now,
+    ) -> Result<(), Malformed> {
+        let parts = self.parts(frame)?;
+        self.progress(stream, now);
+        let tells_state = |kind| matches!(kind, kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE);
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+            exchange.brought += frame.len();
+            if !exchange.unsynced && parts.iter().any(|(kind, _)| tells_state(*kind)) {
+                self.bootstrap.introduce(); // claims precede state
+            }
+        }
+        let mut spent = SpentDates::default();
+        for (kind, body) in parts {
+            match kind {
+                kind::OPEN => self.on_open(stream, codec::decode(&body)?, now)?,
+                kind::WANTS => self.on_wants(stream, codec::decode(&body)?, now)?,
+                kind::CLAIM => self.on_synced_claim(peer, stream, &codec::decode(&body)?, now),
+                kind::FORGET => drop(self.forget_member(&codec::decode(&body)?, now)),
+                kind::CHAIN => self.on_chain(peer, &codec::decode(&body)?, true, now),
+                // Decoded without copying: a joiner may receive a million records.
+                kind::RECORDS => {
+                    let batch: RecordBatch<ReadRecord<'_>> = codec::decode(&body)?;
+                    self.on_slice(peer, stream, &batch, || codec::decode_records(&body), now)?;
+                }
+                kind::PACKED => {
+                    let mut keys = String::new();
+                    let batch = packed::decode_in_place(&body, &mut keys)?;
+                    self.on_slice(peer, stream, &batch, || packed::decode(&body), now)?;
+                }
+                kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?, now),
+                kind::BYGONE => self.on_bygone(stream, &codec::decode(&body)?)?,
+                kind::SPENT => spent = codec::decode(&body)?,
+                kind::COVERS => {
+                    self.on_covers(peer, stream, codec::decode(&body)?, std::mem::take(&mut spent), now)?;
+                }
+                kind::ABSENCE => self.on_absence(codec::decode(&body)?, now),
+                kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
+                kind::COLLECTED => self.on_collected(&codec::decode(&body)?),
+                kind::SYNCED => self.on_opener_synced(stream, codec::decode(&body)?),
+                kind::BACKLOG => self.await_backlog(peer, stream),
+                kind::DONE => {
+                    self.settle_bygone(peer, stream, now);
+                    if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+                        exchange.heard_all = true;
+                    }
+                    self.end_if_complete(stream, now);
+                }
+                kind if kind >= codec::OPTIONAL_FROM => self.counters.parts_skipped += 1,
+                _ => return Err(Malformed("a part that does not belong on a sync stream")),
+            }
+        }
+        Ok(())
+    }
+
+    fn on_open(&mut self, stream: StreamId, open: ExchangeOpen, now: Now) -> Result<(), Malformed> {
+        self.store.witness_clock(open.clock, now);
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
+        let types = open.types.len().max(open.disabled.len());
+        if exchange.opened.is_some() || types > limits::TYPES_MAX {
+            return Err(Malformed("a second opening of one exchange, or one with too many types"));
+        }
+        let (inbound, peer) = (exchange.inbound, exchange.peer.clone());
+        let disabled = open.disabled.iter().map(Into::into).collect();
+        self.members.note(&peer, |member| (member.disabled, member.unsynced) = (disabled, false));
+        exchange.opened = Some(open);
+        self.purge_withdrawn(&peer, now);
+        if inbound {
+            self.send_open(stream, now);
+        }
+        Ok(())
+    }
+
+    /// Delays the wants, or the delta would repeat the batches that are about to arrive.
+    fn await_backlog(&mut self, peer: &NodeId, stream: StreamId) {
+        let (round_trips, least, most) = BACKLOG_WAIT;
+        let path = self.members.get(peer).and_then(|member| member.rtt);
+        let wait = path.map_or(least, |rtt| (rtt.least * round_trips).clamp(least, most));
+        // Only the first counts, so that a peer cannot postpone the wants for ever.
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
+            exchange.asks_from = self.entered + wait;
+        }
+    }
+
+    fn on_opener_synced(&mut self, stream: StreamId, SyncStatus { synced }: SyncStatus) {
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+            exchange.unsynced = !synced;
+            self.members.note(&exchange.peer, |member| member.unsynced = !synced);
+        }
+    }
+
+    fn on_wants(&mut self, stream: StreamId, wants: Wants, now: Now) -> Result<(), Malformed> {
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
+        if exchange.opened.is_none() || exchange.plan.is_some() {
+            return Err(Malformed("wants before the opening or after their end"));
+        }
+        if wants.vectors.len() != wants.stays.len() {
+            return Err(Malformed("vectors without the hashes of what is held"));
+        }
+        self.unknown.note_stays(&exchange.peer, &wants);
+        let last = wants.last;
+        let ranges: usize = wants.vectors.iter().chain(&wants.held).map(|dots| dots.ranges.len()).sum();
+        let sums: usize = wants.sums.iter().map(|sums| sums.blocks.len()).sum();
+        let theirs = &mut exchange.theirs;
+        theirs.types.extend(wants.types);
+        exchange.digests += wants.digests.len();
+        theirs.compared.extend(wants.compared);
+        theirs.vectors.extend(wants.vectors);
+        theirs.stays.extend(wants.stays);
+        theirs.held.extend(wants.held);
+        theirs.sums.extend(wants.sums);
+        if let Some(rows) = wants.members {
+            exchange.rows.extend(rows.iter().map(|row| (row.node_id.clone(), row.clone())));
+            theirs.members.get_or_insert_default().extend(rows);
+        }
+        let rows = theirs.members.as_ref().map_or(0, Vec::len);
+        exchange.ranges += ranges + sums;
+        let entries = theirs.vectors.len() + theirs.held.len() + theirs.sums.len();
+        let types = theirs.types.len().max(exchange.digests).max(theirs.compared.len());
+        let vectors = entries > ENTRIES_MAX || exchange.ranges > RANGES_MAX;
+        if types > limits::TYPES_MAX || vectors || rows > MEMBERS_MAX {
+            return Err(Malformed("wants of more types, sources or members than a cluster may have"));
+        }
+        if last {
+            self.make_plan(stream, now);
+            self.pump(stream, now);
+        }
+        Ok(())
+    }
+
+    fn on_synced_claim(&mut self, peer: &NodeId, stream: StreamId, signed: &SignedClaim, now: Now) {
+        let body = Self::read_claim(signed, now);
+        let row = body.as_ref().and_then(|body| {
+            let row = self.sync.exchanges.get(&stream)?.rows.get(&body.node_id)?;
+            ((row.epoch, row.incarnation) == (body.epoch, body.incarnation)).then(|| row.clone())
+        });
+        let is_gone = row.as_ref().is_some_and(|row| row.standing.is_gone_unsigned());
+        let origin = row.map_or(ClaimOrigin::Relayed, |row| {
+            ClaimOrigin::Row(row.standing, Duration::from_millis(row.since_ms))
+        });
+        let news = self.on_claim(peer, signed, origin, now) == ClaimOutcome::News;
+        // When a partition heals, this half must learn the claim too; a joiner learns only what all know. Dead members
+        // are skipped, since a claim alone would revive them.
+        if news
+            && !is_gone
+            && self.bootstrap.is_synced()
+            && let Some(body) = body
+        {
+            self.announce_later(&body.node_id, now);
+        }
+    }
+
+    /// Merges a slice of the delta. `to_verify` decodes it in the form that signed types need.
+    fn on_slice<K: AsRef<str>, B: AsRef<[u8]>>(
+        &mut self,
+        peer: &NodeId,
+        stream: StreamId,
+        batch: &RecordBatch<WireRecord<K, B>>,
+        to_verify: impl FnOnce() -> Result<RecordBatch, Malformed>,
+        now: Now,
+    ) -> Result<(), Malformed> {
+        self.counters.records_synced += batch.records.len() as u64;
+        let place = (StateType::from(&batch.state_type), batch.source.clone(), batch.epoch);
+        let refused = if self.config.signed.covers(place.0.as_str()) {
+            self.take_records(peer, to_verify()?, now)
+        } else {
+            self.merge_records(peer, batch, now)
+        };
+        if !refused.is_empty()
+            && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
+        {
+            let mut dots = Ranges::default();
+            for seq in refused {
+                dots.insert(seq);
+            }
+            exchange.refuse(place, &dots);
+            if exchange.refusals > REFUSED_MAX {
+                // The rest would be refused too. Accepted records stay.
+                self.counters.exchanges_refused += 1;
+                self.reset_exchange(stream);
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the coverage that follows a type's complete delta.
+    fn on_covers(
+        &mut self,
+        peer: &NodeId,
+        stream: StreamId,
+        covers: Covers,
+        spent: SpentDates,
+        now: Now,
+    ) -> Result<(), Malformed> {
+        if covers.vectors.len() != covers.floors.len() || covers.vectors.len() < spent.wall_ms.len() {
+            return Err(Malformed("claims of coverage without their floors, or with too many dates"));
+        }
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
+        exchange.is_covered |= !covers.vectors.is_empty();
+        if exchange.bygone.concerns(&covers) {
+            exchange.bygone.withhold(covers, spent);
+            return Ok(());
+        }
+        self.take_covers(peer, stream, &covers, now);
+        self.take_spent(&covers.vectors, &spent, now);
+        Ok(())
+    }
+
+    /// Adds the covered dots to the version vector.
+    pub(super) fn take_covers(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers, now: Now) {
+        let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
+        let (mut vectors, mut entries) = (BTreeMap::<StateType, Vector>::new(), Vec::new());
+        for dots in &covers.vectors {
+            let Some((state_type, ranges)) = self.kept_dots(dots) else { continue };
+            if self.is_beyond_claim(&dots.source, dots.epoch) {
+                continue;
+            }
+            let place = (state_type, dots.source.clone(), dots.epoch);
+            if self.store.is_crowded() {
+                entries.push(place.clone());
+            }
+            let ranges = exchange.refused.get(&place).map_or(ranges.clone(), |refused| ranges.minus(refused));
+            let (state_type, source, epoch) = place;
+            // Parts of an entry that do not ascend are ignored, and come again in a later exchange.
+            vectors.entry(state_type).or_default().entry((source, epoch)).or_default().append(&ranges);
+        }
+        for (of, source, epoch) in entries {
+            self.reserve_entry(&of, &source, epoch);
+        }
+        let mut forged = None;
+        for (state_type, vector) in &vectors {
+            forged = forged.max(self.store.cover(state_type, vector, now));
+        }
+        for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
+            self.store.raise_floor(&StateType::from(&dots.state_type), &dots.source, dots.epoch, *floor);
+        }
+        if !vectors.is_empty() {
+            self.gossip.note_change(now.time);
+        }
+        if let Some(epoch) = forged {
+            self.raise_epoch_for_records(peer, epoch, now);
+        }
+    }
+}
