@@ -73,7 +73,7 @@ struct Batch {
     payload: Bytes,
     urgent: bool,
     has_local_writes: bool,
-    /// The ranges of it that this node has served before. Counted only in the overlay, whose trees are deep.
+    /// The number of its ranges that this node has served. Counted only in the overlay, whose trees are deep.
     repetitions: usize,
 }
 
@@ -469,5 +469,19 @@ impl Protocol {
             self.dial(to);
         }
         self.send(to, packet);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_of_a_served_range_is_served_again_only_among_the_first_ranges() {
+        let span = |lo, hi| Span { zone: None, lo, hi };
+        let before = [span(0, 9), span(20, 29), span(40, 49)];
+        assert!(!is_served(&span(2, 5), &before[..SPANS_RETRIED - 1]));
+        assert!(is_served(&span(2, 5), &before));
+        assert!(!is_served(&span(5, 10), &before), "it reaches further");
     }
 }

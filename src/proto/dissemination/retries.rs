@@ -30,7 +30,7 @@ const LATE_MAX: usize = 1_024;
 const TOOK_MAX: usize = 1_024;
 
 impl Protocol {
-    /// `2·srtt + 4·rttvar` of the path, at least 2 ms, at most half a gossip tick; more for bulk.
+    /// `2·srtt + 4·rttvar` of the path, at least 2 ms, at most half a gossip tick; more for bulk and under overload.
     pub(super) fn ack_wait(&self, to: &NodeId, len: usize) -> Duration {
         let path = self.members.get(to).filter(|member| member.linked).and_then(|member| member.rtt);
         let wait = path.map_or(WAIT_UNKNOWN, |rtt| rtt.smooth * 2 + rtt.var * 4).max(WAIT_MIN);

@@ -28,7 +28,7 @@ impl Overload {
         self.raise((late * 4).min(WAKEUP_MAX), now);
     }
 
-    /// It takes two peers, since one may have been paused, or may stall on purpose.
+    /// An overload takes two slow peers, since one may have been paused, or may stall on purpose.
     fn note_slow_ack(&mut self, from: &NodeId, queued: Duration, now: Time) {
         if let Some((other, before, at)) = self.slow_ack.replace((from.clone(), queued, now))
             && other != *from

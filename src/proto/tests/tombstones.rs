@@ -95,3 +95,42 @@ fn observations_are_withdrawn_although_their_type_was_disabled_during_a_cut() {
     wire(&mut a, &mut b, &[]).run(30_000, 45_000);
     assert_eq!((b.states(&of).len(), b.fingerprint()), (1, a.fingerprint()));
 }
+
+#[test]
+fn a_key_removed_while_its_writer_had_the_type_off_stays_removed() {
+    let (of, mut a, mut b) = (StateType::DRAIN, core("a"), core("b"));
+    connect(&mut a, &mut b, at(0));
+    a.broadcast(&of, "k", Value::NIL, Options::default(), at(1)).unwrap();
+    wire(&mut a, &mut b, &[]).run(1, 5_000);
+    a.set_sync(&of, false, at(5_000));
+    assert_eq!(a.drop_page(&of, 0, at(5_000)), None);
+    wire(&mut a, &mut b, &[]).run(5_000, 10_000);
+    b.remove(&of, "k", at(10_000)).unwrap();
+    wire(&mut a, &mut b, &[]).run(10_000, 15_000);
+    for core in [&mut a, &mut b] {
+        core.store.collect(at(2 * 86_400_000));
+    }
+    a.set_sync(&of, true, at(15_000));
+    wire(&mut a, &mut b, &[]).run(15_000, 80_000);
+    assert_eq!([a.get(&of, "k"), b.get(&of, "k")], [None, None]);
+}
+
+#[test]
+fn an_absent_node_does_not_restore_a_value_whose_successor_has_expired() {
+    let of = StateType::from("routes");
+    for writer in 0..3 {
+        let mut cluster = Lockstep::new(3, |_| ());
+        cluster.write(writer, &of, "k", Some(1));
+        cluster.agree(&[0, 1, 2]);
+        let (now, options) = (cluster.now(), Options { ttl: Some(Duration::from_secs(1)), urgent: false });
+        cluster.cores[1].broadcast(&of, "k", Value::NIL, options, now).unwrap();
+        cluster.agree(&[0, 1]);
+        for seconds in [20, 1_000] {
+            cluster.pass(Duration::from_secs(seconds));
+            (0..3).for_each(|node| cluster.sweep(node));
+        }
+        assert!(cluster.cores[2].get(&of, "k").is_some());
+        cluster.agree(&[0, 1, 2]);
+        assert!(cluster.cores.iter().all(|core| core.get(&of, "k").is_none()), "writer {writer}");
+    }
+}

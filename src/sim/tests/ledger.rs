@@ -86,7 +86,7 @@ impl Ledger {
 }
 
 #[test]
-#[ignore = "simulates three hours"]
+#[ignore = "virtual hours take seconds unoptimised; CI runs it optimised"]
 fn agreed_values_stay_and_replaced_ones_never_return_however_long_a_node_is_away() {
     seeds(0..12, |world| {
         world.checked = false; // those checkers assume that nothing is learnt twice

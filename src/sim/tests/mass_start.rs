@@ -22,7 +22,7 @@ fn started(world: &mut World) -> Vec<NodeId> {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
 fn a_seed_announces_a_crowd_of_joiners_in_one_batch() {
     seeds(0..3, |world| {
         started(world);
@@ -31,7 +31,7 @@ fn a_seed_announces_a_crowd_of_joiners_in_one_batch() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
 fn overloaded_nodes_dial_slowly_and_their_updates_go_through_the_seed() {
     seeds(0..3, |world| {
         let nodes = started(world);
@@ -54,7 +54,7 @@ fn overloaded_nodes_dial_slowly_and_their_updates_go_through_the_seed() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
 fn an_update_gets_past_a_seed_that_crashes_during_the_start() {
     seeds(0..3, |world| {
         let nodes = started(world);
@@ -66,7 +66,7 @@ fn an_update_gets_past_a_seed_that_crashes_during_the_start() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
+#[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
 fn retries_stop_when_all_acks_are_merely_late() {
     seeds(0..1, |world| {
         world.zones = None;
