@@ -48,7 +48,7 @@ pub struct Fleet {
 
 /// Each cluster of a process has ports of its own: those of the last may take a moment to become free.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
-const PORTS: u16 = 500;
+const PORTS: u16 = 1_100;
 /// How long nodes may take to find one another, and to come to rest.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -128,6 +128,13 @@ impl Fleet {
         let node = Apart::new(&setup, ear)?;
         node.start()?;
         Ok(Box::new(node))
+    }
+
+    /// Starts the last node again after a kill. Returns whether all see it within the limit.
+    pub fn restart_last(&mut self, limit: Duration) -> Result<bool, Failure> {
+        let last = self.nodes.len() - 1;
+        self.nodes[last] = self.apart(last)?;
+        Ok(self.until_all_see(self.nodes.len(), limit))
     }
 
     /// A process for one more node, which does not run yet.

@@ -55,7 +55,7 @@ fn spans(case: &Case) -> (u64, u64) {
         Work::Start => (5, 90),
         Work::Update => (8, 12),
         Work::Idle => quick((32, 40), (47, 55)),
-        Work::Crash => (10, 65),
+        Work::Crash => quick((25, 150), (45, 170)),
         Work::Freeze => (20, 90),
         Work::Overload => quick((23, 30), (38, 45)),
         Work::Join => quick((12, 150), (25, 400)),

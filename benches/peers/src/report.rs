@@ -28,7 +28,7 @@ enum Better {
 }
 
 /// What the table says, in order: a row for each size (`{}`) at which it was measured.
-const MEASURES: [(&str, Better, &str); 22] = [
+const MEASURES: [(&str, Better, &str); 23] = [
     ("update-p50", Better::Less, "An update is at all {} nodes: median, ms"),
     ("update-p90", Better::Less, "An update is at all {} nodes: 90 of 100, ms"),
     ("update-max", Better::Less, "An update is at all {} nodes: slowest of 50, ms"),
@@ -40,7 +40,8 @@ const MEASURES: [(&str, Better, &str); 22] = [
     ("join-memory", Better::Less, "… its memory with {} keys, MiB"),
     ("join-peak", Better::Less, "… the most it had meanwhile, {} keys, MiB"),
     ("repair", Better::Less, "Two nodes compare 100,000 keys of which {} differ, kB"),
-    ("crash", Better::Less, "One of {} nodes is killed: all others know, s"),
+    ("crash", Better::Less, "One of {} nodes is killed: all others know, median, s"),
+    ("crash-max", Better::Less, "One of {} nodes is killed: all others know, slowest, s"),
     ("freeze-1", Better::None, "One of {} nodes stands still for 1 s: taken for dead though alive"),
     ("freeze-3", Better::None, "One of {} nodes stands still for 3 s: taken for dead though alive"),
     (

@@ -25,6 +25,11 @@ const APART: Duration = Duration::from_millis(97);
 const LATE: Duration = Duration::from_secs(5);
 const START_LIMIT: Duration = Duration::from_secs(60);
 const CRASH_LIMIT: Duration = Duration::from_secs(60);
+/// The time allowed for each kill and restart, on average.
+const KILL_EVERY: Duration = Duration::from_secs(5);
+const REJOIN_LIMIT: Duration = Duration::from_secs(5);
+/// The time for a restarted node to make its connections.
+const REJOINED: Duration = Duration::from_secs(4);
 
 /// From the first node's start until each has seen all; then the updates of the next second.
 pub(super) fn start(case: &Case) -> Result<(), Failure> {
@@ -57,7 +62,7 @@ pub(super) fn live(case: &Case) -> Result<(), Failure> {
         idle(&fleet, case, case.size - apart, memory)?;
     }
     if case.does(Work::Crash) {
-        crash(&mut fleet, case.size)?;
+        crash(&mut fleet, case)?;
     }
     if case.does(Work::Freeze) {
         for (measure, seconds) in [("freeze-1", 1), ("freeze-3", 3)] {
@@ -88,7 +93,9 @@ fn time_updates(fleet: &Fleet, size: usize, count: u64) -> Vec<f64> {
         let by = round.written.len() % writers;
         round.written.push((by, Instant::now()));
         fleet.nodes[by].write(update..update + 1);
-        fleet.listen(APART, |told| {
+        // Arrivals carry their time. A thread that woke for each would take processors from the nodes.
+        std::thread::sleep(APART);
+        fleet.listen(Duration::ZERO, |told| {
             round.hear(told);
             false
         });
@@ -158,8 +165,29 @@ fn idle(fleet: &Fleet, case: &Case, here: usize, memory: f64) -> Result<(), Fail
     Ok(())
 }
 
-/// A node is killed; until all others believe it dead.
-fn crash(fleet: &mut Fleet, size: usize) -> Result<(), Failure> {
+/// A node is killed and started again, several times; the time until all others believe it dead.
+fn crash(fleet: &mut Fleet, case: &Case) -> Result<(), Failure> {
+    let (kills, begun) = (if case.quick { 5 } else { 9 }, Instant::now());
+    let mut times = vec![kill(fleet)?];
+    for round in 1..kills {
+        // Slow systems get fewer kills, as do those that do not take the node back.
+        if begun.elapsed() + times[0] > KILL_EVERY * kills || !fleet.restart_last(REJOIN_LIMIT)? {
+            break;
+        }
+        // The rest varies by a whole ping interval, so that kills meet the probes at every phase.
+        fleet.rest(REJOINED + Duration::from_secs(1) * round / (kills - 1));
+        times.push(kill(fleet)?);
+    }
+    fleet.nodes.pop();
+    let times = table::sorted(times.iter().map(Duration::as_secs_f64).collect());
+    for (measure, percent) in [("crash", 50.0), ("crash-max", 100.0)] {
+        tell_within(measure, case.size, table::percentile(&times, percent), CRASH_LIMIT.as_secs_f64());
+    }
+    tell("crash-kills", case.size, times.len() as f64);
+    Ok(())
+}
+
+fn kill(fleet: &Fleet) -> Result<Duration, Failure> {
     let victim = fleet.nodes.len() - 1;
     let begun = Instant::now();
     machine::signal(fleet.nodes[victim].process().ok_or("it has a process")?, Signal::KILL)?;
@@ -170,9 +198,7 @@ fn crash(fleet: &mut Fleet, size: usize) -> Result<(), Failure> {
         }
         known.len() == victim
     });
-    fleet.nodes.pop();
-    tell_within("crash", size, begun.elapsed().as_secs_f64(), CRASH_LIMIT.as_secs_f64());
-    Ok(())
+    Ok(begun.elapsed())
 }
 
 /// A node stands still for a while; how often anybody buries somebody who lives.
