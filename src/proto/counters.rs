@@ -76,6 +76,8 @@ counters! {
         pub violations: u64,
         /// Probes started.
         pub probes: u64,
+        /// Extra probes of a member whose scheduled ping did not come. Many indicate clock skew or an older version.
+        pub pings_missed: u64,
         /// Indirect pings requested from peers.
         pub indirect_probes: u64,
         /// Probes that succeeded only through an indirect ping.

@@ -193,6 +193,7 @@ impl Protocol {
     fn handle_timer(&mut self, timer: Timer, now: Now) {
         match timer {
             Timer::Period => self.begin_period(now),
+            Timer::ExpectedPing => self.check_expected_ping(now),
             Timer::ProbeDirect(seq) => self.probe_indirectly(seq, now),
             Timer::ProbeEnd(seq) => self.end_probe(seq, now),
             Timer::HelpNack(ping) => self.send_nack(ping),

@@ -10,6 +10,8 @@ use crate::{NodeId, proto::Time, wire::StreamId};
 pub(crate) enum Timer {
     /// The next protocol period.
     Period,
+    /// The ping of this period's prober is overdue.
+    ExpectedPing,
     /// A probe's direct ping times out.
     ProbeDirect(u64),
     ProbeEnd(u64),

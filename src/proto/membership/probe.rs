@@ -1,10 +1,12 @@
 //! The probe cycle (SWIM §3.1, Lifeguard): a direct ping, then indirect pings, then an accusation.
 
 mod indirect_ping;
+mod turns;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{members::RingPlace, schedule::Schedule};
+use self::turns::Turns;
+use super::schedule::Schedule;
 use crate::{
     NodeId, NodeStatus, ProbeOutcome,
     proto::{Now, Output, Protocol, Rule, Time, timers::Timer},
@@ -23,6 +25,7 @@ const PING_AGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub(super) struct Prober {
     schedule: Schedule,
+    turns: Turns,
     last_ping: u64,
     pings: BTreeMap<u64, Pinged>,
     probes: BTreeMap<u64, Probe>,
@@ -67,7 +70,13 @@ pub(super) enum PingPurpose {
 
 impl Prober {
     pub(super) fn new(key: (u64, u64)) -> Self {
-        Self { schedule: Schedule::new(key), last_ping: 0, pings: BTreeMap::new(), probes: BTreeMap::new() }
+        Self {
+            schedule: Schedule::new(key),
+            turns: Turns::default(),
+            last_ping: 0,
+            pings: BTreeMap::new(),
+            probes: BTreeMap::new(),
+        }
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
@@ -86,8 +95,7 @@ impl Prober {
 /// The probe cycle.
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self, now: Now) {
-        let period = self.config.ping_interval * self.swim.awareness.factor();
-        self.timers.set(Timer::Period, now.time + period);
+        self.plan_next_period(now);
         self.correct_epoch(now);
         self.raise_deferred_epoch(now);
         let targets = [self.next_target(now), self.next_remote_target(self.period(now))];
@@ -96,26 +104,6 @@ impl Protocol {
                 self.begin_probe(&target, now);
             }
         }
-    }
-
-    /// The number of the current period, which is equal on all nodes.
-    fn period(&self, now: Now) -> u64 {
-        let period_ms = u64::try_from(self.config.ping_interval.as_millis()).unwrap_or(1).max(1);
-        if self.config.has(Rule::SharedSchedule) { now.wall_ms / period_ms } else { self.counters.probes }
-    }
-
-    /// Picks the target from the zone's shared schedule. With more nodes than connections it picks a connected ring
-    /// neighbour, since a probe that needs a handshake costs more and takes longer to fail.
-    pub(in crate::proto) fn next_target(&mut self, now: Now) -> Option<NodeId> {
-        let period = self.period(now);
-        let me = RingPlace::of(self.members.me());
-        let (reach, home) = (self.reach(), self.local_part());
-        let others = &self.members.ring()[home];
-        let rank = others.partition_point(|other| *other < me);
-        let target =
-            (rank + self.swim.prober.schedule.step(period, others.len() + 1, reach)?) % (others.len() + 1);
-        let place = if target < rank { others.get(target) } else { others.get(target.checked_sub(1)?) };
-        place.map(|place| place.node_id.clone())
     }
 
     /// Probes a member at once, unless it is being probed.

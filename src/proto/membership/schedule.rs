@@ -1,6 +1,6 @@
 //! The probe schedule. All nodes derive the same order, so with equal views each is probed exactly once a period.
 
-use std::hash::Hasher as _;
+use std::{hash::Hasher as _, time::Duration};
 
 use siphasher::sip::SipHasher13;
 
@@ -34,6 +34,15 @@ impl Schedule {
         let (_, _, steps) = self.pass.as_ref()?;
         steps.get(usize::try_from(index).ok()?).map(|step| *step as usize)
     }
+}
+
+/// The time into a period at which the node of this rank and ring position probes.
+///
+/// Blocks of `step` ranks alternate between the halves, so a prober and its target use different ones, except around the
+/// end of the ring. The position spreads a half's probes out. A margin at both ends allows for early and late timers.
+pub(crate) fn offset(period: Duration, (rank, place): (usize, u64), step: usize, nodes: usize) -> Duration {
+    let half = u32::from(rank / step.min(nodes - step) % 2 == 1);
+    period * (16 + 128 * half + u32::from(place.to_le_bytes()[0] % 32)) / 256
 }
 
 /// log10, rounded up; at least 1.
@@ -77,6 +86,18 @@ mod tests {
                 turns.map(|period| schedule.step(period, nodes, reach).unwrap()).collect();
             steps.sort_unstable();
             assert_eq!(steps, expected, "{nodes} nodes, {reach} to either side");
+        }
+    }
+
+    #[test]
+    fn a_prober_and_its_target_probe_half_a_period_apart() {
+        let period = Duration::from_secs(1);
+        for (step, rank) in
+            [1, 2, 3, 97, 98, 99].into_iter().flat_map(|step| (3..97).map(move |rank| (step, rank)))
+        {
+            let [prober, target] =
+                [(rank, 0), ((rank + step) % 100, u64::MAX)].map(|at| offset(period, at, step, 100));
+            assert!((375..=625).contains(&prober.abs_diff(target).as_millis()), "{step} from {rank}");
         }
     }
 

@@ -21,6 +21,7 @@ mod state;
 mod storm;
 mod sync;
 mod tables;
+mod turns;
 mod upgrade;
 mod world;
 mod years;
