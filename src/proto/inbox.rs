@@ -37,6 +37,7 @@ pub(super) enum Part {
     Accusation(Accusation),
     Solicit(Solicit),
     Spread(Bytes),
+    AckLater,
     Took(Took),
     News(DotList),
     Pull(DotList),
@@ -74,6 +75,7 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::ACCUSATION => Part::Accusation(codec::decode(body)?),
         kind::SOLICIT => Part::Solicit(codec::decode(body)?),
         kind::SPREAD => Part::Spread(body.clone()),
+        kind::ACK_LATER => Part::AckLater,
         kind::TOOK => Part::Took(codec::decode(body)?),
         kind::NEWS => Part::News(codec::decode(body)?),
         kind::PULL => Part::Pull(codec::decode(body)?),
@@ -132,7 +134,7 @@ impl Protocol {
             self.hear(from, now);
             parts.into_iter().try_for_each(|part| self.handle_part(from, part, now))
         });
-        self.acknowledge(from);
+        self.acknowledge(from, now);
         self.counters.malformed += u64::from(result.is_err());
         result
     }
@@ -163,6 +165,7 @@ impl Protocol {
             Part::NeedClaim(need) => self.send_claim(from, &need.node_id),
             Part::Solicit(solicit) => self.on_solicit(from, &solicit, now),
             Part::Spread(body) => self.on_spread(from, &body, now)?,
+            Part::AckLater => self.allow_late_ack(),
             Part::Took(took) => self.on_took(from, &took, now),
             Part::News(news) => self.on_news(from, &news, now),
             Part::Pull(pull) => self.on_pull(from, &pull, now),

@@ -217,6 +217,7 @@ impl Protocol {
             Timer::Announce => self.announce(now),
             Timer::Joiners => self.announce_gathered(now),
             Timer::Flush => self.flush(now),
+            Timer::Acks => self.send_delayed_acks(),
             Timer::Handoff(number) => self.redelegate(number, now),
             Timer::Gossip => self.gossip(now),
             Timer::PushPull => self.push_pull(now),

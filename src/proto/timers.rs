@@ -52,6 +52,8 @@ pub(crate) enum Timer {
     Announce,
     /// Send the next batch to the relays.
     Flush,
+    /// Send the delayed acks of hand-offs.
+    Acks,
     /// A hand-off was not acknowledged in time.
     Handoff(u64),
     Gossip,

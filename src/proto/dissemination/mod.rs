@@ -2,11 +2,12 @@
 //! unacknowledged range goes to another relay.
 //!
 //! - This file: batching and hand-offs.
-//! - `retries`: their acks and timeouts.
+//! - `acks`: when a hand-off is acknowledged. `retries`: what its sender does with the ack, or without it.
 //! - `relays`: splitting the ring and choosing a relay for each range.
 //! - `gossip`: digests that repair what the relays lose.
 //! - `confirm`: confirmed writes.
 
+mod acks;
 pub(super) mod confirm;
 pub(super) mod gossip;
 mod relays;
@@ -20,14 +21,20 @@ use std::{
 
 use bytes::Bytes;
 
+use self::acks::{ACK_DELAY_MAX, HandoffAcks};
 use crate::{
     NodeId,
     proto::{
-        Now, Protocol, Time, inbox::Part, records::signatures::RecordPath, store::SendLane, timers::Timer,
+        Now, Protocol, Time,
+        inbox::Part,
+        membership::members,
+        records::signatures::RecordPath,
+        store::{SendLane, Store},
+        timers::Timer,
     },
     wire::{
         codec::{self, Malformed, Packet},
-        message::{Span, SpreadHead, Took, kind},
+        message::{Span, SpreadHead, kind},
         packed, version_1,
     },
 };
@@ -73,6 +80,8 @@ struct Batch {
     payload: Bytes,
     urgent: bool,
     has_local_writes: bool,
+    /// Its leaves may delay their acks.
+    allows_late_acks: bool,
     /// The number of its ranges that this node has served. Counted only in the overlay, whose trees are deep.
     repetitions: usize,
 }
@@ -94,6 +103,7 @@ impl Batch {
 
 /// An unacknowledged request to serve a range.
 #[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct Handoff {
     batch: Arc<Batch>,
     span: Span,
@@ -105,6 +115,8 @@ struct Handoff {
     leaf: bool,
     /// A relay outside the range may serve it.
     may_detour: bool,
+    /// The receiver has nobody to relay to and may delay its ack.
+    acks_late: bool,
     /// The timeout was already extended once because of an overload.
     excused: bool,
 }
@@ -129,8 +141,7 @@ pub(super) struct Spreader {
     repeats: u32,
     /// The send times of timed-out hand-offs, and whether each went on a stream.
     late: BTreeMap<(u64, NodeId), (Time, bool)>,
-    /// Hand-offs in the current message, to acknowledge at its end.
-    took: Vec<u64>,
+    acks: HandoffAcks,
     flushed: Option<Time>,
     flushed_urgent: Option<Time>,
 }
@@ -315,6 +326,7 @@ impl Protocol {
             payload: payload.into_parts(),
             urgent,
             has_local_writes,
+            allows_late_acks: has_local_writes && !urgent && !much,
             repetitions: 0,
         });
         if much {
@@ -341,6 +353,7 @@ impl Protocol {
             self.counters.handoffs_refused += 1;
             return Ok(()); // without an ack, another relay gets the range
         }
+        let last_handoff = self.spreader.last_handoff;
         let key = (head.origin.clone(), head.epoch, head.number, self.members.hash_of(&payload));
         let spans = self.spreader.seen.get(&key).map_or(&[][..], Vec::as_slice);
         let (known, repetitions) = (!spans.is_empty(), if self.is_meshed() { 0 } else { spans.len() });
@@ -361,6 +374,7 @@ impl Protocol {
                 payload,
                 urgent: false,
                 has_local_writes: false,
+                allows_late_acks: self.spreader.acks.may_wait(),
                 repetitions,
             });
             // Relay first, so that the next hop need not wait for the merge.
@@ -371,7 +385,7 @@ impl Protocol {
                 self.deliver_all(from, parts, now);
             }
         }
-        self.spreader.took.push(head.handoff);
+        self.spreader.acks.add(head.handoff, known || self.spreader.last_handoff != last_handoff);
         Ok(())
     }
 
@@ -410,14 +424,6 @@ impl Protocol {
         }
     }
 
-    /// Acknowledges the hand-offs of the current message.
-    pub(super) fn acknowledge(&mut self, to: &NodeId) {
-        if !self.spreader.took.is_empty() {
-            let handoffs = std::mem::take(&mut self.spreader.took);
-            self.send_part(to, kind::TOOK, &Took { handoffs });
-        }
-    }
-
     fn remember(&mut self, key: Seen, span: Span, now: Now) {
         let spreader = &mut self.spreader;
         let spans = spreader.seen.entry(key.clone()).or_default();
@@ -443,15 +449,25 @@ impl Protocol {
             self.spreader.repeats = (self.spreader.repeats + REPEATS_PER_MILLE).min(REPEATS_SAVED * 1_000);
         }
         let number = self.spreader.last_handoff;
-        let wait = self.ack_wait(&to, batch.payload.len());
-        self.send_handoff(number, batch, &to, &span);
+        let allows_delay =
+            batch.allows_late_acks && self.members.get(&to).is_some_and(|m| m.linked && m.speaks_v2());
+        let acks_late = allows_delay
+            && matches!(members::within(self.members.ring(), &span), [only] if only.node_id == to);
+        let delay = if acks_late { ACK_DELAY_MAX } else { Duration::ZERO };
+        let wait = self.ack_wait(&to, batch.payload.len()) + delay;
+        let mut packet = Packet::new();
+        if allows_delay {
+            packet.push_raw(kind::ACK_LATER, &[]);
+        }
+        self.send_handoff(packet, number, batch, &to, &span);
         let (batch, tried, sent) = (Arc::clone(batch), Vec::new(), now.time);
-        let handoff = Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, excused: false };
+        let handoff =
+            Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, acks_late, excused: false };
         self.timers.set(Timer::Handoff(number), now.time + wait);
         self.spreader.handoffs.insert(number, handoff);
     }
 
-    fn send_handoff(&mut self, number: u64, batch: &Batch, to: &NodeId, span: &Span) {
+    fn send_handoff(&mut self, mut packet: Packet, number: u64, batch: &Batch, to: &NodeId, span: &Span) {
         let head = codec::encode(&SpreadHead {
             handoff: number,
             origin: batch.origin.clone(),
@@ -462,7 +478,6 @@ impl Protocol {
         let is_old = self.members.get(to).is_some_and(|member| !member.speaks_v2());
         let payload =
             if is_old { &version_1::without_unknown_fields(&batch.payload) } else { &batch.payload };
-        let mut packet = Packet::new();
         packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
         self.counters.handoffs += 1;
         if self.members.get(to).is_some_and(|member| !member.linked) {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Batch, Handoff, SPANS_RETRIED};
+use super::{Batch, Handoff, SPANS_RETRIED, acks::ACK_DELAY_MAX};
 use crate::{
     NodeId, NodeStatus,
     proto::{
@@ -11,7 +11,7 @@ use crate::{
         membership::{closed_port::PortCue, members},
         timers::Timer,
     },
-    wire::message::Took,
+    wire::{codec::Packet, message::Took},
 };
 
 /// The shortest wait for an acknowledgement.
@@ -51,7 +51,13 @@ impl Protocol {
                 continue; // only a relay that was asked can acknowledge
             }
             if handoff.tried.is_empty() {
-                let sample = now.time.since(handoff.sent);
+                let mut sample = now.time.since(handoff.sent);
+                if handoff.acks_late {
+                    // The actual delay is unknown, so only the time beyond the longest one counts as queueing.
+                    let least =
+                        self.members.get(from).and_then(|member| member.rtt).map_or(sample, |rtt| rtt.least);
+                    sample = sample.saturating_sub(ACK_DELAY_MAX).max(least);
+                }
                 self.note_ack_time(from, sample);
             }
             self.timers.clear(&Timer::Handoff(*number));
@@ -127,7 +133,7 @@ impl Protocol {
             self.ack_wait(&handoff.to, handoff.batch.payload.len())
         };
         if times == 0 || !self.is_still_in_stream(&handoff) {
-            self.send_handoff(number, &Arc::clone(&handoff.batch), &handoff.to, &handoff.span);
+            self.send_handoff(Packet::new(), number, &Arc::clone(&handoff.batch), &handoff.to, &handoff.span);
         }
         handoff.sent = now.time;
         self.timers.set(Timer::Handoff(number), now.time + handoff.wait);

@@ -12,6 +12,7 @@ use crate::{
     wire::{
         StreamEvent, StreamId,
         codec::{self, Packet},
+        message::kind,
     },
 };
 
@@ -86,8 +87,8 @@ impl Wire<'_> {
         for output in &outputs {
             let (stream, input) = match output {
                 Output::Send { to, bytes } => {
-                    let kind =
-                        codec::parts(bytes).ok().and_then(|parts| parts.first().map(|(kind, _)| *kind));
+                    let mut kinds = codec::parts(bytes).into_iter().flatten().map(|(kind, _)| kind);
+                    let kind = kinds.find(|kind| *kind != kind::ACK_LATER);
                     if *to == peer && kind.is_some_and(|kind| !self.lost.contains(&kind)) {
                         self.cores[1 - end].handle_message(&me, bytes, at(ms));
                     }

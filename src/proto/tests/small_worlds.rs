@@ -44,7 +44,7 @@ type Letter = (usize, usize, Bytes);
 /// Unwraps a hand-off, so that delivery does not depend on duplicate suppression.
 fn bare(bytes: &Bytes) -> Bytes {
     match &codec::parts(bytes).unwrap()[..] {
-        [(kind::SPREAD, body)] => {
+        [(kind::SPREAD, body)] | [(kind::ACK_LATER, _), (kind::SPREAD, body)] => {
             let mut packet = Packet::new();
             packet.push_parts(&codec::head_and_rest(body).unwrap().1);
             packet.into_bytes()
@@ -250,7 +250,7 @@ impl World {
             core.flush(now);
             core.skip_refutation_wait();
             for name in NAMES {
-                core.members.note(&id(name), |member| member.warned = None);
+                core.members.note(&id(name), |member| member.notes_mut().warned = None);
             }
         }
         self.pass();

@@ -1,0 +1,70 @@
+//! Acknowledges hand-offs. A relay does so at once. A leaf of the tree, and most nodes are leaves, may wait a moment:
+//! its sender then forwards before it reads acks, and one ack covers several batches.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    NodeId,
+    proto::{Now, Protocol, timers::Timer},
+    wire::message::{Took, kind},
+};
+
+/// The longest delay of an ack. A lost hand-off to a leaf is repeated that much later, so urgent batches allow none.
+const ACK_DELAY: Duration = Duration::from_millis(2);
+/// The delay that a sender allows for, since the leaf's timer may be a millisecond late.
+pub(super) const ACK_DELAY_MAX: Duration = Duration::from_millis(3);
+/// The most delayed acks per peer; they fit in a datagram.
+const DELAYED_MAX: usize = 64;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct HandoffAcks {
+    /// The hand-offs of the current message.
+    current: Vec<u64>,
+    /// The current message allows a delay.
+    may_wait: bool,
+    /// The current message made this node relay, or was a repetition.
+    is_pressing: bool,
+    /// Invariant: `Timer::Acks` is set while there are any.
+    delayed: BTreeMap<NodeId, Vec<u64>>,
+}
+
+impl HandoffAcks {
+    pub(super) fn may_wait(&self) -> bool {
+        self.may_wait
+    }
+
+    pub(super) fn add(&mut self, handoff: u64, is_pressing: bool) {
+        self.current.push(handoff);
+        self.is_pressing |= is_pressing;
+    }
+}
+
+impl Protocol {
+    pub(in crate::proto) fn allow_late_ack(&mut self) {
+        self.spreader.acks.may_wait = true;
+    }
+
+    /// Acknowledges the hand-offs of the message that has just been handled, now or within `ACK_DELAY`.
+    pub(in crate::proto) fn acknowledge(&mut self, to: &NodeId, now: Now) {
+        let acks = &mut self.spreader.acks;
+        let (may_wait, is_pressing) =
+            (std::mem::take(&mut acks.may_wait), std::mem::take(&mut acks.is_pressing));
+        if acks.current.is_empty() {
+            return;
+        }
+        let mut handoffs = acks.delayed.remove(to).unwrap_or_default();
+        handoffs.append(&mut acks.current);
+        if may_wait && !is_pressing && handoffs.len() < DELAYED_MAX {
+            acks.delayed.insert(to.clone(), handoffs);
+            self.timers.set_by(Timer::Acks, now.time + ACK_DELAY);
+        } else {
+            self.send_part(to, kind::TOOK, &Took { handoffs });
+        }
+    }
+
+    pub(in crate::proto) fn send_delayed_acks(&mut self) {
+        while let Some((to, handoffs)) = self.spreader.acks.delayed.pop_first() {
+            self.send_part(&to, kind::TOOK, &Took { handoffs });
+        }
+    }
+}
