@@ -61,10 +61,14 @@ impl Providers {
         read(&self.workers).contains_key(state_type)
     }
 
-    pub(super) fn apply(&self, record: SyncableState) {
-        if let Some(worker) = read(&self.workers).get(&record.state_type) {
-            worker.submit(|queue| queue.records.push(record));
-        }
+    /// Queues a record. Returns its worker if the caller must wake it.
+    #[must_use]
+    pub(super) fn apply(&self, record: SyncableState) -> Option<Arc<Worker>> {
+        let workers = read(&self.workers);
+        let worker = workers.get(&record.state_type)?;
+        let may_sleep = worker.enqueue_quietly(|queue| queue.records.push(record));
+        let _ = worker.ensure_thread(); // not logged: the core is locked
+        may_sleep.then(|| Arc::clone(worker))
     }
 
     pub(super) fn node_failed(&self, node: &NodeId) {
@@ -221,15 +225,22 @@ impl Worker {
     }
 
     fn enqueue(&self, add: impl FnOnce(&mut Queue)) {
+        if self.enqueue_quietly(add) {
+            self.wake();
+        }
+    }
+
+    /// Returns whether the thread needs waking. It only sleeps on an empty queue, and a notification costs even when
+    /// nobody sleeps.
+    fn enqueue_quietly(&self, add: impl FnOnce(&mut Queue)) -> bool {
         let mut queue = lock(&self.queue);
         let was_idle = queue.is_idle();
         add(&mut queue);
-        let is_awaited = was_idle || queue.closed;
-        drop(queue);
-        // The thread only sleeps on an empty queue, and a notification costs even when nobody sleeps.
-        if is_awaited {
-            self.changed.notify_all();
-        }
+        was_idle || queue.closed
+    }
+
+    pub(super) fn wake(&self) {
+        self.changed.notify_all();
     }
 
     fn submit(self: &Arc<Self>, add: impl FnOnce(&mut Queue)) {

@@ -5,11 +5,14 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
+    future::poll_fn,
     net::{IpAddr, SocketAddr},
+    pin::Pin,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
+    task::Poll,
     time::Duration,
 };
 
@@ -17,7 +20,7 @@ use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, oneshot, watch},
     task::{AbortHandle, spawn_blocking},
-    time::{Instant, sleep_until, timeout},
+    time::{Instant, Sleep, sleep_until, timeout},
 };
 use tracing::level_filters::LevelFilter;
 
@@ -48,6 +51,8 @@ use crate::metrics::Meter;
 const LEAVE_MAX: Duration = Duration::from_millis(2_500);
 /// How long the first sync waits for providers and tables to apply the state.
 const APPLY_MAX: Duration = Duration::from_secs(10);
+/// The sleep of the timer task if the core has no deadline.
+const ALARM_MAX: Duration = Duration::from_secs(3_600);
 /// Revocation lists from peers that may wait for verification, at most 16 MiB each.
 const LISTS_WAITING_MAX: usize = 4;
 
@@ -57,8 +62,6 @@ pub(crate) struct Running {
     run_id: u64,
     pub(super) clock: CoreClock,
     core: Mutex<Option<Core>>,
-    /// Signals that the next timeout is earlier than the armed one.
-    rearmed: Notify,
     pub(super) last_stream: AtomicU64,
     pub(super) peers: Arc<KnownPeers>,
     pub(super) asked: Mutex<SeedWakers>,
@@ -98,7 +101,9 @@ struct Core {
     transport: Transport,
     /// The latest time passed to the core. In tests, threads outside the runtime read a different clock.
     latest: Time,
-    /// The deadline of the timer task.
+    /// Wakes the timer task. Inputs move it themselves, since waking the task for that would cost more than the input.
+    alarm: Pin<Box<Sleep>>,
+    /// The deadline of `alarm`; `None` once it has rung.
     armed: Option<Time>,
     /// The membership revision that tables were last notified of.
     presence: u64,
@@ -157,6 +162,7 @@ impl Running {
             protocol,
             transport,
             latest: Time::ZERO,
+            alarm: Box::pin(sleep_until(clock::monotonic())),
             armed: None,
             presence: 0,
             tickets: HashMap::new(),
@@ -171,7 +177,6 @@ impl Running {
             run_id,
             clock,
             core: Mutex::new(Some(core)),
-            rearmed: Notify::new(),
             last_stream: AtomicU64::new(0),
             peers: Arc::clone(&driver.peers),
             asked: Mutex::default(),
@@ -319,9 +324,9 @@ impl Running {
             });
         }
         let next = core.protocol.poll_timeout();
-        if next.is_some_and(|next| core.armed.is_none_or(|armed| next < armed)) {
-            core.armed = next;
-            self.rearmed.notify_one();
+        if std::mem::replace(&mut core.armed, next) != next {
+            let never = || clock::monotonic() + ALARM_MAX;
+            core.alarm.as_mut().reset(next.and_then(|next| self.clock.instant(next)).unwrap_or_else(never));
         }
         lines
     }
@@ -399,7 +404,12 @@ impl Running {
                 lines.push(move || log::event(&self.node_id, &logged));
                 driver.subscribers.publish(event);
             }
-            Output::Apply(record) => driver.providers.apply(record),
+            Output::Apply(record) => {
+                // Woken under the lock, the thread could preempt this one and then wait for it.
+                if let Some(worker) = driver.providers.apply(record) {
+                    lines.push(move || worker.wake());
+                }
+            }
             Output::Change(change) => driver.publish_change(&change),
             Output::Stored(change, epoch) => driver.watchers.publish_stored(&change, epoch),
             Output::NodeFailed(node) => driver.providers.node_failed(&node),
@@ -626,24 +636,17 @@ impl Drop for RuntimeGuard {
     }
 }
 
-/// The timer task. Reads the clock in each iteration, so that a busy socket cannot starve a timeout.
+/// The timer task.
 async fn run_timer(guard: RuntimeGuard) {
-    loop {
-        let Some(alive) = guard.0.upgrade() else { return };
-        let next = {
-            let mut slot = lock(&alive.core);
-            let Some(core) = slot.as_mut() else { return };
-            core.armed = core.protocol.poll_timeout();
-            core.armed
-        };
-        match next.and_then(|next| alive.clock.instant(next)) {
-            None => alive.rearmed.notified().await,
-            Some(next) => tokio::select! {
-                () = sleep_until(next) => {}
-                () = alive.rearmed.notified() => continue,
-            },
+    while let Some(run) = guard.0.upgrade() {
+        let rung = poll_fn(|cx| match &mut *lock(&run.core) {
+            Some(core) => core.alarm.as_mut().poll(cx).map(|()| core.armed = None).map(Some),
+            None => Poll::Ready(None),
+        });
+        if rung.await.is_none() {
+            return;
         }
-        alive.step(Protocol::handle_timeout);
+        run.step(Protocol::handle_timeout);
     }
 }
 
