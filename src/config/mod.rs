@@ -146,7 +146,8 @@ pub struct Config {
 
     /// The most records in one batch to a peer or a provider. Unit: records, 1 to 10,000. Default: 100.
     ///
-    /// Larger batches cost less per record under heavy load, but each keeps a slow provider busy for longer.
+    /// Larger batches cost less per record under heavy load, but each keeps a slow provider busy for longer. A
+    /// backlog of writes travels in larger batches.
     pub max_batch_size: usize,
 
     /// The node's failure domain, such as a data centre or availability zone. Default: none. At most 64

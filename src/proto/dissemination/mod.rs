@@ -167,9 +167,11 @@ impl Spreader {
         }
     }
 
-    /// Whether timed-out batches may still wait in the stream to a peer, as after an outage.
-    pub(super) fn has_backlog(&self, peer: &NodeId) -> bool {
-        self.late.iter().any(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer)
+    /// Since when timed-out batches may have been waiting in the stream to a peer, as in an outage.
+    pub(super) fn backlog_since(&self, peer: &NodeId) -> Option<Time> {
+        let streamed =
+            self.late.iter().filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer);
+        streamed.map(|(_, (sent, _))| *sent).min()
     }
 
     /// Takes a retry from the budget if there is one.
@@ -300,7 +302,8 @@ impl Protocol {
             if hurries && self.store.next_lane() != Some(SendLane::Urgent) {
                 break;
             }
-            let Some((mut batch, first)) = self.store.take_unspread(limit.saturating_sub(payload.len()), now)
+            let take = if much { Store::take_backlog } else { Store::take_unspread };
+            let Some((mut batch, first)) = take(&mut self.store, limit.saturating_sub(payload.len()), now)
             else {
                 break;
             };

@@ -103,6 +103,8 @@ struct Exchange {
     /// When this node sent its wants.
     asked: Option<Time>,
     sent_rows: bool,
+    /// This side's opening announced a backlog of hand-offs.
+    announced_backlog: bool,
     /// Bytes received.
     brought: usize,
     theirs: Wants,
@@ -356,6 +358,7 @@ impl Exchange {
             asks_from: begun,
             asked: None,
             sent_rows: false,
+            announced_backlog: false,
             brought: 0,
             theirs: Wants::default(),
             ranges: 0,

@@ -28,8 +28,11 @@ use crate::{
     },
 };
 
-/// The wait for a peer's backlog of hand-offs: this many round trips, within these bounds.
-const BACKLOG_WAIT: (u32, Duration, Duration) = (8, Duration::from_millis(100), Duration::from_secs(1));
+/// The wait for a peer's backlog of hand-offs. After an outage QUIC overrates the round trip, and paces the stream
+/// accordingly: on loopback 400 kB then take 0.75 s.
+const BACKLOG_WAIT: Duration = Duration::from_millis(1_500);
+/// The wait of a node that is not synced, for which a repeated batch matters less than time.
+const BACKLOG_WAIT_UNSYNCED: Duration = Duration::from_millis(100);
 
 impl Protocol {
     pub(crate) fn handle_stream(&mut self, peer: &NodeId, stream: StreamId, input: StreamEvent, now: Now) {
@@ -149,7 +152,7 @@ impl Protocol {
                 kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
                 kind::COLLECTED => self.on_collected(&codec::decode(&body)?),
                 kind::SYNCED => self.on_opener_synced(stream, codec::decode(&body)?),
-                kind::BACKLOG => self.await_backlog(peer, stream),
+                kind::BACKLOG => self.await_backlog(stream),
                 kind::DONE => {
                     self.settle_bygone(peer, stream, now);
                     if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -183,10 +186,8 @@ impl Protocol {
     }
 
     /// Delays the wants, or the delta would repeat the batches that are about to arrive.
-    fn await_backlog(&mut self, peer: &NodeId, stream: StreamId) {
-        let (round_trips, least, most) = BACKLOG_WAIT;
-        let path = self.members.get(peer).and_then(|member| member.rtt);
-        let wait = path.map_or(least, |rtt| (rtt.least * round_trips).clamp(least, most));
+    fn await_backlog(&mut self, stream: StreamId) {
+        let wait = if self.is_synced() { BACKLOG_WAIT } else { BACKLOG_WAIT_UNSYNCED };
         // Only the first counts, so that a peer cannot postpone the wants for ever.
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
             exchange.asks_from = self.entered + wait;
@@ -232,7 +233,17 @@ impl Protocol {
         if types > limits::TYPES_MAX || vectors || rows > MEMBERS_MAX {
             return Err(Malformed("wants of more types, sources or members than a cluster may have"));
         }
-        if last {
+        // The opening was caught in an outage, so the delta would repeat the backlog. The next opening announces it.
+        let is_stale = !exchange.announced_backlog
+            && !exchange.unsynced
+            && self
+                .spreader
+                .backlog_since(&exchange.peer)
+                .is_some_and(|since| now.time.since(since) > self.config.ping_timeout);
+        if is_stale {
+            self.counters.exchanges_refused += 1;
+            self.reset_exchange(stream);
+        } else if last {
             self.make_plan(stream, now);
             self.pump(stream, now);
         }

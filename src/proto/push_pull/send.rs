@@ -153,7 +153,10 @@ impl Protocol {
         if !self.bootstrap.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
-        if self.sync.exchanges.get(&stream).is_some_and(|it| self.spreader.has_backlog(&it.peer)) {
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream)
+            && self.spreader.backlog_since(&exchange.peer).is_some()
+        {
+            exchange.announced_backlog = true;
             packet.push_raw(kind::BACKLOG, &[]);
         }
         self.add_absence(&mut packet, now);

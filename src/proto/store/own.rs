@@ -217,9 +217,23 @@ impl Store {
 
     /// Takes unsent records of one type and lane, at least one, and whether any is urgent.
     pub(crate) fn take_unspread(&mut self, bytes_max: usize, now: Now) -> Option<(RecordBatch, bool)> {
+        self.take_unspread_up_to(self.config.max_batch_size, bytes_max, now)
+    }
+
+    /// Like `take_unspread`, with any number of records: each further batch would repeat the head and the first key.
+    pub(crate) fn take_backlog(&mut self, bytes_max: usize, now: Now) -> Option<(RecordBatch, bool)> {
+        self.take_unspread_up_to(usize::MAX, bytes_max, now)
+    }
+
+    fn take_unspread_up_to(
+        &mut self,
+        records_max: usize,
+        bytes_max: usize,
+        now: Now,
+    ) -> Option<(RecordBatch, bool)> {
         let (mut batch, mut urgent, mut bytes): (Option<RecordBatch>, bool, usize) = (None, false, 0);
         let mut of: Option<(StateType, SendLane)> = None;
-        let mut room = BytesMut::new();
+        let (mut room, mut carried) = (BytesMut::new(), Ranges::default());
         loop {
             let wanted = of.as_ref().map(|(state_type, lane)| (state_type, *lane));
             let Some((dirty, lane)) = self.outbox.pop(wanted) else { break };
@@ -243,16 +257,12 @@ impl Store {
             });
             bytes += held.size().max(dirty.size);
             batch.records.push(to_wire(held, &mut room, now));
-            if !dirty.carried.is_empty() {
-                let mut carried = Ranges::from_wire(&batch.carried).unwrap_or_default();
-                carried.union(&dirty.carried);
-                batch.carried = carried.to_wire();
-            }
-            if bytes >= bytes_max || batch.records.len() >= self.config.max_batch_size {
+            carried.union(&dirty.carried);
+            if bytes >= bytes_max || batch.records.len() >= records_max {
                 break;
             }
         }
-        batch.map(|batch| (self.for_any_version(batch), urgent))
+        batch.map(|batch| (self.for_any_version(RecordBatch { carried: carried.to_wire(), ..batch }), urgent))
     }
 
     /// Makes a batch fit for receivers of every wire version.

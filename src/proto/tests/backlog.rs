@@ -6,6 +6,7 @@ use super::repair::{pair, routes};
 use crate::{
     Options, Value,
     proto::{Protocol, testing::support::*},
+    wire::message::kind,
 };
 
 const KEYS: usize = 250;
@@ -46,11 +47,37 @@ fn batches_in_the_stream_are_repeated_neither_by_retries_nor_by_a_push_pull() {
     b.begin_exchange(&id("a"), at(200));
     let completed = b.counters.exchanges_completed;
     let mut between = wire(&mut a, &mut b, &[]);
-    between.run(200, 220);
+    between.run(200, 1_000); // QUIC is slow after an outage
     for message in &queued {
-        between.cores[1].handle_message(&id("a"), message, at(220));
+        between.cores[1].handle_message(&id("a"), message, at(1_000));
     }
-    between.run(220, 400);
+    between.run(1_000, 2_000);
     assert_eq!((b.states(&routes()).len(), b.counters.records_synced), (KEYS, 0));
     assert!(b.counters.exchanges_completed > completed);
+}
+
+#[test]
+fn an_exchange_whose_opening_was_caught_in_the_outage_does_not_repeat_the_backlog() {
+    let (mut a, mut b) = pair();
+    a.begin_exchange(&id("b"), at(99));
+    let opening = drain(&mut a);
+    write_unheard(&mut a, 1_000);
+    a.outputs.extend(opening);
+    wire(&mut a, &mut b, &[kind::PULL]).run(1_100, 1_110);
+    assert_eq!((a.counters.exchanges_refused, b.counters.records_synced), (1, 0));
+    wire(&mut a, &mut b, &[kind::PULL]).run(1_110, 6_000);
+    assert_eq!(b.states(&routes()).len(), KEYS, "the next exchange brings what the stream has not");
+}
+
+#[test]
+fn a_backlog_of_small_records_takes_few_bytes_beyond_their_values() {
+    let (mut a, _) = pair();
+    let value = Value::encode(&"x".repeat(30)).unwrap();
+    for key in 0..3_000 {
+        a.broadcast(&routes(), &format!("{key:016x}"), value.clone(), Options::default(), at(100)).unwrap();
+    }
+    a.handle_timeout(at(101));
+    assert!(!a.store.has_unspread());
+    let bytes: usize = sent(&drain(&mut a)).iter().map(|(_, bytes)| bytes.len()).sum();
+    assert!(bytes < 3_000 * 346 / 10, "{bytes}");
 }
