@@ -173,12 +173,14 @@ fn resolve<'a, K, B: Default>(
     key_at: impl Fn(Range<usize>) -> Option<K>,
     value_of: impl Fn(&'a [u8]) -> B,
 ) -> Result<RecordBatch<WireRecord<K, B>>, Malformed> {
-    let mut resolved = Vec::with_capacity(records.len());
-    for WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, .. } in records {
-        let (key, value, proof) = (key_at(key).ok_or(BAD_KEY)?, value_of(value), B::default());
-        resolved.push(WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof });
-    }
-    Ok(RecordBatch { state_type, source, epoch, records: resolved, carried })
+    // Collected in place, if the sizes allow it.
+    let records = records.into_iter().map(
+        |WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, .. }| {
+            let (key, value, proof) = (key_at(key).ok_or(BAD_KEY)?, value_of(value), B::default());
+            Ok(WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof })
+        },
+    );
+    Ok(RecordBatch { state_type, source, epoch, records: records.collect::<Result<_, _>>()?, carried })
 }
 
 #[cfg(test)]

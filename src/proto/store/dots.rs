@@ -1,6 +1,6 @@
 //! Indexes the records of one source epoch by sequence number, with a hash per block.
 
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
 /// Dots per block, and so the most records resent when one dot diverges.
 const BLOCK: u64 = 1 << u8::BITS;
@@ -26,8 +26,10 @@ struct Block {
 /// The slots of all stored records and tombstones by dot. If a source reuses a dot, both stay, so replicas converge.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DotIndex {
-    /// Invariant: none is empty.
-    blocks: BTreeMap<u64, Block>,
+    /// Invariant: no block is empty, and all precede `newest`.
+    older: BTreeMap<u64, Block>,
+    /// Outside the tree, since most dots arrive in order, and most sources fill no second block. `None` if empty.
+    newest: Option<(u64, Block)>,
     len: usize,
 }
 
@@ -37,11 +39,7 @@ impl DotIndex {
     }
 
     pub(super) fn insert(&mut self, seq: u64, slot: u32, hash: u64) {
-        // Most dots arrive in order, so try the last block first.
-        let block = match self.blocks.last_entry() {
-            Some(last) if *last.key() == block_of(seq) => last.into_mut(),
-            _ => self.blocks.entry(block_of(seq)).or_default(),
-        };
+        let block = self.block_to_fill(block_of(seq));
         let entry = (place(seq), slot);
         let at = match block.held.last() {
             Some(last) if *last > entry => block.held.partition_point(|held| *held < entry),
@@ -52,17 +50,35 @@ impl DotIndex {
         self.len += 1;
     }
 
+    fn block_to_fill(&mut self, number: u64) -> &mut Block {
+        let mut room = 0;
+        if let Some((before, block)) = self.newest.take_if(|(newest, _)| *newest < number) {
+            // After a full block another is likely, and growing it would take six reallocations.
+            if before + 1 == number && block.held.len() as u64 == BLOCK {
+                room = block.held.len();
+            }
+            self.older.insert(before, block);
+        }
+        match self.newest.get_or_insert_with(|| (number, Block { sum: 0, held: Vec::with_capacity(room) })) {
+            (newest, block) if *newest == number => block,
+            _ => self.older.entry(number).or_default(),
+        }
+    }
+
     pub(super) fn remove(&mut self, seq: u64, slot: u32, hash: u64) {
-        let Entry::Occupied(mut entry) = self.blocks.entry(block_of(seq)) else { return };
-        let block = entry.get_mut();
+        let number = block_of(seq);
+        let newest = self.newest.as_mut().filter(|(newest, _)| *newest == number).map(|(_, block)| block);
+        let Some(block) = newest.or_else(|| self.older.get_mut(&number)) else { return };
         let Ok(at) = block.held.binary_search(&(place(seq), slot)) else { return };
         block.held.remove(at);
         block.sum = block.sum.wrapping_sub(hash);
         self.len -= 1;
         if block.held.is_empty() {
-            entry.remove();
-            if self.len == 0 {
-                self.blocks = BTreeMap::new(); // an emptied map keeps its root, and a spent entry may stay for weeks
+            if self.older.remove(&number).is_none() {
+                self.newest = self.older.pop_last();
+            }
+            if self.older.is_empty() {
+                self.older = BTreeMap::new(); // an emptied map keeps its root, and a spent entry may stay for weeks
             }
         } else if block.held.capacity() > ROOM && block.held.len() < block.held.capacity() / 4 {
             block.held.shrink_to(block.held.len() * 2);
@@ -71,7 +87,7 @@ impl DotIndex {
 
     /// The dots in `lo..=hi` in order, with their slots.
     pub(super) fn range(&self, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
-        let blocks = (lo <= hi).then(|| self.blocks.range(block_of(lo)..=block_of(hi)));
+        let blocks = (lo <= hi).then(|| self.blocks(block_of(lo)..=block_of(hi)));
         let dots = blocks.into_iter().flatten().flat_map(|(block, of)| {
             of.held.iter().map(move |(place, slot)| (block * BLOCK + u64::from(*place), *slot))
         });
@@ -80,11 +96,17 @@ impl DotIndex {
 
     /// The hash of each non-empty block.
     pub(super) fn sums(&self) -> impl Iterator<Item = (u64, u64)> {
-        self.blocks.iter().map(|(block, of)| (*block, of.sum))
+        self.blocks(0..=u64::MAX).map(|(block, of)| (block, of.sum))
     }
 
     pub(super) fn sum(&self, block: u64) -> Option<u64> {
-        self.blocks.get(&block).map(|block| block.sum)
+        self.blocks(block..=block).next().map(|(_, block)| block.sum)
+    }
+
+    fn blocks(&self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &Block)> {
+        let newest = self.newest.as_ref().filter(|(newest, _)| numbers.contains(newest));
+        let older = self.older.range(numbers).map(|(number, block)| (*number, block));
+        older.chain(newest.map(|(number, block)| (*number, block)))
     }
 }
 
@@ -132,6 +154,6 @@ mod tests {
         let mut dots = DotIndex::default();
         (0..BLOCK).for_each(|seq| dots.insert(seq, 0, 0));
         (1..BLOCK).for_each(|seq| dots.remove(seq, 0, 0));
-        assert!(dots.blocks[&0].held.capacity() <= ROOM);
+        assert!(dots.newest.unwrap().1.held.capacity() <= ROOM);
     }
 }

@@ -6,15 +6,18 @@
 /// The number of shards, so that no write has to rehash a million entries.
 const PARTS: usize = 1 << PART_BITS;
 const PART_BITS: u32 = 6;
+/// Most probes end within this many buckets, which may reach into the next cache line.
+const PROBED: usize = 4;
 
 /// A key hash and a slot number.
 type Bucket = (u32, u32);
 const VACANT: Bucket = (0, u32::MAX);
 
+/// Boxed, or a node of the tree of tables would take 26 kB.
 #[derive(Clone, Debug)]
-pub(super) struct Index([Shard; PARTS]);
+pub(super) struct Index(Box<[Shard; PARTS]>);
 
-/// Invariant: at most three quarters of the buckets are in use, and no vacant one lies between an entry and its home.
+/// Invariant: at most five eighths of the buckets are in use, and no vacant one lies between an entry and its home.
 #[derive(Clone, Debug, Default)]
 struct Shard {
     /// None, or a power of two.
@@ -24,7 +27,7 @@ struct Shard {
 
 impl Default for Index {
     fn default() -> Self {
-        Self(std::array::from_fn(|_| Shard::default()))
+        Self(Box::new(std::array::from_fn(|_| Shard::default())))
     }
 }
 
@@ -39,19 +42,21 @@ impl Index {
         shard.probe(hash, is_it).ok().map(|at| shard.buckets[at].1)
     }
 
-    /// Loads the home buckets of these hashes. No branch depends on them, so the cache misses overlap.
+    /// Loads the buckets that probes for these hashes are likely to read. No branch depends on them, so the cache
+    /// misses overlap.
     pub(super) fn prefetch(&self, hashes: &[u32]) {
-        let home = |hash: &u32| {
+        let load = |hash: &u32| {
             let shard = &self.0[part(*hash)];
-            shard.buckets.get(shard.wrap(*hash as usize))
+            let at = |step| shard.buckets.get(shard.wrap(*hash as usize + step)).map_or(0, |bucket| bucket.0);
+            at(0) ^ at(PROBED)
         };
-        std::hint::black_box(hashes.iter().filter_map(home).fold(0, |all, bucket| all ^ bucket.0));
+        std::hint::black_box(hashes.iter().map(load).fold(0, |all, loaded| all ^ loaded));
     }
 
     pub(super) fn insert(&mut self, hash: u32, number: u32) {
         let shard = &mut self.0[part(hash)];
         shard.len += 1;
-        if 4 * shard.len > 3 * shard.buckets.len() {
+        if 8 * shard.len > 5 * shard.buckets.len() {
             let larger = vec![VACANT; (2 * shard.buckets.len()).max(4)];
             let old = std::mem::replace(&mut shard.buckets, larger);
             old.into_iter().filter(|bucket| *bucket != VACANT).for_each(|bucket| shard.put(bucket));

@@ -72,6 +72,8 @@ const EPOCH_AHEAD_MS: u64 = 24 * 3_600 * 1_000;
 const CLOCKS_APART_MAX: Duration = Duration::from_secs(60);
 /// Slots per page; bounds how long a scan blocks the core.
 pub(crate) const PAGE: u32 = 512;
+/// Keys whose index entries are prefetched together; few enough to stay in the first-level cache and the TLB.
+const PREFETCHED: usize = 32;
 /// A record's approximate wire size without key and value.
 const RECORD_OVERHEAD: usize = 32;
 /// The size of a proof with a P-256 key.
@@ -269,20 +271,23 @@ impl Store {
             }
         }
         self.learn(&state_type, batch, &mut fresh, &mut outcome);
-        let keys = fresh.iter().map(|record| record.key.as_ref());
-        let hashes = self.tables.get(&state_type).map(|table| table.prefetch(keys, &batch.source));
+        outcome.new_dots = !fresh.is_empty();
+        // Once per batch: the clock is atomic, so each update waits for all earlier writes to memory.
+        self.clock.witness(fresh.iter().map(|record| record.version).max().unwrap_or(0));
         let (entry, interest) = ((&batch.source, batch.epoch), self.listeners.interest_in(&state_type));
-        for (record, hash) in fresh.into_iter().zip(hashes.unwrap_or_default()) {
-            outcome.new_dots = true;
-            self.clock.witness(record.version);
-            if batch.source == self.config.me && self.supersede_earlier_run(&state_type, record, now, effects)
-            {
-                outcome.rewritten = true;
-                outcome.superseded += 1;
-            } else if self.accept(&state_type, entry, record, hash, interest, now, effects) {
-                outcome.accepted += 1;
-            } else {
-                outcome.superseded += 1;
+        let is_earlier_run = batch.source == self.config.me;
+        for records in fresh.chunks(PREFETCHED) {
+            let keys = records.iter().map(|record| record.key.as_ref());
+            let hashes = self.table(&state_type).prefetch(keys, &batch.source);
+            for (record, hash) in records.iter().zip(hashes) {
+                if is_earlier_run && self.supersede_earlier_run(&state_type, record, now, effects) {
+                    outcome.rewritten = true;
+                    outcome.superseded += 1;
+                } else if self.accept(&state_type, entry, record, hash, interest, now, effects) {
+                    outcome.accepted += 1;
+                } else {
+                    outcome.superseded += 1;
+                }
             }
         }
         if let Some(carried) =

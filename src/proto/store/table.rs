@@ -29,6 +29,8 @@ use crate::{
 
 /// Records up to this size are hashed from a single stack buffer.
 const HASHED_AT_ONCE: usize = 128;
+/// The keys of a batch that decide whether its stored records are prefetched.
+const SAMPLED: usize = 2;
 
 /// A version vector: the known dots of each source and epoch.
 pub(crate) type Vector = BTreeMap<(NodeId, u64), Ranges>;
@@ -594,7 +596,12 @@ impl RecordTable {
     pub(super) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a str>, source: &NodeId) -> Vec<u32> {
         let hashes: Vec<_> = keys.map(|key| self.key_hash(key, source)).collect();
         self.index.prefetch(&hashes);
-        let found: Vec<_> = hashes.iter().filter_map(|hash| self.index.find(*hash, |_| true)).collect();
+        let slot_of = |hash: &u32| self.index.find(*hash, |_| true);
+        // A joiner's keys are all new, and looking for their records would only probe the index twice.
+        if hashes.iter().take(SAMPLED).all(|hash| slot_of(hash).is_none()) {
+            return hashes;
+        }
+        let found: Vec<_> = hashes.iter().filter_map(slot_of).collect();
         let held: Vec<_> = found.into_iter().filter_map(|place| self.slots.get(place)).collect();
         std::hint::black_box(held.into_iter().filter(|held| held.key_bytes().first() == Some(&0)).count());
         hashes
