@@ -64,6 +64,7 @@ pub(super) struct PathRules<'a> {
 }
 
 pub(super) struct ValidPath {
+    pub(super) leaf: Facts,
     /// The earliest expiry on the path.
     pub(super) end: SystemTime,
     /// No other path can expire later.
@@ -158,7 +159,8 @@ impl Authorities {
         }
         let end = on_path.iter().map(|facts| facts.not_after).fold(root.not_after, SystemTime::min);
         // Expiry does not matter for claims, so any path will do.
-        Ok(ValidPath { end, is_longest: end == on_path[0].not_after || rules.now.is_none() })
+        let is_longest = end == on_path[0].not_after || rules.now.is_none();
+        Ok(ValidPath { leaf: on_path.swap_remove(0), end, is_longest })
     }
 }
 

@@ -11,7 +11,7 @@ use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 
 use super::{
     CHAIN_MAX, Identity, SpiffeName,
-    authorities::{Authorities, NewAuthorities, PathRules},
+    authorities::{Authorities, NewAuthorities, PathRules, ValidPath},
     constraints,
     crl::{self, RevocationList},
     crypto::{algorithm, provider},
@@ -188,7 +188,7 @@ impl Trust {
         let end = EndEntityCert::try_from(leaf).map_err(|error| Refusal::from_webpki(error, role))?;
         let needs_list = self.policy.crl_required;
         let handshake = PathRules { now: Some(now), lists: &self.lists, needs_list };
-        let not_after = match role {
+        let ValidPath { leaf: facts, end: not_after, .. } = match role {
             Role::Dialled => self.verify(&end, issuers, now, KeyUsage::server_auth(), &handshake),
             Role::Dialler => self.verify(&end, issuers, now, KeyUsage::client_auth(), &handshake),
             Role::Signer => self.verify_signer(&end, issuers, now, &PathRules { now: None, ..handshake }),
@@ -205,9 +205,6 @@ impl Trust {
             }
             error => Refusal::from_webpki(error, role),
         })?;
-        // A trusted authority signed it: now the second parser may look.
-        let malformed = |text| Refusal::new(RejectionKind::Malformed, CertificateError::BadEncoding, text);
-        let facts = x509::facts(leaf).map_err(malformed)?;
         check_purpose(&facts, role)?;
         if let Some(weakness) = &facts.weakness {
             let reason = format!("its key is {weakness}");
@@ -217,7 +214,7 @@ impl Trust {
         Ok(Peer { cluster: name.cluster, zone: name.zone, node: name.node, not_after, serial: facts.serial })
     }
 
-    /// Checks path, validity, purpose and revocation. Returns the expiry of the longest-lived path.
+    /// Checks path, validity, purpose and revocation. Returns the longest-lived path.
     fn verify(
         &self,
         end: &EndEntityCert<'_>,
@@ -225,24 +222,25 @@ impl Trust {
         time: UnixTime,
         usage: KeyUsage,
         rules: &PathRules<'_>,
-    ) -> Result<SystemTime, webpki::Error> {
+    ) -> Result<ValidPath, webpki::Error> {
         let algorithms = self.provider.signature_verification_algorithms.all.iter();
         let algorithms: Vec<_> = algorithms.map(|algorithm| self.verified.around(*algorithm)).collect();
         let algorithms: Vec<_> = algorithms.iter().map(|algorithm| algorithm as _).collect();
         let issuers = self.authorities.with_intermediates(issuers);
-        let longest = Cell::new(None);
+        let longest = Cell::new(None::<ValidPath>);
         let check = |path: &VerifiedPath<'_>| {
             if rules.now.is_some() {
                 self.note_authorities(path);
             }
             let found = self.authorities.check(path, rules)?;
-            longest.set(longest.get().max(Some(found.end)));
+            let is_longest = found.is_longest;
+            longest.set(longest.take().into_iter().chain([found]).max_by_key(|path| path.end));
             // An error makes webpki try further paths: one to a renewed root may last longer.
-            if found.is_longest { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
+            if is_longest { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
         };
         let anchors = self.authorities.anchors();
         let result = end.verify_for_usage(&algorithms, anchors, &issuers, time, usage, None, Some(&check));
-        longest.get().ok_or_else(|| result.err().unwrap_or(webpki::Error::UnknownIssuer))
+        longest.take().ok_or_else(|| result.err().unwrap_or(webpki::Error::UnknownIssuer))
     }
 
     /// Reports unknown intermediates, so that their lists are exchanged with peers. Runs before the revocation check,
@@ -263,7 +261,7 @@ impl Trust {
         issuers: &[CertificateDer<'_>],
         now: UnixTime,
         rules: &PathRules<'_>,
-    ) -> Result<SystemTime, webpki::Error> {
+    ) -> Result<ValidPath, webpki::Error> {
         let mut time = now;
         let mut usage = KeyUsage::server_auth();
         let mut result = self.verify(end, issuers, time, usage, rules);

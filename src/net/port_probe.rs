@@ -39,7 +39,10 @@ impl Transport {
 
 /// Whether a program or the host's refusal answers; `None` for any other error, such as a missing route.
 async fn is_open(bound: IpAddr, address: SocketAddr) -> Option<bool> {
-    let socket = UdpSocket::from_std(reach::send(bound, address).ok()?).ok()?;
+    // Without the options of quinn's socket, which take a dozen system calls to set.
+    let socket = reach::connect(bound, address).ok()?;
+    socket.send(&reach::question()).ok()?;
+    let socket = UdpSocket::from_std(socket).ok()?;
     match socket.recv(&mut [0; 128]).await {
         Ok(_) => Some(true),
         // Windows reports a closed port as a reset.

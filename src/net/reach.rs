@@ -73,21 +73,27 @@ pub(crate) fn wrong_family(bound: IpAddr, address: SocketAddr) -> Option<Obstacl
     }
 }
 
-/// Sends a probe the size of an Initial packet from a connected socket.
-pub(super) fn send(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
+pub(super) fn connect(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
     let any = match address {
         SocketAddr::V4(_) if bound.is_unspecified() => IpAddr::from([0; 4]),
         _ => bound,
     };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect(address)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+/// Sends a probe the size of an Initial packet from a connected socket.
+fn send(bound: IpAddr, address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = connect(bound, address)?;
     UdpSocketState::new((&socket).into())?; // forbids fragmentation, as on quinn's socket
     socket.send(&question())?;
     Ok(socket)
 }
 
 /// A packet of a reserved QUIC version, which a listener answers statelessly (RFC 9000 §6.3).
-fn question() -> [u8; FIRST_LEN] {
+pub(super) fn question() -> [u8; FIRST_LEN] {
     let mut packet = [0; FIRST_LEN];
     // A long header, the version, and two connection ids of eight bytes.
     packet[..6].copy_from_slice(&[0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8]);
