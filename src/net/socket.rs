@@ -29,7 +29,7 @@ const REPORTED: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 /// Whether one system call receives a batch of packets.
 const ALL_AT_ONCE: bool = cfg!(any(target_os = "linux", target_os = "android"));
 /// The most packets per system call. quinn offers 32 buffers, and each that was ever used stays resident.
-const RECEIVED_AT_ONCE: usize = 8;
+const RECEIVED_AT_ONCE: usize = 4;
 /// The smallest frame that is sent with segmentation offload. quinn gives every connection that sends while offload is
 /// on a buffer of ten packets, and never shrinks it.
 const OFFLOAD_FROM: usize = 8 * 1024;

@@ -28,7 +28,7 @@ use crate::{
 /// The wire version, as the handshake negotiates it.
 const ALPN: &[u8] = b"phalanx/1";
 /// The most session tickets kept in each role. rustls reserves eight of a client's for each server.
-const TICKETS: usize = 64;
+const TICKETS: usize = 48;
 /// A server name for tests. It is never checked: the certificate's own name identifies the peer.
 #[cfg(test)]
 pub(crate) const SERVER_NAME: &str = "phalanx.cluster";

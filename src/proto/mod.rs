@@ -335,7 +335,7 @@ impl Protocol {
         let member = self.members.get(id)?;
         let ago = |time: Time| self.entered.since(time);
         Some(MemberExplanation {
-            cause: member.cause.clone(),
+            cause: member.cause.to_string(),
             since: ago(member.since),
             last_heard: member.heard.map(ago),
             connected: member.linked,

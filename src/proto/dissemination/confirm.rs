@@ -104,7 +104,7 @@ impl Protocol {
     fn unconfirmed(&self, ticket: u64) -> impl Iterator<Item = &NodeId> {
         self.confirms.0.get(&ticket).into_iter().flat_map(|confirm| {
             let others = self.members.others().filter(|(id, m)| {
-                m.is_live() && !m.disabled.contains(&confirm.of) && !confirm.reached.contains(*id)
+                m.is_live() && !m.notes().disabled.contains(&confirm.of) && !confirm.reached.contains(*id)
             });
             others.map(|(id, _)| id)
         })

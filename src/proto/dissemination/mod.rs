@@ -165,6 +165,9 @@ impl Spreader {
             self.seen.remove(old);
             self.seen_order.pop_front();
         }
+        if self.seen_order.is_empty() {
+            self.seen_order.shrink_to_fit();
+        }
     }
 
     /// Since when timed-out batches may have been waiting in the stream to a peer, as in an outage.

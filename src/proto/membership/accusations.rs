@@ -60,11 +60,11 @@ impl Protocol {
 
     /// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it refutes.
     fn warn_accused(&mut self, accusation: &Accusation, now: Now) {
-        let warned = self.members.get(&accusation.node_id).and_then(|member| member.warned);
+        let warned = self.members.get(&accusation.node_id).and_then(|member| member.notes().warned);
         if warned.is_some_and(|warned| now.time.since(warned) < self.config.gossip_interval) {
             return;
         }
-        self.members.note(&accusation.node_id, |member| member.warned = Some(now.time));
+        self.members.note(&accusation.node_id, |member| member.notes_mut().warned = Some(now.time));
         self.send_part(&accusation.node_id, kind::ACCUSATION, accusation);
     }
 
@@ -204,9 +204,9 @@ impl Protocol {
 
     /// Sends a member that left its own leave claim. It may have restarted with a lower epoch, and must then raise it.
     fn remind(&mut self, id: &NodeId, now: Now) {
-        let reminded = self.members.get(id).and_then(|member| member.warned);
+        let reminded = self.members.get(id).and_then(|member| member.notes().warned);
         if reminded.is_none_or(|reminded| now.time.since(reminded) >= self.config.ping_interval) {
-            self.members.note(id, |member| member.warned = Some(now.time));
+            self.members.note(id, |member| member.notes_mut().warned = Some(now.time));
             self.send_claim(id, id);
         }
     }

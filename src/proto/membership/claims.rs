@@ -125,7 +125,7 @@ impl Protocol {
         }
         let news = self.would_change(&body, &signed.body, origin);
         let doubled = self.members.get(&body.node_id).is_some_and(|member| {
-            member.is_doubled_by(&body, &signed.body) && (news || may_report(member.doubled, now))
+            member.is_doubled_by(&body, &signed.body) && (news || may_report(member.notes().doubled, now))
         });
         if !news && !doubled {
             return ClaimOutcome::Nothing;
@@ -283,7 +283,7 @@ impl Protocol {
             return self.plan_absent_calls(now);
         }
         if let ClaimOrigin::Row(RowStatus::Suspect, age) = origin {
-            member.suspected_since = Some(now.time - age);
+            member.notes_mut().suspected_since = Some(now.time - age);
         }
         // Registers that arrived before the claim become visible.
         self.with_visibility(&id, |core| core.members.insert(member, now.time));
@@ -362,7 +362,10 @@ impl Protocol {
                     member.joined_ms = now.wall_ms;
                 }
                 member.status = status;
-                (member.suspicion, member.suspected_since) = (None, None);
+                member.suspicion = None;
+                if member.notes().suspected_since.is_some() {
+                    member.notes_mut().suspected_since = None;
+                }
                 member.body = body;
                 member.signed = signed;
                 if restarted || moved {
@@ -433,8 +436,8 @@ impl Protocol {
 
     /// Reports that a member signed two things under one number: its key is shared, and can be revoked.
     pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str, now: Now) {
-        if self.members.get(id).is_some_and(|member| may_report(member.doubled, now)) {
-            self.members.note(id, |member| member.doubled = Some(now.time));
+        if self.members.get(id).is_some_and(|member| may_report(member.notes().doubled, now)) {
+            self.members.note(id, |member| member.notes_mut().doubled = Some(now.time));
             self.counters.signed_twice += 1;
             let data = EventData::Reason(format!("it signed {what}: its key is used twice"));
             self.event_data(EventKind::NodeConflict, Some(id.clone()), data, now);
@@ -467,10 +470,10 @@ impl Protocol {
     /// Emits a conflict event, rate-limited per member. Returns whether it did.
     fn emit_conflict(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
         let Some(member) = self.members.get(node) else { return false };
-        if !may_report(member.conflict, now) {
+        if !may_report(member.notes().conflict, now) {
             return false;
         }
-        self.members.note(node, |member| member.conflict = Some(now.time));
+        self.members.note(node, |member| member.notes_mut().conflict = Some(now.time));
         let data = EventData::Reason(reason.into());
         self.event_data(EventKind::NodeConflict, Some(node.clone()), data, now);
         true

@@ -164,11 +164,11 @@ impl Protocol {
         self.members.note(peer, |member| {
             member.linked = true;
             (member.failed_dials, member.missed, member.refuses) = (0, false, false);
-            member.seen_at = None; // the peer reports it again
+            member.notes_mut().seen_at = None; // the peer reports it again
             member.speaks = introduction.versions.1;
             member.rtt = Some(member.rtt.unwrap_or(Rtt::sampled(None, rtt)));
-            member.disabled = hello.disabled.iter().map(Into::into).collect();
-            member.signed_types = hello.signed;
+            member.notes_mut().disabled = hello.disabled.iter().map(Into::into).collect();
+            member.notes_mut().signed_types = hello.signed;
         });
         self.timers.clear(&Timer::Dial(peer.clone()));
         self.swim.dials.entrance.get_or_insert_with(|| peer.clone());
@@ -188,7 +188,7 @@ impl Protocol {
         self.advertise_lists_to(peer);
         // On first contact the smaller id starts a push-pull; an unsynced node always does.
         let is_wanted =
-            !self.is_meshed() && self.members.get(peer).is_some_and(|m| now.time < m.early_sync.0);
+            !self.is_meshed() && self.members.get(peer).is_some_and(|m| now.time < m.notes().early_sync.0);
         if !self.bootstrap.is_synced() || is_wanted || (!known && self.me < *peer) {
             self.begin_exchange(peer, now);
         }
@@ -203,11 +203,11 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn on_seen_at(&mut self, from: &NodeId, seen: SeenAt, now: Now) {
-        let known = self.members.get(from).and_then(|member| member.seen_at);
+        let known = self.members.get(from).and_then(|member| member.notes().seen_at);
         if known == Some(seen.address) || !self.take_token(from, now) {
             return;
         }
-        self.members.note(from, |member| member.seen_at = Some(seen.address));
+        self.members.note(from, |member| member.notes_mut().seen_at = Some(seen.address));
         if self.seen_elsewhere_by(from).is_some() {
             self.outputs.push_back(Output::SeenAt { by: from.clone(), address: seen.address });
         }
@@ -216,7 +216,7 @@ impl Protocol {
     /// The address at which a peer sees this node, if its IP differs from the advertised one.
     pub(in crate::proto) fn seen_elsewhere_by(&self, peer: &NodeId) -> Option<SocketAddr> {
         let advertised = self.members.me().body.address.ip().to_canonical();
-        self.members.get(peer)?.seen_at.filter(|seen| seen.ip().to_canonical() != advertised)
+        self.members.get(peer)?.notes().seen_at.filter(|seen| seen.ip().to_canonical() != advertised)
     }
 
     pub(crate) fn seen_elsewhere(&self) -> Option<SocketAddr> {

@@ -1,6 +1,7 @@
 //! The member table, its hash, and the ring that orders members for relaying and probing.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     hash::Hasher as _,
     net::SocketAddr,
@@ -28,21 +29,16 @@ pub(crate) struct Member {
     pub(crate) status: NodeStatus,
     /// When the status last changed.
     pub(crate) since: Time,
-    pub(crate) cause: String,
+    pub(crate) cause: Cow<'static, str>,
     pub(crate) joined_ms: u64,
     /// When a message last arrived directly from the member.
     pub(crate) heard: Option<Time>,
     pub(crate) heard_ms: u64,
-    /// How this node's last probe of it ended, and when.
-    pub(crate) probed: Option<(ProbeOutcome, u64)>,
     pub(crate) rtt: Option<Rtt>,
     /// A connection is established.
     pub(crate) linked: bool,
     /// The member last reported that its initial sync is incomplete.
     pub(crate) unsynced: bool,
-    /// Types that the member does not replicate.
-    pub(crate) disabled: BTreeSet<StateType>,
-    pub(crate) signed_types: Signed,
     /// The position on the ring.
     pub(crate) place: u64,
     /// Invariant: `Some` exactly while the status is `Suspect`. Boxed, since few rows have one.
@@ -52,8 +48,6 @@ pub(crate) struct Member {
     pub(crate) failed_dials: u32,
     /// The last dial was refused for a lasting reason, so the member is not called.
     pub(crate) refuses: bool,
-    /// Since when peers have suspected a member that this node has never heard.
-    pub(crate) suspected_since: Option<Time>,
     /// The last probe succeeded only indirectly.
     pub(crate) missed: bool,
     /// The member's newest wire version; 0 before the first handshake.
@@ -62,6 +56,22 @@ pub(crate) struct Member {
     pub(crate) doubted: bool,
     /// Times the member came back after being declared dead, except for doubted deaths.
     pub(crate) returns: u32,
+    /// The validity of the certificate that signed the claim.
+    pub(crate) term: Option<ChainTerm>,
+    /// Absent from most rows of a large cluster, where a node deals with few members.
+    notes: Option<Box<MemberNotes>>,
+}
+
+/// The fields of a member that keep their defaults until this node has dealt with it.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberNotes {
+    /// How this node's last probe of it ended, and when.
+    pub(crate) probed: Option<(ProbeOutcome, u64)>,
+    /// Types that the member does not replicate.
+    pub(crate) disabled: BTreeSet<StateType>,
+    pub(crate) signed_types: Signed,
+    /// Since when peers have suspected a member that this node has never heard.
+    pub(crate) suspected_since: Option<Time>,
     /// The address at which the member sees this node, if it reported a mismatch.
     pub(crate) seen_at: Option<SocketAddr>,
     /// When the member was last sent an accusation against it, or its own leave claim.
@@ -70,11 +80,21 @@ pub(crate) struct Member {
     pub(crate) doubled: Option<Time>,
     /// When a duplicate of the member's id was last reported.
     pub(crate) conflict: Option<Time>,
-    /// The validity of the certificate that signed the claim.
-    pub(crate) term: Option<ChainTerm>,
     /// The earliest time for the next early push-pull, and the back-off after it.
     pub(crate) early_sync: (Time, Duration),
 }
+
+static NO_NOTES: MemberNotes = MemberNotes {
+    probed: None,
+    disabled: BTreeSet::new(),
+    signed_types: Signed::None,
+    suspected_since: None,
+    seen_at: None,
+    warned: None,
+    doubled: None,
+    conflict: None,
+    early_sync: (Time::ZERO, Duration::ZERO),
+};
 
 /// The result of probing a member's port while it ran.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,38 +133,38 @@ impl Member {
             signed,
             status: NodeStatus::Alive,
             since: now,
-            cause: String::new(),
+            cause: Cow::default(),
             joined_ms: wall_ms,
             heard: None,
             heard_ms: wall_ms,
-            probed: None,
             rtt: None,
             linked: false,
             unsynced: false,
-            disabled: BTreeSet::new(),
-            signed_types: Signed::None,
             place,
             suspicion: None,
             port: PortTrust::Untested,
             failed_dials: 0,
             refuses: false,
-            suspected_since: None,
             missed: false,
             speaks: 0,
             doubted: false,
             returns: 0,
-            seen_at: None,
-            warned: None,
-            doubled: None,
-            conflict: None,
             term: None,
-            early_sync: (Time::ZERO, Duration::ZERO),
+            notes: None,
         }
+    }
+
+    pub(crate) fn notes(&self) -> &MemberNotes {
+        self.notes.as_deref().unwrap_or(&NO_NOTES)
+    }
+
+    pub(crate) fn notes_mut(&mut self) -> &mut MemberNotes {
+        self.notes.get_or_insert_with(|| Box::new(NO_NOTES.clone()))
     }
 
     /// Changes the status, which ends any suspicion.
     pub(crate) fn set_status(&mut self, status: NodeStatus, cause: &str, now: Time) {
-        (self.status, self.since, self.cause, self.suspicion) = (status, now, cause.into(), None);
+        (self.status, self.since, self.cause, self.suspicion) = (status, now, cause.to_owned().into(), None);
     }
 
     pub(crate) fn set_suspect(&mut self, suspicion: Suspicion, cause: &str) {
@@ -167,7 +187,7 @@ impl Member {
 
     /// Whether the last probe got no answer, and nothing has arrived since.
     pub(crate) fn is_unanswering(&self) -> bool {
-        matches!(self.probed, Some((ProbeOutcome::Void | ProbeOutcome::Failed, ms)) if self.heard_ms < ms)
+        matches!(self.notes().probed, Some((ProbeOutcome::Void | ProbeOutcome::Failed, ms)) if self.heard_ms < ms)
     }
 
     pub(crate) fn info(&self) -> NodeInfo {
@@ -179,7 +199,7 @@ impl Member {
             status: self.status,
             join_time: wall_time(self.joined_ms),
             last_seen: wall_time(self.heard_ms),
-            last_probe: self.probed.map(|(outcome, ms)| LastProbe { outcome, at: wall_time(ms) }),
+            last_probe: self.notes().probed.map(|(outcome, ms)| LastProbe { outcome, at: wall_time(ms) }),
             zone: self.body.zone.clone(),
             tags: self.body.tags.clone(),
             rtt: self.rtt.map(|rtt| rtt.smooth),

@@ -54,7 +54,7 @@ impl Protocol {
         self.members.keep_chain(signed.chain_hash, chain);
         let mut member = Member::new(body, signed, self.members.place_of(&self.me), now.time, now.wall_ms);
         member.cause = "this node".into();
-        member.signed_types = self.config.signed.clone();
+        member.notes_mut().signed_types = self.config.signed.clone();
         self.members.insert(member, now.time);
     }
 

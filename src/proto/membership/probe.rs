@@ -197,7 +197,7 @@ impl Protocol {
     }
 
     fn report_probe(&mut self, seq: u64, probe: &Probe, outcome: ProbeOutcome, now: Now) {
-        self.members.note(&probe.target, |member| member.probed = Some((outcome, now.wall_ms)));
+        self.members.note(&probe.target, |member| member.notes_mut().probed = Some((outcome, now.wall_ms)));
         let (peer, took) = (probe.target.clone(), now.time.since(probe.since));
         self.outputs.push_back(Output::Probed { peer, probe: seq, took, outcome });
     }

@@ -143,8 +143,9 @@ impl Protocol {
         self.counters.zones_lost += 1;
         let nodes = self.members.ids_where(|member| member.body.zone == zone && member.is_live());
         // A zone that was lost before this node started gets only the rest of its time.
-        let silent =
-            |member: &Member| member.suspected_since.filter(|_| member.heard.is_none()).unwrap_or(now.time);
+        let silent = |member: &Member| {
+            member.notes().suspected_since.filter(|_| member.heard.is_none()).unwrap_or(now.time)
+        };
         let since = nodes.iter().filter_map(|id| self.members.get(id)).map(silent).max().unwrap_or(now.time);
         self.swim.lost.0.insert(zone.clone(), (since, now.wall_ms));
         for id in &nodes {

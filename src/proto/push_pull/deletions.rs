@@ -164,7 +164,7 @@ impl Protocol {
     /// the type off, and exchanges skip that type, so tombstones that were lost would never come again.
     pub(in crate::proto) fn purge_withdrawn(&mut self, peer: &NodeId, now: Now) {
         let Some(member) = self.members.get(peer) else { return };
-        for of in member.disabled.iter().filter(|of| of.stops_counting_at_death()) {
+        for of in member.notes().disabled.iter().filter(|of| of.stops_counting_at_death()) {
             let epoch = member.body.epoch;
             let living = self.store.living(of, peer, epoch, self.store.ranges(of, peer, epoch));
             if !living.is_empty() && !self.is_purging(of) {

@@ -199,7 +199,7 @@ impl Protocol {
 
     /// The digests for a ping or ack, over the types that both nodes replicate.
     pub(super) fn digests(&self, peer: &NodeId, now: Now) -> Digests {
-        let theirs = self.members.get(peer).map(|member| &member.disabled);
+        let theirs = self.members.get(peer).map(|member| &member.notes().disabled);
         let mut except: BTreeSet<_> = theirs.into_iter().flatten().cloned().collect();
         except.extend(self.types_signed_otherwise(peer));
         let members_rest = now.time.since(self.members.changed) >= SETTLED;
@@ -226,13 +226,15 @@ impl Protocol {
 
     /// Starts an exchange ahead of schedule, with a back-off per peer.
     pub(super) fn sync_early(&mut self, peer: &NodeId, now: Now) {
-        let Some((earliest, wait)) = self.members.get(peer).map(|member| member.early_sync) else { return };
+        let Some((earliest, wait)) = self.members.get(peer).map(|member| member.notes().early_sync) else {
+            return;
+        };
         if now.time < earliest || self.sync.exchanges.values().any(|exchange| exchange.peer == *peer) {
             return;
         }
         let wait = if now.time.since(earliest) > self.config.push_pull_interval { EARLY_MIN } else { wait };
         let wait = wait.clamp(EARLY_MIN, self.config.push_pull_interval.max(EARLY_MIN));
-        self.members.note(peer, |member| member.early_sync = (now.time + wait, wait * 2));
+        self.members.note(peer, |member| member.notes_mut().early_sync = (now.time + wait, wait * 2));
         self.counters.early_syncs += 1;
         if !self.is_meshed() && self.members.is_live(peer) && !self.members.is_linked(peer) {
             self.dial(peer); // the exchange starts once connected
@@ -275,7 +277,11 @@ impl Protocol {
 
     fn drop_exchange(&mut self, stream: StreamId) -> Option<Exchange> {
         self.timers.clear(&Timer::Stalled(stream));
-        self.sync.exchanges.remove(&stream)
+        let exchange = self.sync.exchanges.remove(&stream);
+        if self.sync.exchanges.is_empty() {
+            self.sync.exchanges = BTreeMap::new(); // an emptied map keeps its root, which has room for eleven
+        }
+        exchange
     }
 
     fn reset_exchange(&mut self, stream: StreamId) {

@@ -176,7 +176,7 @@ impl Protocol {
         }
         let (inbound, peer) = (exchange.inbound, exchange.peer.clone());
         let disabled = open.disabled.iter().map(Into::into).collect();
-        self.members.note(&peer, |member| (member.disabled, member.unsynced) = (disabled, false));
+        self.members.note(&peer, |member| (member.notes_mut().disabled, member.unsynced) = (disabled, false));
         exchange.opened = Some(open);
         self.purge_withdrawn(&peer, now);
         if inbound {

@@ -175,7 +175,8 @@ impl Protocol {
         let theirs: BTreeMap<StateType, u64> =
             open.types.iter().map(|(name, digest)| (StateType::from(name), *digest)).collect();
         let peer = exchange.peer.clone();
-        let disabled = self.members.get(&peer).map(|member| member.disabled.clone()).unwrap_or_default();
+        let disabled =
+            self.members.get(&peer).map(|member| member.notes().disabled.clone()).unwrap_or_default();
         let members_differ = self.members.hash() != open.members && !exchange.sent_rows;
         let mut types = self.store.types();
         types.truncate(limits::TYPES_MAX);

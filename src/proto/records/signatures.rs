@@ -290,12 +290,12 @@ impl Protocol {
 impl Protocol {
     /// Whether this node and a peer agree on signing a type. Only then do they compare its records.
     pub(in crate::proto) fn signs_alike(&self, of: &StateType, peer: &NodeId) -> bool {
-        let theirs = self.members.get(peer).is_some_and(|peer| peer.signed_types.covers(of.as_str()));
+        let theirs = self.members.get(peer).is_some_and(|peer| peer.notes().signed_types.covers(of.as_str()));
         self.config.signed.covers(of.as_str()) == theirs
     }
 
     pub(in crate::proto) fn types_signed_otherwise(&self, peer: &NodeId) -> Vec<StateType> {
-        let theirs = self.members.get(peer).map(|peer| &peer.signed_types);
+        let theirs = self.members.get(peer).map(|peer| &peer.notes().signed_types);
         if theirs.is_none_or(|theirs| *theirs == self.config.signed) {
             return Vec::new();
         }
@@ -496,7 +496,7 @@ impl Protocol {
         let TypeName { name, .. } = &batch.state_type;
         // A sender that does not require signatures or store the type has not verified the record.
         let of = StateType::from(&batch.state_type);
-        let keeps = self.members.get(from).is_some_and(|sender| !sender.disabled.contains(&of));
+        let keeps = self.members.get(from).is_some_and(|sender| !sender.notes().disabled.contains(&of));
         if keeps && self.signs_alike(&of, from) {
             let what = format!("a record of {}, type {name:?}, key {:?}, {what}", batch.source, record.key);
             self.report_forger(from, &what, now);
