@@ -32,6 +32,8 @@ pub(crate) enum Timer {
     Joiners,
     /// Probe the next untested port.
     PortTest,
+    /// Ping a new connection to measure it; with the number of earlier pings.
+    Measure(NodeId, u32),
     /// Spread a death that a closed port revealed.
     ReportDeath(NodeId),
     /// Send a deferred refutation.

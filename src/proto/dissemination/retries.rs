@@ -56,7 +56,7 @@ impl Protocol {
                     // The actual delay is unknown, so only the time beyond the longest one counts as queueing.
                     let least =
                         self.members.get(from).and_then(|member| member.rtt).map_or(sample, |rtt| rtt.least);
-                    sample = sample.saturating_sub(ACK_DELAY_MAX).max(least);
+                    sample = sample.saturating_sub(ACK_DELAY_MAX).max(least.min(sample));
                 }
                 self.note_ack_time(from, sample);
             }

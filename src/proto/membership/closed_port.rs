@@ -164,8 +164,9 @@ impl Protocol {
             Stage::FirstProbe => self.probe_port(id, check.probe),
             Stage::Pings(_) => {
                 // One busy moment inflates a rarely used path's smoothed round trip for minutes.
-                let path = self.shortest_round_trip(id).filter(|_| check.tries == 1);
-                let limit = path.map_or(Duration::MAX, |least| (least * ROUND_TRIPS).max(REOPEN));
+                let path = self.shortest_round_trip(id).filter(|_| check.tries < TRIES);
+                let limit =
+                    path.map_or(Duration::MAX, |least| (least * ROUND_TRIPS).max(REOPEN) * check.tries);
                 let (seq, ends) = self.probe_on_all_paths(id, limit, now);
                 (check.stage, until) = (Stage::Pings(seq), ends);
             }

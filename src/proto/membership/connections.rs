@@ -9,7 +9,8 @@ use std::{
 
 use super::{
     claims::{ClaimOrigin, ClaimOutcome},
-    members::{Member, Rtt},
+    members::Member,
+    round_trip::Rtt,
 };
 use crate::{
     EventKind, NodeId, NodeStatus,
@@ -175,6 +176,7 @@ impl Protocol {
         self.expect_handoffs_from(peer, now);
         self.hear(peer, now);
         self.plan_port_test(peer, now);
+        self.plan_measurement(peer, 0, now);
         self.raise_epoch_for_peer(introduction.your_epoch, now);
         if was_forgotten {
             // The other members forgot it too, and readmit it only with a higher incarnation.

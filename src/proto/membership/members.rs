@@ -15,7 +15,12 @@ use siphasher::sip::SipHasher13;
 
 use crate::{
     LastProbe, NodeId, NodeInfo, NodeStatus, ProbeOutcome, StateType,
-    proto::{Time, crypto::ChainTerm, membership::suspicion::Suspicion, time::wall_time},
+    proto::{
+        Time,
+        crypto::ChainTerm,
+        membership::{round_trip::Rtt, suspicion::Suspicion},
+        time::wall_time,
+    },
     wire::message::{ClaimBody, RowStatus, Signed, SignedClaim, Span},
 };
 
@@ -103,27 +108,6 @@ pub(crate) enum PortTrust {
     Answers,
     /// The port may appear closed although the member is alive.
     Misleads,
-}
-
-/// A path's round trip, smoothed (RFC 6298).
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Rtt {
-    pub(crate) smooth: Duration,
-    pub(crate) var: Duration,
-    pub(crate) least: Duration,
-}
-
-impl Rtt {
-    pub(crate) fn sampled(before: Option<Self>, sample: Duration) -> Self {
-        match before {
-            None => Self { smooth: sample, var: sample / 2, least: sample },
-            Some(Self { smooth, var, least }) => Self {
-                var: (var * 3 + smooth.abs_diff(sample)) / 4,
-                smooth: (smooth * 7 + sample) / 8,
-                least: least.min(sample),
-            },
-        }
-    }
 }
 
 impl Member {

@@ -3,7 +3,8 @@
 //! - The table: `members`, changed by signed `claims` and unsigned `accusations`, within a `rate_limit` per sender.
 //!   `forgetting` removes from it.
 //! - Detection, in order: `schedule`, `probe/turns`, `probe`, `probe/indirect_ping`, `suspicion`, `last_check`.
-//!   `awareness` stretches their timeouts; `zones` and `isolation` distinguish partitions from deaths.
+//!   `round_trip` sets their timeouts and `awareness` stretches them;
+//!   `zones` and `isolation` distinguish partitions from deaths.
 //! - The short cut for killed processes: `closed_port`, where `port_trust` allows it.
 //! - This node: `own_claim`, `refutation`, `epoch`, `leave`.
 //! - Passing updates on: `piggyback`, `announcements`, `mass_start`.
@@ -32,6 +33,7 @@ mod probe;
 mod rate_limit;
 mod refutation;
 pub(super) mod rejoin;
+pub(super) mod round_trip;
 pub(super) mod schedule;
 pub(crate) mod seeds;
 mod suspicion;

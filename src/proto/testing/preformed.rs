@@ -12,7 +12,10 @@ use crate::{
     NodeId,
     proto::{
         Now, Protocol,
-        membership::members::{Member, PortTrust, Rtt},
+        membership::{
+            members::{Member, PortTrust},
+            round_trip::Rtt,
+        },
     },
 };
 
