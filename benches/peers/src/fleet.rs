@@ -52,6 +52,11 @@ const PORTS: u16 = 1_100;
 /// How long nodes may take to find one another, and to come to rest.
 const LIMIT: Duration = Duration::from_secs(60);
 
+/// The factor for time limits. Every node checks every other, so the work of forming grows with the square.
+pub fn patience(nodes: usize) -> u32 {
+    u32::try_from(1 + (nodes / 300).pow(2)).unwrap_or(u32::MAX)
+}
+
 impl Fleet {
     pub fn start(system: System, shape: Shape) -> Result<Self, Failure> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -79,12 +84,12 @@ impl Fleet {
     pub fn formed(system: System, shape: Shape) -> Result<Self, Failure> {
         for _ in 0..2 {
             let fleet = Self::start(system, shape)?;
-            if fleet.until_all_see(shape.nodes, LIMIT) {
+            if fleet.until_all_see(shape.nodes, LIMIT * patience(shape.nodes)) {
                 fleet.until_calm()?;
                 return Ok(fleet);
             }
         }
-        Err(format!("{} nodes did not find one another within {LIMIT:?}, twice", shape.nodes).into())
+        Err(format!("{} nodes did not find one another in time, twice", shape.nodes).into())
     }
 
     fn start_nodes(&mut self) -> Result<(), Failure> {
@@ -173,7 +178,7 @@ impl Fleet {
     fn until_calm(&self) -> Result<(), Failure> {
         let own = std::process::id();
         let (begun, span) = (Instant::now(), Duration::from_secs(1));
-        while begun.elapsed() < LIMIT {
+        while begun.elapsed() < LIMIT * patience(self.shape.nodes) {
             let before = machine::processor_time(own)?;
             self.rest(span);
             if machine::processor_time(own)?.saturating_sub(before) < span {

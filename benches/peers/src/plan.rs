@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    Failure, machine,
+    Failure, fleet, machine,
     options::Options,
     report::{Figure, Results},
     systems::{self, Product},
@@ -108,7 +108,8 @@ fn carry_out(
     apart: &[&str],
     results: &mut Results,
 ) -> Result<Option<String>, Failure> {
-    let limit = Duration::from_secs(spans(case).1);
+    let patience = if case.works[0].is_of_life() { fleet::patience(case.size) } else { 1 };
+    let limit = Duration::from_secs(spans(case).1) * patience;
     let mut command = Command::new("timeout");
     command.args(["--signal=KILL", &limit.as_secs().to_string()]).args(apart);
     command.arg(std::env::current_exe()?).arg("case").args(case.words()).stdin(Stdio::null());

@@ -139,7 +139,7 @@ impl Setup {
     }
 
     pub fn address(&self) -> SocketAddr {
-        let number = u16::try_from(self.number).expect("a few hundred nodes at most");
+        let number = u16::try_from(self.number).expect("a thousand nodes at most");
         (Ipv4Addr::LOCALHOST, self.port + number).into()
     }
 
