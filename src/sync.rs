@@ -56,6 +56,11 @@ impl<'a> DeferredLogs<'a> {
     pub(crate) fn push(&mut self, line: impl FnOnce() + 'a) {
         self.0.push(Box::new(line));
     }
+
+    /// Adds a call that must not wait for the log.
+    pub(crate) fn push_first(&mut self, call: impl FnOnce() + 'a) {
+        self.0.insert(0, Box::new(call));
+    }
 }
 
 impl Drop for DeferredLogs<'_> {

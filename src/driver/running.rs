@@ -407,7 +407,7 @@ impl Running {
             Output::Apply(record) => {
                 // Woken under the lock, the thread could preempt this one and then wait for it.
                 if let Some(worker) = driver.providers.apply(record) {
-                    lines.push(move || worker.wake());
+                    lines.push_first(move || worker.wake());
                 }
             }
             Output::Change(change) => driver.publish_change(&change),
