@@ -5,8 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId,
-    proto::{Now, Protocol, timers::Timer},
-    wire::message::{Took, kind},
+    proto::{Now, Protocol, membership::members, timers::Timer},
+    wire::{
+        codec::Packet,
+        message::{Span, Took, kind},
+    },
 };
 
 /// The longest delay of an ack. A lost hand-off to a leaf is repeated that much later, so urgent batches allow none.
@@ -40,6 +43,15 @@ impl HandoffAcks {
 }
 
 impl Protocol {
+    /// Allows a hand-off's receiver, or the leaves below it, to delay the ack. Returns whether the receiver will.
+    pub(super) fn offer_late_ack(&mut self, packet: &mut Packet, to: &NodeId, span: &Span) -> bool {
+        if !self.members.get(to).is_some_and(|member| member.linked && member.speaks_v2()) {
+            return false;
+        }
+        packet.push_raw(kind::ACK_LATER, &[]);
+        matches!(members::within(self.members.ring(), span), [only] if only.node_id == *to)
+    }
+
     pub(in crate::proto) fn allow_late_ack(&mut self) {
         self.spreader.acks.may_wait = true;
     }

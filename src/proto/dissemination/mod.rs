@@ -27,7 +27,6 @@ use crate::{
     proto::{
         Now, Protocol, Time,
         inbox::Part,
-        membership::members,
         records::signatures::RecordPath,
         store::{SendLane, Store},
         timers::Timer,
@@ -455,16 +454,10 @@ impl Protocol {
             self.spreader.repeats = (self.spreader.repeats + REPEATS_PER_MILLE).min(REPEATS_SAVED * 1_000);
         }
         let number = self.spreader.last_handoff;
-        let allows_delay =
-            batch.allows_late_acks && self.members.get(&to).is_some_and(|m| m.linked && m.speaks_v2());
-        let acks_late = allows_delay
-            && matches!(members::within(self.members.ring(), &span), [only] if only.node_id == to);
+        let mut packet = Packet::new();
+        let acks_late = batch.allows_late_acks && self.offer_late_ack(&mut packet, &to, &span);
         let delay = if acks_late { ACK_DELAY_MAX } else { Duration::ZERO };
         let wait = self.ack_wait(&to, batch.payload.len()) + delay;
-        let mut packet = Packet::new();
-        if allows_delay {
-            packet.push_raw(kind::ACK_LATER, &[]);
-        }
         self.send_handoff(packet, number, batch, &to, &span);
         let (batch, tried, sent) = (Arc::clone(batch), Vec::new(), now.time);
         let handoff =

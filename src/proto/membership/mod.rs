@@ -3,8 +3,8 @@
 //! - The table: `members`, changed by signed `claims` and unsigned `accusations`, within a `rate_limit` per sender.
 //!   `forgetting` removes from it.
 //! - Detection, in order: `schedule`, `probe/turns`, `probe`, `probe/indirect_ping`, `suspicion`, `last_check`.
-//!   `round_trip` sets their timeouts and `awareness` stretches them;
-//!   `zones` and `isolation` distinguish partitions from deaths.
+//!   `round_trip` sets their timeouts and `awareness` stretches them; `zones` and `isolation` distinguish partitions
+//!   from deaths.
 //! - The short cut for killed processes: `closed_port`, where `port_trust` allows it.
 //! - This node: `own_claim`, `refutation`, `epoch`, `leave`.
 //! - Passing updates on: `piggyback`, `announcements`, `mass_start`.

@@ -194,6 +194,14 @@ impl Protocol {
         }
     }
 
+    /// Whether this side's opening was caught in an outage, so that the delta would repeat the hand-offs queued since.
+    /// The next opening announces them.
+    fn missed_backlog(&self, stream: StreamId, now: Now) -> bool {
+        let exchange = self.sync.exchanges.get(&stream).filter(|it| !it.announced_backlog && !it.unsynced);
+        let since = exchange.and_then(|exchange| self.spreader.backlog_since(&exchange.peer));
+        since.is_some_and(|since| now.time.since(since) > self.config.ping_timeout)
+    }
+
     fn on_opener_synced(&mut self, stream: StreamId, SyncStatus { synced }: SyncStatus) {
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.unsynced = !synced;
@@ -233,14 +241,7 @@ impl Protocol {
         if types > limits::TYPES_MAX || vectors || rows > MEMBERS_MAX {
             return Err(Malformed("wants of more types, sources or members than a cluster may have"));
         }
-        // The opening was caught in an outage, so the delta would repeat the backlog. The next opening announces it.
-        let is_stale = !exchange.announced_backlog
-            && !exchange.unsynced
-            && self
-                .spreader
-                .backlog_since(&exchange.peer)
-                .is_some_and(|since| now.time.since(since) > self.config.ping_timeout);
-        if is_stale {
+        if self.missed_backlog(stream, now) {
             self.counters.exchanges_refused += 1;
             self.reset_exchange(stream);
         } else if last {
