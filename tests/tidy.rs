@@ -385,8 +385,9 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     if of_the_library && !RENAMES.contains(&source.path.as_str()) {
         refuse(&source.product, "fs::rename", "durable::rename syncs the directory, too");
     }
-    // These wait for no condition: the soak paces its writes, and the benchmark plays a slow device.
-    if !["examples/soak/rounds.rs", "benches/slow_key.rs"].contains(&source.path.as_str()) {
+    // These wait for no condition: the soak and the comparison pace their writes, and a benchmark plays a slow device.
+    let pacing = ["examples/soak/rounds.rs", "benches/peers/src/works/life.rs", "benches/slow_key.rs"];
+    if !pacing.contains(&source.path.as_str()) {
         refuse(&source.code, "thread::sleep", "wait for a condition");
     }
     refuse(&source.code, "unbounded_channel", "a queue has a bound and says what it does when full");
