@@ -49,7 +49,7 @@ impl Protocol {
             return false;
         }
         packet.push_raw(kind::ACK_LATER, &[]);
-        matches!(members::within(self.members.ring(), span), [only] if only.node_id == *to)
+        members::only_within(self.members.ring(), span) == Some(to)
     }
 
     pub(in crate::proto) fn allow_late_ack(&mut self) {
