@@ -145,8 +145,12 @@ mod tests {
             let now = Now { wall_ms: WALL_MS + 990, ..at(ms) };
             a.handle_timeout(now);
             while let messages @ [_, ..] = &sent(&drain(&mut a))[..] {
-                messages.iter().for_each(|(_, bytes)| b.handle_message(&id("a"), bytes, now));
-                sent(&drain(&mut b)).iter().for_each(|(_, bytes)| a.handle_message(&id("b"), bytes, now));
+                for (_, bytes) in messages {
+                    b.handle_message(&id("a"), bytes, now);
+                }
+                for (_, bytes) in sent(&drain(&mut b)) {
+                    a.handle_message(&id("b"), &bytes, now);
+                }
             }
         }
         assert_eq!((a.counters.probes, a.counters.pings_missed), (20, 0));
