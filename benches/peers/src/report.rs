@@ -17,9 +17,8 @@ const BEGIN: &str = "<!-- written by benches/peers: begin -->";
 const END: &str = "<!-- written by benches/peers: end -->";
 
 /// The measures and sizes that the page shows. The terminal and the CSV file get all of them.
-const HEADLINES: [(&str, usize); 12] = [
+const HEADLINES: [(&str, usize); 11] = [
     ("update-p50", 64),
-    ("update-late", 64),
     ("rate", 8),
     ("join", 1_000_000),
     ("join-memory", 1_000_000),

@@ -165,7 +165,7 @@ References: SWIM (Das, Gupta and Motivala, 2002, §3.3) expects the first detect
 which is *suspected, mean* here. memberlist's formula is the wait for the first ping, exponential with a mean of one \
 period, that period, and the shortest suspicion `suspicion-mult · max(1, log10 n) · 1 s`; spreading is not counted.
 
-The shared schedule bounds the wait for the first ping by two periods, so the 99th percentile lies close to the \
+The shared schedule watches each member twice a period, so the 99th percentile lies close to the \
 median at every size, where the formula's is four seconds away. A death reaches all nodes within milliseconds.
 
 Indirect pings wait only as long as the measured paths need, 150 ms here, instead of a whole ping time-out.
