@@ -335,7 +335,8 @@ async fn whatever_comes_to_the_socket_is_answered_and_the_node_serves_on() {
     agent.connect().say(b"{\"command\":");
     let mut crowd: Vec<_> = (0..63).map(|_| agent.connect()).collect();
     for member in &mut crowd {
-        member.say(b"{\"command\":\"members\"}\n");
+        // The last one is refused if the disconnected client still holds its slot.
+        let _ = member.0.get_mut().write_all(b"{\"command\":\"members\"}\n");
     }
     until("the one too many is told so", || {
         let mut late = agent.connect();
