@@ -28,8 +28,11 @@ const SOCKET_BUFFER: usize = 4 << 20;
 const REPORTED: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 /// Whether one system call receives a batch of packets.
 const ALL_AT_ONCE: bool = cfg!(any(target_os = "linux", target_os = "android"));
-/// The most packets per system call. quinn offers 32 buffers, and each that was ever used stays resident.
+/// The usual limit of packets per system call. quinn offers 32 buffers, and each that was ever used stays resident.
 const RECEIVED_AT_ONCE: usize = 4;
+/// Full batches in a row, after which all buffers are used. quinn yields after a batch or two, so on a busy runtime
+/// small ones would leave packets waiting for seconds.
+const BACKLOG_FROM: usize = 8;
 /// The smallest frame that is sent with segmentation offload. quinn gives every connection that sends while offload is
 /// on a buffer of ten packets, and never shrinks it.
 const OFFLOAD_FROM: usize = 8 * 1024;
@@ -44,6 +47,8 @@ pub(crate) struct ClosableSocket {
     errors: AtomicU64,
     /// The bytes still to be sent with segmentation offload.
     bulk: AtomicUsize,
+    /// The batches received since the socket was last drained.
+    full_batches: AtomicUsize,
 }
 
 struct Live {
@@ -80,7 +85,8 @@ impl ClosableSocket {
             let address = socket.local_addr()?;
             let io = tokio::net::UdpSocket::from_std(socket)?;
             let live = ArcSwapOption::from_pointee(Live { io, state });
-            Ok(Self { live, address, pause: Mutex::default(), errors: 0.into(), bulk: 0.into() })
+            let (bulk, full_batches) = Default::default();
+            Ok(Self { live, address, pause: Mutex::default(), errors: 0.into(), bulk, full_batches })
         };
         bind().map(Arc::new).map_err(|source| {
             let remedy = match source.kind() {
@@ -141,7 +147,8 @@ impl AsyncUdpSocket for ClosableSocket {
             *pause = None;
         }
         let Some(live) = self.live.load_full() else { return Poll::Pending };
-        let used = bufs.len().min(RECEIVED_AT_ONCE);
+        let full_batches = self.full_batches.swap(0, Relaxed);
+        let used = if full_batches < BACKLOG_FROM { bufs.len().min(RECEIVED_AT_ONCE) } else { bufs.len() };
         let (bufs, meta) = (&mut bufs[..used], &mut meta[..used]);
         loop {
             if let Err(error) = ready!(live.io.poll_recv_ready(cx)) {
@@ -155,6 +162,9 @@ impl AsyncUdpSocket for ClosableSocket {
                 if ALL_AT_ONCE && count < bufs.len() { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
             });
             if let Some(count) = taken {
+                if count == used {
+                    self.full_batches.store(full_batches.saturating_add(1), Relaxed);
+                }
                 return Poll::Ready(Ok(count));
             }
             match result {
@@ -237,6 +247,27 @@ mod tests {
         socket.close();
         assert!(poller.as_mut().poll_writable(&mut cx).is_ready());
         std::net::UdpSocket::bind(address).unwrap();
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn receive_batches_grow_only_during_a_backlog() {
+        let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let sender = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let (mut room, mut meta) = ([[0; 8]; 32], [RecvMeta::default(); 32]);
+        let mut bufs = room.each_mut().map(|room| IoSliceMut::new(room));
+        for (packets, largest) in [(BACKLOG_FROM * RECEIVED_AT_ONCE + 40, 32), (20, RECEIVED_AT_ONCE)] {
+            for _ in 0..packets {
+                sender.send_to(b"packet", socket.address).unwrap();
+            }
+            let mut batches = Vec::new();
+            while batches.iter().sum::<usize>() < packets {
+                batches.push(
+                    std::future::poll_fn(|cx| socket.poll_recv(cx, &mut bufs, &mut meta)).await.unwrap(),
+                );
+            }
+            assert_eq!(batches.iter().max(), Some(&largest), "{batches:?}");
+        }
     }
 
     #[tokio::test]
