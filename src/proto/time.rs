@@ -24,6 +24,14 @@ impl Time {
         u64::try_from(self.0).unwrap_or(0)
     }
 
+    pub(crate) fn to_bytes(self) -> [u8; 8] {
+        self.0.to_le_bytes()
+    }
+
+    pub(crate) fn from_bytes(bytes: [u8; 8]) -> Self {
+        Self(i64::from_le_bytes(bytes))
+    }
+
     /// Time elapsed since `earlier`; zero if that is in the future.
     pub(crate) const fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(if self.0 > earlier.0 { self.0.abs_diff(earlier.0) } else { 0 })

@@ -11,16 +11,21 @@ pub(super) fn block_of(seq: u64) -> u64 {
     seq / BLOCK
 }
 
-/// A dot's offset in its block.
-fn place(seq: u64) -> u8 {
-    seq.to_le_bytes()[0]
-}
-
 #[derive(Clone, Debug, Default)]
 struct Block {
     sum: u64,
-    /// Sorted pairs of offset and slot.
-    held: Vec<(u8, u32)>,
+    /// Sorted.
+    held: Vec<Dot>,
+}
+
+/// An offset in a block, and a slot. The slot is in big-endian bytes, which sort like the number and need no padding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Dot(u8, [u8; 4]);
+
+impl Dot {
+    fn new(seq: u64, slot: u32) -> Self {
+        Self(seq.to_le_bytes()[0], slot.to_be_bytes())
+    }
 }
 
 /// The slots of all stored records and tombstones by dot. If a source reuses a dot, both stay, so replicas converge.
@@ -40,7 +45,7 @@ impl DotIndex {
 
     pub(super) fn insert(&mut self, seq: u64, slot: u32, hash: u64) {
         let block = self.block_to_fill(block_of(seq));
-        let entry = (place(seq), slot);
+        let entry = Dot::new(seq, slot);
         let at = match block.held.last() {
             Some(last) if *last > entry => block.held.partition_point(|held| *held < entry),
             _ => block.held.len(),
@@ -69,7 +74,7 @@ impl DotIndex {
         let number = block_of(seq);
         let newest = self.newest.as_mut().filter(|(newest, _)| *newest == number).map(|(_, block)| block);
         let Some(block) = newest.or_else(|| self.older.get_mut(&number)) else { return };
-        let Ok(at) = block.held.binary_search(&(place(seq), slot)) else { return };
+        let Ok(at) = block.held.binary_search(&Dot::new(seq, slot)) else { return };
         block.held.remove(at);
         block.sum = block.sum.wrapping_sub(hash);
         self.len -= 1;
@@ -89,7 +94,9 @@ impl DotIndex {
     pub(super) fn range(&self, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
         let blocks = (lo <= hi).then(|| self.blocks(block_of(lo)..=block_of(hi)));
         let dots = blocks.into_iter().flatten().flat_map(|(block, of)| {
-            of.held.iter().map(move |(place, slot)| (block * BLOCK + u64::from(*place), *slot))
+            of.held
+                .iter()
+                .map(move |Dot(at, slot)| (block * BLOCK + u64::from(*at), u32::from_be_bytes(*slot)))
         });
         dots.skip_while(move |(seq, _)| *seq < lo).take_while(move |(seq, _)| *seq <= hi)
     }

@@ -1,6 +1,6 @@
 //! Compact record storage: a fixed-size slot per record, with keys, proofs and values packed into shared blocks.
 
-use std::{ops::Deref, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
@@ -39,30 +39,43 @@ pub(super) struct RecordHead {
     pub(super) fate: Fate,
 }
 
-#[derive(Clone, Debug)]
-pub(super) struct RecordSlot {
-    payload: Payload,
-    pub(super) head: RecordHead,
-    /// Index of the source epoch. Inside `head` its padding would push a slot over 64 bytes.
-    pub(super) entry: u32,
+/// The fields that every record has. Its payload is the key, a deadline if any, a proof with its length if any, and
+/// the value, so that records pay only for what they use.
+#[derive(Clone, Copy, Debug)]
+struct RecordSlot {
+    seq: u64,
+    version: u64,
+    timestamp_ms: u64,
+    /// Index of the source epoch.
+    entry: u32,
+    place: Place,
     key_len: u16,
-    proof_len: u16,
+    deadline: Deadline,
+    has_proof: bool,
 }
 
-/// Key, proof and value, concatenated, so that unsigned records pay nothing for a proof.
-#[derive(Clone, Debug)]
-enum Payload {
-    Packed { block: u32, at: u16, len: u16 },
-    Own(Arc<[u8]>),
+/// The meaning of a payload's deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Deadline {
+    None,
+    Expiry,
+    Collection,
 }
 
-impl Payload {
-    /// The block and length of a packed payload.
-    fn packed(&self) -> Option<(u32, u16)> {
-        match self {
-            Self::Packed { block, len, .. } => Some((*block, *len)),
-            Self::Own(_) => None,
-        }
+/// The position of a payload in the blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Place {
+    block: u32,
+    at: u16,
+    len: u16,
+}
+
+impl Place {
+    /// Marks a payload in `Slots::large`. As a variant it would add eight bytes to each slot.
+    const LARGE: Self = Self { block: u32::MAX, at: 0, len: 0 };
+
+    fn range(self) -> Range<usize> {
+        usize::from(self.at)..usize::from(self.at) + usize::from(self.len)
     }
 }
 
@@ -71,17 +84,25 @@ impl Payload {
 pub(super) struct Stored<'a> {
     slot: &'a RecordSlot,
     payload: &'a [u8],
-}
-
-impl Deref for Stored<'_> {
-    type Target = RecordSlot;
-
-    fn deref(&self) -> &RecordSlot {
-        self.slot
-    }
+    shared: Option<&'a Arc<[u8]>>,
 }
 
 impl<'a> Stored<'a> {
+    pub(super) fn entry(self) -> u32 {
+        self.slot.entry
+    }
+
+    pub(super) fn head(self) -> RecordHead {
+        let RecordSlot { seq, version, timestamp_ms, deadline, .. } = *self.slot;
+        let time = || Time::from_bytes(self.chunk_at(self.slot.key_len.into()));
+        let fate = match deadline {
+            Deadline::None => Fate::Stays,
+            Deadline::Expiry => Fate::Ends(time()),
+            Deadline::Collection => Fate::Ended(time()),
+        };
+        RecordHead { seq, version, timestamp_ms, fate }
+    }
+
     pub(super) fn key(self) -> &'a str {
         str::from_utf8(self.key_bytes()).expect("keys are UTF-8")
     }
@@ -92,31 +113,41 @@ impl<'a> Stored<'a> {
 
     /// The total length of key, proof and value.
     pub(super) fn len(self) -> usize {
-        self.payload.len()
-    }
-
-    fn value_at(self) -> usize {
-        usize::from(self.slot.key_len) + usize::from(self.slot.proof_len)
+        usize::from(self.slot.key_len) + self.payload.len() - self.proof_range().start
     }
 
     pub(super) fn value(self) -> &'a [u8] {
-        &self.payload[self.value_at()..]
+        &self.payload[self.proof_range().end..]
     }
 
     /// The writer's signature, or empty.
     pub(super) fn proof(self) -> &'a [u8] {
-        &self.payload[self.slot.key_len.into()..self.value_at()]
+        &self.payload[self.proof_range()]
     }
 
     pub(super) fn value_bytes(self) -> Bytes {
-        match &self.slot.payload {
-            Payload::Packed { .. } => Bytes::copy_from_slice(self.value()),
-            Payload::Own(payload) => Bytes::from_owner(Arc::clone(payload)).slice(self.value_at()..),
+        match self.shared {
+            None => Bytes::copy_from_slice(self.value()),
+            Some(payload) => Bytes::from_owner(Arc::clone(payload)).slice(self.proof_range().end..),
         }
     }
 
     pub(super) fn is_deleted(self) -> bool {
-        matches!(self.head.fate, Fate::Ended(_))
+        self.slot.deadline == Deadline::Collection
+    }
+
+    fn proof_range(self) -> Range<usize> {
+        let deadline = if self.slot.deadline == Deadline::None { 0 } else { size_of::<Time>() };
+        let at = usize::from(self.slot.key_len) + deadline;
+        if !self.slot.has_proof {
+            return at..at;
+        }
+        let start = at + size_of::<u16>();
+        start..start + usize::from(u16::from_le_bytes(self.chunk_at(at)))
+    }
+
+    fn chunk_at<const N: usize>(self, at: usize) -> [u8; N] {
+        *self.payload[at..].first_chunk().expect("the slot says that the payload has this field")
     }
 }
 
@@ -138,6 +169,8 @@ pub(super) struct Slots {
     blocks: Vec<Block>,
     filling: u32,
     empty: Vec<u32>,
+    /// Payloads over `PACKED_MAX`, by slot.
+    large: BTreeMap<u32, Arc<[u8]>>,
 }
 
 impl Slots {
@@ -146,23 +179,21 @@ impl Slots {
         self.chunks.get(number / CHUNK)?.get(number % CHUNK)?.as_ref()
     }
 
-    fn slot_mut(&mut self, number: u32) -> Option<&mut RecordSlot> {
-        let number = number as usize;
-        self.chunks.get_mut(number / CHUNK)?.get_mut(number % CHUNK)?.as_mut()
+    /// The cell of a slot number that has been allocated.
+    fn cell(&mut self, number: u32) -> &mut Option<RecordSlot> {
+        &mut self.chunks[number as usize / CHUNK][number as usize % CHUNK]
     }
 
-    fn stored<'a>(&'a self, slot: &'a RecordSlot) -> Stored<'a> {
-        let payload = match &slot.payload {
-            Payload::Packed { block, at, len } => {
-                &self.blocks[*block as usize].bytes[usize::from(*at)..][..usize::from(*len)]
-            }
-            Payload::Own(payload) => payload,
-        };
-        Stored { slot, payload }
+    fn stored<'a>(&'a self, number: u32, slot: &'a RecordSlot) -> Stored<'a> {
+        if let Some(block) = self.blocks.get(slot.place.block as usize) {
+            return Stored { slot, payload: &block.bytes[slot.place.range()], shared: None };
+        }
+        let payload = &self.large[&number];
+        Stored { slot, payload, shared: Some(payload) }
     }
 
     pub(super) fn get(&self, number: u32) -> Option<Stored<'_>> {
-        Some(self.stored(self.slot(number)?))
+        Some(self.stored(number, self.slot(number)?))
     }
 
     /// The slots in use from that number on, with their numbers.
@@ -170,7 +201,7 @@ impl Slots {
         let (chunk, rest) = (first as usize / CHUNK, first as usize % CHUNK);
         let numbers = first..;
         let chunks = self.chunks.iter().skip(chunk).flatten().skip(rest);
-        numbers.zip(chunks).filter_map(|(number, slot)| Some((number, self.stored(slot.as_ref()?))))
+        numbers.zip(chunks).filter_map(|(number, slot)| Some((number, self.stored(number, slot.as_ref()?))))
     }
 
     /// Whether all slots are free, and numerous enough to be worth releasing.
@@ -208,70 +239,78 @@ impl Slots {
         key: &str,
         value: &[u8],
         proof: &[u8],
-        head: (u32, RecordHead),
+        (entry, RecordHead { seq, version, timestamp_ms, fate }): (u32, RecordHead),
     ) {
-        let fits = "keys and proofs are far shorter than 64 KiB: that was checked";
-        let (key_len, proof_len) =
-            (u16::try_from(key.len()).expect(fits), u16::try_from(proof.len()).expect(fits));
-        let filled = self.filling;
-        let payload = self.keep(number, [key.as_bytes(), proof, value]);
-        let (entry, head) = head;
-        let slot = RecordSlot { payload, head, entry, key_len, proof_len };
-        let place = number as usize;
-        let old = self.chunks[place / CHUNK][place % CHUNK].replace(slot);
-        // Count the garbage first, since compaction may reset the block.
-        let gone = old.and_then(|old| old.payload.packed());
-        if let Some((block, len)) = gone {
-            self.blocks[block as usize].gone += usize::from(len);
-        }
+        let len =
+            |len| u16::try_from(len).expect("keys and proofs are far shorter than 64 KiB: that was checked");
+        let (deadline, time) = match fate {
+            Fate::Stays => (Deadline::None, None),
+            Fate::Ends(at) => (Deadline::Expiry, Some(at.to_bytes())),
+            Fate::Ended(at) => (Deadline::Collection, Some(at.to_bytes())),
+        };
+        let (key_len, has_proof) = (len(key.len()), !proof.is_empty());
+        let proof_len = has_proof.then(|| len(proof.len()).to_le_bytes());
+        let (time, proof_len) = (time.as_slice().as_flattened(), proof_len.as_slice().as_flattened());
+        let (filled, gone) = (self.filling, self.release(number));
+        let place = self.keep(number, &[key.as_bytes(), time, proof_len, proof, value]);
+        *self.cell(number) =
+            Some(RecordSlot { seq, version, timestamp_ms, entry, place, key_len, deadline, has_proof });
         self.tidy(filled);
-        if let Some((block, _)) = gone {
-            self.tidy(block);
+        if let Some(gone) = gone {
+            self.tidy(gone.block);
         }
     }
 
     pub(super) fn remove(&mut self, number: u32) {
-        let place = number as usize;
-        let slot = self.chunks.get_mut(place / CHUNK).and_then(|chunk| chunk.get_mut(place % CHUNK));
-        if let Some(old) = slot.and_then(Option::take) {
+        if let Some(gone) = self.release(number) {
             self.free.push(number);
-            if let Some((block, len)) = old.payload.packed() {
-                self.blocks[block as usize].gone += usize::from(len);
-                self.tidy(block);
-            }
+            self.tidy(gone.block);
         }
     }
 
     /// Turns a record into a tombstone. The proof stays, since it attests the expiry time.
     pub(super) fn end(&mut self, number: u32, kept: Time) {
         let Some(record) = self.get(number) else { return };
-        let head = (record.entry, RecordHead { fate: Fate::Ended(kept), ..record.head });
+        let head = (record.entry(), RecordHead { fate: Fate::Ended(kept), ..record.head() });
         let (key, proof) = (record.key().to_owned(), record.proof().to_owned());
         self.put(number, &key, b"", &proof, head);
     }
 
     pub(super) fn set_proof(&mut self, number: u32, proof: &[u8]) {
         let Some(record) = self.get(number) else { return };
-        let (head, key, value) = ((record.entry, record.head), record.key().to_owned(), record.value_bytes());
+        let (head, key, value) =
+            ((record.entry(), record.head()), record.key().to_owned(), record.value_bytes());
         self.put(number, &key, &value, proof, head);
     }
 }
 
 /// Payload allocation.
 impl Slots {
-    fn keep(&mut self, number: u32, parts: [&[u8]; 3]) -> Payload {
+    fn keep(&mut self, number: u32, parts: &[&[u8]]) -> Place {
         let size = parts.iter().map(|part| part.len()).sum();
         if size > PACKED_MAX {
-            return Payload::Own(parts.concat().into());
+            self.large.insert(number, parts.concat().into());
+            return Place::LARGE;
         }
         let (block, filling) = self.block_with(size);
         let at = filling.bytes.len();
-        for part in parts {
+        for part in parts.iter().filter(|part| !part.is_empty()) {
             filling.bytes.extend_from_slice(part);
         }
         filling.of.push(number);
         let fits = "a block is no longer than that";
-        Payload::Packed { block, at: u16::try_from(at).expect(fits), len: u16::try_from(size).expect(fits) }
+        Place { block, at: u16::try_from(at).expect(fits), len: u16::try_from(size).expect(fits) }
+    }
+
+    /// Empties a slot, and returns where its payload is now garbage.
+    fn release(&mut self, number: u32) -> Option<Place> {
+        let place = self.slot(number)?.place;
+        *self.cell(number) = None;
+        match self.blocks.get_mut(place.block as usize) {
+            Some(block) => block.gone += usize::from(place.len),
+            None => drop(self.large.remove(&number)),
+        }
+        Some(place)
     }
 
     /// The block being filled, with room for `size` more bytes.
@@ -318,11 +357,12 @@ impl Slots {
         of.dedup();
         of.retain(|number| {
             let slot = &mut self.chunks[*number as usize / CHUNK][*number as usize % CHUNK];
-            let Some(RecordSlot { payload: Payload::Packed { at, len, .. }, .. }) = slot else {
+            let Some(RecordSlot { place, .. }) = slot.as_mut().filter(|slot| slot.place != Place::LARGE)
+            else {
                 return false;
             };
-            let payload = &old[usize::from(*at)..][..usize::from(*len)];
-            *at = u16::try_from(bytes.len()).expect("the block only shrinks");
+            let payload = &old[place.range()];
+            place.at = u16::try_from(bytes.len()).expect("the block only shrinks");
             bytes.extend_from_slice(payload);
             true
         });
@@ -332,13 +372,9 @@ impl Slots {
         let Block { mut bytes, of, .. } = std::mem::take(&mut self.blocks[block as usize]);
         for number in of {
             // Skip slots that were overwritten or reused since.
-            if let Some(RecordSlot { payload: Payload::Packed { block: now_in, at, len }, .. }) =
-                self.slot(number)
-                && *now_in == block
-            {
-                let payload = &bytes[usize::from(*at)..][..usize::from(*len)];
-                let payload = self.keep(number, [payload, b"", b""]);
-                self.slot_mut(number).expect("it was just read").payload = payload;
+            if let Some(slot) = self.slot(number).copied().filter(|slot| slot.place.block == block) {
+                let place = self.keep(number, &[&bytes[slot.place.range()]]);
+                *self.cell(number) = Some(RecordSlot { place, ..slot });
             }
         }
         if self.empty.len() < EMPTY_KEPT {
@@ -351,8 +387,6 @@ impl Slots {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
 
     use super::*;
@@ -361,8 +395,8 @@ mod tests {
         (1, RecordHead { seq: 2, version: 3, timestamp_ms: 4, fate: Fate::Stays });
 
     #[test]
-    fn a_slot_fits_in_64_bytes() {
-        assert!(size_of::<Option<RecordSlot>>() <= 64, "{}", size_of::<Option<RecordSlot>>());
+    fn a_slot_fits_in_40_bytes() {
+        assert!(size_of::<Option<RecordSlot>>() <= 40, "{}", size_of::<Option<RecordSlot>>());
     }
 
     #[test]
@@ -379,9 +413,12 @@ mod tests {
             let held = slots.get(number).unwrap();
             assert_eq!((held.key(), held.proof(), held.value()), (key, &b"proof"[..], &value[..]));
             assert_eq!(held.value_bytes(), value);
-            slots.end(number, Time::ZERO);
+            let kept = Time::ZERO - std::time::Duration::from_secs(3);
+            slots.end(number, kept);
             let held = slots.get(number).unwrap();
             assert_eq!((held.key(), held.proof(), held.value().len()), (key, &b"proof"[..], 0));
+            assert_eq!((held.head().fate, held.len()), (Fate::Ended(kept), key.len() + 5));
+            assert!(slots.large.is_empty());
             slots.set_proof(number, b"");
             let held = slots.get(number).unwrap();
             assert_eq!((held.key(), held.proof().len(), held.is_deleted()), (key, 0, true));

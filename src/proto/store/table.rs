@@ -161,19 +161,19 @@ impl<'a> RecordRef<'a> {
     }
 
     pub(super) fn seq(self) -> u64 {
-        self.slot.head.seq
+        self.slot.head().seq
     }
 
     pub(super) fn version(self) -> u64 {
-        self.slot.head.version
+        self.slot.head().version
     }
 
     pub(super) fn timestamp_ms(self) -> u64 {
-        self.slot.head.timestamp_ms
+        self.slot.head().timestamp_ms
     }
 
     pub(super) fn fate(self) -> Fate {
-        self.slot.head.fate
+        self.slot.head().fate
     }
 
     pub(super) fn is_deleted(self) -> bool {
@@ -207,7 +207,7 @@ impl<'a> RecordRef<'a> {
         OwnedRecord {
             source: self.source().clone(),
             epoch: self.epoch(),
-            head: self.slot.head,
+            head: self.slot.head(),
             value: self.slot.value_bytes(),
             proof: Bytes::copy_from_slice(self.proof()),
         }
@@ -622,7 +622,7 @@ impl RecordTable {
 
     pub(super) fn at_number(&self, number: Option<u32>) -> Option<RecordRef<'_>> {
         let slot = self.slots.get(number?)?;
-        Some(RecordRef { entry: &self.entries[slot.entry as usize], slot })
+        Some(RecordRef { entry: &self.entries[slot.entry() as usize], slot })
     }
 
     /// The record that a record of `source` under `key` would have to beat.
@@ -633,7 +633,7 @@ impl RecordTable {
     /// The records from slot `first` on, with their slots.
     pub(super) fn from(&self, first: u32) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
         let slots = self.slots.from(first);
-        slots.map(|(number, slot)| (number, RecordRef { entry: &self.entries[slot.entry as usize], slot }))
+        slots.map(|(number, slot)| (number, RecordRef { entry: &self.entries[slot.entry() as usize], slot }))
     }
 
     /// The records of a source's epoch with these dots, in their order.
@@ -673,7 +673,7 @@ impl RecordTable {
     /// Adds a record to the indexes by dot, expiry and signer, and to the hashes.
     fn index(&mut self, number: u32) {
         let Some(held) = self.at_number(Some(number)) else { return };
-        let (entry, RecordHead { seq, fate, .. }) = (held.slot.entry as usize, held.slot.head);
+        let (entry, RecordHead { seq, fate, .. }) = (held.slot.entry() as usize, held.slot.head());
         let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
         self.deadlines(fate).map(|(deadlines, at)| deadlines.insert((at, number)));
         self.live += usize::from(!matches!(fate, Fate::Ended(_)));
@@ -688,7 +688,7 @@ impl RecordTable {
 
     fn unindex(&mut self, number: u32) {
         let Some(held) = self.at_number(Some(number)) else { return };
-        let (entry, RecordHead { seq, fate, .. }) = (held.slot.entry as usize, held.slot.head);
+        let (entry, RecordHead { seq, fate, .. }) = (held.slot.entry() as usize, held.slot.head());
         let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
         self.deadlines(fate).map(|(deadlines, at)| deadlines.remove(&(at, number)));
         self.live -= usize::from(!matches!(fate, Fate::Ended(_)));

@@ -11,7 +11,7 @@ impl RecordTable {
         let mut stays = vec![0_u64; self.entries.len()];
         for (number, held) in self.from(0) {
             self.check_places(number, held);
-            let (entry, (hash, sum)) = (held.slot.entry, Self::hashes(held));
+            let (entry, (hash, sum)) = (held.slot.entry(), Self::hashes(held));
             digest = digest.wrapping_add(hash);
             stays[entry as usize] = stays[entry as usize].wrapping_add(hash);
             match held.fate() {
