@@ -80,6 +80,9 @@ impl Protocol {
         if member.status == NodeStatus::Alive {
             let mut suspicion = Suspicion::new(accusation.accuser.clone(), &self.config, members, now.time);
             (suspicion.reported_dead, suspicion.by_neighbour) = (accusation.dead, by_neighbour);
+            if let Some(warned) = member.notes().warned.filter(|warned| member.heard < Some(*warned)) {
+                suspicion.note_forwarded(warned);
+            }
             self.timers.set(Timer::Suspicion(id.clone()), (suspicion.ends() - lead).max(now.time));
             self.members.update(id, now.time, |member| member.set_suspect(suspicion, cause));
             self.counters.suspicions += 1;

@@ -363,9 +363,7 @@ impl Protocol {
                 }
                 member.status = status;
                 member.suspicion = None;
-                if member.notes().suspected_since.is_some() {
-                    member.notes_mut().suspected_since = None;
-                }
+                member.forget_accusations();
                 member.body = body;
                 member.signed = signed;
                 if restarted || moved {

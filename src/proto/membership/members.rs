@@ -146,6 +146,13 @@ impl Member {
         self.notes.get_or_insert_with(|| Box::new(NO_NOTES.clone()))
     }
 
+    /// Drops the traces of accusations, which a new claim overrides.
+    pub(crate) fn forget_accusations(&mut self) {
+        if let Some(notes) = &mut self.notes {
+            (notes.suspected_since, notes.warned) = (None, None);
+        }
+    }
+
     /// Changes the status, which ends any suspicion.
     pub(crate) fn set_status(&mut self, status: NodeStatus, cause: &str, now: Time) {
         (self.status, self.since, self.cause, self.suspicion) = (status, now, cause.to_owned().into(), None);

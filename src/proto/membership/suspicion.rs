@@ -15,6 +15,8 @@ const ACCUSERS_MAX: usize = 8;
 #[derive(Clone, Debug)]
 pub(crate) struct Suspicion {
     pub(crate) since: Time,
+    /// The first accusation that the suspect has not answered, which may precede the suspicion.
+    accused: Time,
     accusers: BTreeMap<NodeId, Time>,
     min: Duration,
     max: Duration,
@@ -54,12 +56,20 @@ impl Suspicion {
     pub(crate) fn new(accuser: NodeId, config: &ProtocolConfig, members: usize, now: Time) -> Self {
         Self {
             since: now,
+            accused: now,
             accusers: BTreeMap::from([(accuser, now)]),
             min: shortest(config, members),
             max: longest(config, members),
             needed: confirmations_needed(config, members),
             reported_dead: false,
             by_neighbour: false,
+        }
+    }
+
+    /// Counts an earlier accusation that this node only forwarded, unless it is older than any suspicion gets.
+    pub(crate) fn note_forwarded(&mut self, at: Time) {
+        if self.since.since(at) < self.max {
+            self.accused = at;
         }
     }
 
@@ -79,7 +89,7 @@ impl Suspicion {
 
     /// Whether the minimum timeout is still running.
     pub(crate) fn is_early(&self, now: Time) -> bool {
-        now.since(self.since) < self.min
+        now.since(self.accused) < self.min
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {
