@@ -7,32 +7,46 @@ const SCORE_MAX: u32 = 8;
 #[derive(Clone, Debug)]
 pub(super) struct Awareness {
     score: u32,
+    /// The score without late wake-ups. Invariant: at most `score`.
+    missed: u32,
     most: u32,
 }
 
 impl Awareness {
     /// The score stays 0 unless `on`.
     pub(super) fn new(on: bool) -> Self {
-        Self { score: 0, most: if on { SCORE_MAX } else { 0 } }
+        Self { score: 0, missed: 0, most: if on { SCORE_MAX } else { 0 } }
     }
 
     pub(super) fn score(&self) -> u32 {
         self.score
     }
 
-    /// By how much to stretch intervals and time-outs.
+    /// By how much to stretch time-outs.
     pub(super) fn factor(&self) -> u32 {
         self.score + 1
+    }
+
+    /// By how much to stretch the period. Late wake-ups do not count: they cancel the probes that they spoil, and with
+    /// long periods a busy moment would slow detection for most of a minute.
+    pub(super) fn period_factor(&self) -> u32 {
+        self.missed + 1
     }
 
     /// A probe was answered.
     pub(super) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);
+        self.missed = self.missed.saturating_sub(1);
     }
 
-    /// Counts signs of a local fault: missed nacks, refutations, late wake-ups.
+    /// Counts signs of a local fault: missed nacks, void probes and checks, refutations.
     pub(super) fn degrade(&mut self, signs: u32) {
         self.score = self.score.saturating_add(signs).min(self.most);
+        self.missed = self.missed.saturating_add(signs).min(self.most);
+    }
+
+    pub(super) fn note_late_wakeup(&mut self) {
+        self.score = (self.score + 1).min(self.most);
     }
 }
 

@@ -236,7 +236,7 @@ impl Protocol {
         }
         self.counters.late_wakeups += 1;
         self.swim.overload.note_late_wakeup(late, now.time);
-        self.swim.awareness.degrade(1);
+        self.swim.awareness.note_late_wakeup();
         self.swim.isolation.note_heard(self.swim.isolation.heard().max(now.time));
         self.cancel_probes(|_| true);
         self.postpone_checks(now);

@@ -37,7 +37,7 @@ struct Turn {
 impl Protocol {
     /// Sets the timer of the next period, which local health may postpone by whole periods.
     pub(super) fn plan_next_period(&mut self, now: Now) {
-        let (interval, factor) = (self.config.ping_interval, self.swim.awareness.factor());
+        let (interval, factor) = (self.config.ping_interval, self.swim.awareness.period_factor());
         let turns = &mut self.swim.prober.turns;
         turns.is_in_step = turns.begun.replace(now).is_some_and(|before| {
             let by_wall_clock = Duration::from_millis(now.wall_ms.saturating_sub(before.wall_ms));
@@ -65,7 +65,7 @@ impl Protocol {
                 && member.body.zone == *self.my_zone() // another zone has its own schedule
                 && member.heard < Some(since)
         });
-        if is_missing && self.swim.health_score() == 0 {
+        if is_missing && self.swim.awareness.period_factor() == 1 {
             self.counters.pings_missed += 1;
             self.probe_now(&prober, now);
         }
