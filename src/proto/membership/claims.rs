@@ -371,15 +371,18 @@ impl Protocol {
                 }
             });
         });
+        if was == NodeStatus::Suspect && !restarted && !left {
+            self.swim.false_alarms.note(&id, now.time);
+        }
         self.clear_suspicion(&id);
         if restarted || moved {
             self.retest_port(&id, now);
         } else {
             self.end_port_check(&id);
         }
-        if restarted || left {
-            self.forget_probes_of(&id);
-        }
+        // A ping sent before a refutation must not accuse the new incarnation. Each such accusation would solicit
+        // further pings, and one slow member would set off an avalanche.
+        self.forget_probes_of(&id);
         if let Some(kind) = kind {
             self.event(kind, &id, cause, now);
         }

@@ -78,6 +78,7 @@ impl Protocol {
             self.forget_probes_of(id);
             self.swim.isolation.forget_death(id);
             self.swim.piggyback.forget(id);
+            self.swim.false_alarms.forget(id);
             self.swim.dials.forget(&member);
             self.end_dial(id, now);
             self.spreader.forget(id);

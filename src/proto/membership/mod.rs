@@ -3,12 +3,12 @@
 //! - The table: `members`, changed by signed `claims` and unsigned `accusations`, within a `rate_limit` per sender.
 //!   `forgetting` removes from it.
 //! - Detection, in order: `schedule`, `probe/turns`, `probe`, `probe/indirect_ping`, `suspicion`, `last_check`.
-//!   `round_trip` sets their timeouts and `awareness` stretches them; `zones` and `isolation` distinguish partitions
-//!   from deaths.
+//!   `round_trip` sets their timeouts and `awareness`, `overload` and `false_alarms` stretch them; `zones` and
+//!   `isolation` distinguish partitions from deaths.
 //! - The short cut for killed processes: `closed_port`, where `port_trust` allows it.
 //! - This node: `own_claim`, `refutation`, `epoch`, `leave`.
 //! - Passing updates on: `piggyback`, `announcements`, `mass_start`.
-//! - Reaching peers: `seeds`, `connections`, `overlay`, `overload`, `rejoin`, `peer_selection`.
+//! - Reaching peers: `seeds`, `connections`, `overlay`, `rejoin`, `peer_selection`.
 
 mod accusations;
 mod announcements;
@@ -17,6 +17,7 @@ pub(super) mod claims;
 pub(super) mod closed_port;
 pub(super) mod connections;
 mod epoch;
+mod false_alarms;
 mod forgetting;
 mod isolation;
 mod last_check;
@@ -46,6 +47,7 @@ use crate::proto::{Now, Protocol, ProtocolConfig, Rule, Time};
 pub(super) struct Swim {
     prober: probe::Prober,
     awareness: awareness::Awareness,
+    false_alarms: false_alarms::FalseAlarms,
     checks: last_check::LastChecks,
     ports: closed_port::PortChecks,
     port_tests: port_trust::PortTests,
@@ -72,6 +74,7 @@ impl Swim {
         Self {
             prober: probe::Prober::new(schedule_key),
             awareness: awareness::Awareness::new(config.has(Rule::LhaProbe)),
+            false_alarms: false_alarms::FalseAlarms::default(),
             checks: last_check::LastChecks::default(),
             ports: closed_port::PortChecks::new(),
             port_tests: port_trust::PortTests::default(),

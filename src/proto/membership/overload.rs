@@ -1,4 +1,4 @@
-//! Detects that this node or its surroundings are overloaded. Retries and dials in the overlay then wait, or they would
+//! Detects that this node or its surroundings are overloaded. Accusations, retries and dials then wait, or they would
 //! feed the overload until it sustains itself.
 
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Overload {
 }
 
 impl Protocol {
-    /// Takes the time that a hand-off's ack took.
+    /// Takes the time that the ack of a ping or a hand-off took.
     pub(in crate::proto) fn note_ack_time(&mut self, from: &NodeId, took: Duration) {
         if took >= QUEUED
             && let Some(path) = self.members.get(from).and_then(|member| member.rtt)
@@ -66,8 +66,13 @@ impl Protocol {
     }
 
     /// The extra time to allow for a round trip.
+    pub(super) fn queueing_delay(&self) -> Duration {
+        self.swim.overload.delay(self.entered)
+    }
+
+    /// The extra wait for retries and dials. The trees of a full mesh are too shallow for retries to multiply.
     pub(in crate::proto) fn overload_delay(&self) -> Duration {
-        if self.is_meshed() { Duration::ZERO } else { self.swim.overload.delay(self.entered) }
+        if self.is_meshed() { Duration::ZERO } else { self.queueing_delay() }
     }
 }
 

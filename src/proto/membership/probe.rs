@@ -43,8 +43,8 @@ struct Probe {
 struct Pinged {
     to: NodeId,
     sent: Time,
-    /// Sent without a connection, so the ack's delay includes a handshake.
-    cold: bool,
+    /// The ack's delay is a round trip: the ping needed no handshake, and was not repeated (Karn's rule).
+    is_timed: bool,
     why: PingPurpose,
 }
 
@@ -159,6 +159,9 @@ impl Protocol {
 
     /// Ends a probe that got no ack, directly or indirectly.
     pub(in crate::proto) fn end_probe(&mut self, seq: u64, now: Now) {
+        if self.extend_probe(seq, now) {
+            return;
+        }
         let Some(probe) = self.take_probe(seq) else { return };
         if self.swim.ports.awaits_pings(&probe.target, seq) {
             // All members run this probe at once, so an accusation from each would flood the cluster.
@@ -196,6 +199,26 @@ impl Protocol {
         self.accuse(&probe.target, &cause, now);
     }
 
+    /// Repeats the ping of a probe that is too young to accuse. Returns whether it did.
+    fn extend_probe(&mut self, seq: u64, now: Now) -> bool {
+        let Some(probe) = self.swim.prober.probes.get(&seq) else { return false };
+        // Nacks are the control group: the short timeouts hold only while paths are as quick as they were measured.
+        let nacks = probe.helpers.values().filter(|nacked| **nacked).count();
+        let is_late = 2 * nacks < probe.helpers.len() && self.config.has(Rule::VoidProbes);
+        let least = if is_late { self.config.ping_interval + self.queueing_delay() } else { Duration::ZERO };
+        let (target, until) = (probe.target.clone(), probe.since + least.max(self.patience()));
+        if until <= now.time || self.swim.ports.awaits_pings(&target, seq) {
+            return false;
+        }
+        if let Some(ping) = self.swim.prober.pings.get_mut(&seq) {
+            ping.is_timed = false;
+        }
+        let digests = self.digests(&target, now);
+        self.send_part(&target, kind::PING, &Ping { seq, digests });
+        self.timers.set(Timer::ProbeEnd(seq), until.min(now.time + self.config.ping_timeout));
+        true
+    }
+
     fn report_probe(&mut self, seq: u64, probe: &Probe, outcome: ProbeOutcome, now: Now) {
         self.members.note(&probe.target, |member| member.notes_mut().probed = Some((outcome, now.wall_ms)));
         let (peer, took) = (probe.target.clone(), now.time.since(probe.since));
@@ -213,7 +236,7 @@ impl Protocol {
         self.swim.prober.probes.remove(&seq)
     }
 
-    /// Cancels probes and solicited pings whose result would be stale, as after the target's restart or death.
+    /// Cancels probes and solicited pings whose result would be stale, as after the target's new claim or death.
     pub(super) fn forget_probes_of(&mut self, id: &NodeId) {
         self.cancel_probes(|target| target == id);
     }
@@ -268,7 +291,7 @@ impl Protocol {
         self.swim.prober.last_ping += 1;
         let seq = self.swim.prober.last_ping;
         let Some(member) = self.members.get(to) else { return seq };
-        let cold = !member.linked;
+        let linked = member.linked;
         // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
         let may_refute = !matches!(why, PingPurpose::Sign);
         let is_buddy = member.status == NodeStatus::Suspect && self.config.has(Rule::Buddy) && may_refute;
@@ -280,10 +303,10 @@ impl Protocol {
             packet.push(kind::ACCUSATION, accusation);
         }
         self.add_piggybacked(&mut packet, to);
-        if cold {
+        if !linked {
             self.dial(to);
         }
-        self.swim.prober.pings.insert(seq, Pinged { to: to.clone(), sent: now.time, cold, why });
+        self.swim.prober.pings.insert(seq, Pinged { to: to.clone(), sent: now.time, is_timed: linked, why });
         self.send(to, packet);
         seq
     }
@@ -308,8 +331,8 @@ impl Protocol {
             return;
         }
         let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else { return };
-        if !ping.cold {
-            self.members.note_rtt(from, now.time.since(ping.sent));
+        if ping.is_timed {
+            self.note_ack_time(from, now.time.since(ping.sent));
             #[cfg(feature = "metrics")]
             self.measured(crate::proto::Sample::RoundTrip(now.time.since(ping.sent)));
         }
@@ -366,6 +389,12 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn end_solicited(&mut self, seq: u64, now: Now) {
+        let Some(ping) = self.swim.prober.pings.get(&seq) else { return };
+        // The ping may need a handshake, and so several round trips.
+        let until = ping.sent + self.patience().max(self.config.ping_timeout + self.queueing_delay() * 2);
+        if now.time < until {
+            return self.timers.set(Timer::SolicitEnd(seq), until);
+        }
         let Some(ping) = self.swim.prober.pings.remove(&seq) else { return };
         if self.swim.isolation.heard() > ping.sent {
             self.accuse(&ping.to, "no answer to a ping that a peer asked for", now);

@@ -265,6 +265,7 @@ fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
     let took = |ms: u64| Duration::from_millis(ms);
     for (rtt_ms, shortest, longest) in [(1, 150, 150), (40, 240, 250), (400, 500, 500)] {
         let (mut a, helper, request, asked_ms) = asking_over(took(rtt_ms));
+        a.handle_message(&helper, &message(kind::NACK, &Nack { seq: request.seq }), at(asked_ms));
         // A period may begin in between, so that other probes end as well.
         let runs = |a: &Protocol| a.timers.at(&Timer::ProbeEnd(request.seq)).is_some();
         let mut later = asked_ms;

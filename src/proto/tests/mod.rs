@@ -8,6 +8,7 @@ mod distrust;
 mod membership;
 mod models;
 mod old_writes;
+mod overload;
 mod push_pull;
 mod reconfigure;
 mod relays;

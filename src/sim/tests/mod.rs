@@ -14,6 +14,7 @@ mod lists;
 mod mass_start;
 mod membership;
 mod overlay;
+mod overload;
 mod paths;
 mod restarts;
 mod signatures;

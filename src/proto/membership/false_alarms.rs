@@ -1,0 +1,51 @@
+//! Delays accusations while recent ones have proved false.
+//!
+//! Every member receives an accusation and verifies its refutation. On busy hosts that work delays further acks, and
+//! false alarms sustain themselves. All members see them, so all become more patient together.
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::suspicion;
+use crate::{
+    NodeId,
+    proto::{Protocol, Rule, Time},
+};
+
+/// How long a false alarm counts.
+const REMEMBERED: Duration = Duration::from_secs(30);
+/// The most that count; with default settings they reach the longest delay at any cluster size.
+const ALARMS_MAX: usize = 32;
+
+/// The members that were suspected although they ran, and when each was last cleared, oldest first.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FalseAlarms(VecDeque<(NodeId, Time)>);
+
+impl FalseAlarms {
+    pub(super) fn note(&mut self, id: &NodeId, now: Time) {
+        self.0.retain(|(other, _)| other != id);
+        if self.0.len() == ALARMS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((id.clone(), now));
+    }
+
+    pub(super) fn forget(&mut self, member: &NodeId) {
+        self.0.retain(|(other, _)| other != member);
+    }
+
+    fn recent(&self, now: Time) -> u32 {
+        self.0.iter().map(|(_, at)| u32::from(now.since(*at) < REMEMBERED)).sum()
+    }
+}
+
+impl Protocol {
+    /// The least time for which a member must be silent before this node accuses it: a ping timeout for each false
+    /// alarm but the first, which may be one member's fault. The cap bounds what a liar gains by causing them.
+    pub(super) fn patience(&self) -> Duration {
+        if !self.config.has(Rule::VoidProbes) {
+            return Duration::ZERO;
+        }
+        let alarms = self.swim.false_alarms.recent(self.entered).saturating_sub(1);
+        (self.config.ping_timeout * alarms).min(suspicion::shortest(&self.config, self.members.live()))
+    }
+}

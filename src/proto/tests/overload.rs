@@ -1,0 +1,46 @@
+//! Tests that a solicited ping, whose failure solicits further ones, cannot start an avalanche of accusations.
+
+use std::time::Duration;
+
+use super::membership::{a_knowing_b, claim, run, status, tell};
+use crate::{
+    NodeStatus,
+    proto::{Protocol, testing::support::*, timers::Timer},
+    wire::{
+        codec,
+        message::{Solicit, kind},
+    },
+};
+
+/// A node without probes of its own, which `c` has asked to ping the silent `b`.
+fn solicited() -> Protocol {
+    let mut a = a_knowing_b(0);
+    a.timers.clear(&Timer::Period);
+    let solicit = Solicit { node_id: id("b"), epoch: config("b").epoch, incarnation: 0 };
+    a.handle_message(&id("c"), &message(kind::SOLICIT, &solicit), at(1));
+    a.handle_message(&id("c"), &message(codec::OPTIONAL_FROM, &()), at(2));
+    a
+}
+
+#[test]
+fn a_ping_sent_before_a_refutation_does_not_accuse_the_new_incarnation() {
+    for (incarnation, expected) in [(0, NodeStatus::Suspect), (1, NodeStatus::Alive)] {
+        let mut a = solicited();
+        tell(&mut a, &claim(|body| body.incarnation = incarnation, "b"), 3);
+        run(&mut a, 600);
+        assert_eq!(status(&a), Some(expected));
+    }
+}
+
+#[test]
+fn a_solicited_ping_waits_longer_while_acks_are_slow() {
+    let mut a = solicited();
+    connect(&mut a, &mut core("d"), at(3));
+    for peer in ["c", "d"] {
+        a.note_ack_time(&id(peer), Duration::from_millis(200));
+    }
+    run(&mut a, 700);
+    assert_eq!(status(&a), Some(NodeStatus::Alive));
+    run(&mut a, 2_200);
+    assert_eq!(status(&a), Some(NodeStatus::Suspect));
+}
