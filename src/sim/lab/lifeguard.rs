@@ -213,7 +213,7 @@ fn block_some(nodes: usize, case: Case, mult: u32, span: Duration) -> Deaths {
 const AFTER: &str = "\
 The paper's and the model's counts come from different, mostly milder runs (theirs last 120 s, with as little as one \
 blocked member for 128 ms), so only shares compare. Here, too, LHA-Suspicion helps most and the buddy system alone \
-not at all; Lifeguard leaves 7 % of SWIM's false deaths where the paper leaves 1.5 %, and fewer at healthy members. \
+not at all; Lifeguard leaves 3.5 % of SWIM's false deaths where the paper leaves 1.5 %, and fewer at healthy members. \
 LHA-Probe alone saves messages but prevents few false deaths: the paper leaves 16 % with it.
 
 Unlike in the paper, accusations spread by delegation in every row, so those of a blocked member reach all nodes \
@@ -223,5 +223,4 @@ healthy members.
 Void probes and the final check (*verify first*) without Lifeguard leave false deaths at blocked members, where the \
 model has none. Healthy members report none, and with all rules no member does.
 
-Limits: each row has few runs, of one sim seed each. The cause of the high message rates in the last two rows is \
-unknown; with short indirect-ping time-outs, blocked members may be probed more often.";
+Limits: each row has few runs, of one sim seed each.";

@@ -35,18 +35,16 @@ here; real ones add some 450 B wherever a claim carries them. Links: 0.25 ms, no
 silence. Thirty seconds later the simulator compares every table and every record (last column).";
 const AFTER: &str = "\
 The design requires that halves merge without an operator after a partition of any length, and converge within 2 \
-push-pull intervals (20 s) times ⌈log2 n⌉. Membership converges within about a second and the stores within about \
-three, however long the halves were apart. memberlist forgets the dead after 30 s (`GossipToTheDeadTime`), and \
-halves that were apart longer do not find one another by themselves; that was not measured here.
+push-pull intervals (20 s) times ⌈log2 n⌉. Membership converges within a second and a half and the stores within \
+three, however long the halves were apart. memberlist forgets the dead after 30 s (`GossipToTheDeadTime`), and halves \
+that were apart longer do not find one another by themselves; that was not measured here.
 
 Each node dials a random dead member every 2.5 s, so among n nodes the first contact comes after 2.5 s / n on \
-average. The resulting claims spread by delegation. Stores take seconds, because they converge by the push-pull on a \
-new connection and by the digests on pings, which are sent once a second.
+average. The resulting claims spread by delegation. After a long cut stores take seconds, because they converge by \
+the push-pull on a new connection and by the digests on pings, which are sent once a second.
 
 Cost: bytes grow with n for each node, since each of n members must refute its death once, and all must receive that \
-claim. The cuts of 10 s, whose connections have survived, cost several times that: 1.5 kB for each member, against \
-0.7 kB after 60 s. There, every node that hears from a member it considers dead sends its own accusation, and each \
-is answered with a claim. A batch of claims for one batch of refutations would be cheaper.";
+claim: about 0.5 kB for each member.";
 
 /// Keys that each side changes in turn; half of them are the same on both.
 const KEYS: u64 = 1_000;
