@@ -208,17 +208,19 @@ impl World {
         let Some((at, step)) = self.queue.pop_by(end) else { return false };
         self.now = at;
         self.steps += 1;
+        // A wake-up that has been moved does nothing. Thousands of nodes that start together leave many at one instant.
+        if matches!(step, Step::Wake(pid) if self.procs[pid].wake_at != Some(at)) {
+            return true;
+        }
         let checked = self.checks.step(at);
         self.require("world", checked);
         match step {
             Step::Wake(pid) => {
                 let process = &mut self.procs[pid];
-                if process.wake_at == Some(at) {
-                    process.wake_at = None;
-                    // A slow process handles its timers with its next input.
-                    if process.inbox.is_empty() || process.held.is_some() {
-                        self.wake(pid);
-                    }
+                process.wake_at = None;
+                // A slow process handles its timers with its next input.
+                if process.inbox.is_empty() || process.held.is_some() {
+                    self.wake(pid);
                 }
             }
             Step::Resume(pid) => self.resume(pid),
