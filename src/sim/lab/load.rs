@@ -44,7 +44,7 @@ digests: bytes do not depend on n, but on the rate of the whole cluster. memberl
 Its idle cost is about 270 B/s on plain UDP with headers.
 
 Cost: at 100 updates a second, one by one, each update travels in a datagram of its own and is acknowledged alone, \
-180 B in all for a key and value of some 30 B.";
+190 B in all for a key and value of some 30 B.";
 
 /// Keys that the writers change in turn.
 const KEYS: u64 = 1_000;

@@ -38,15 +38,15 @@ suspicions and deaths are events about a process that was running, summed over o
 that a node's two processes passed to the transport from the first crash until convergence. Certificates are a name \
 of six bytes here; real ones add some 450 B to each newcomer's claim.";
 const AFTER: &str = "\
-All members are alive everywhere at the first check, 20 ms after the last restart, because each new claim spreads \
-before the next node returns. There are no ghosts and no false deaths. Compare memberlist#311, where accusations \
-never reach the restarted node.
+All members are alive everywhere within 60 ms of the last restart, because each new claim spreads before the next \
+node returns. There are no ghosts and no false deaths. Compare memberlist#311, where accusations never reach the \
+restarted node.
 
 Two rules keep false suspicions rare: a ping is sent again if its connection turns out to belong to an earlier \
 epoch, and a solicited probe ends with the epoch it was for.
 
-Cost: bytes and connections of each node grow with n. Each of n new claims goes to all, each newcomer gets the table \
-and the store from two peers, and every pair reconnects, which costs real handshakes (about 0.8 ms of work and 7 kB \
+Cost: the bytes of each node grow with n. Each of n new claims goes to all, each newcomer gets the table and the \
+store from two peers, and the overlay is dialled again, which costs real handshakes (about 0.8 ms of work and 7 kB \
 each) that are not in the bytes.";
 
 /// Larger clusters get a single run.
