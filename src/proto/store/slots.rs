@@ -92,15 +92,30 @@ impl<'a> Stored<'a> {
         self.slot.entry
     }
 
-    pub(super) fn head(self) -> RecordHead {
-        let RecordSlot { seq, version, timestamp_ms, deadline, .. } = *self.slot;
+    pub(super) fn seq(self) -> u64 {
+        self.slot.seq
+    }
+
+    pub(super) fn version(self) -> u64 {
+        self.slot.version
+    }
+
+    pub(super) fn timestamp_ms(self) -> u64 {
+        self.slot.timestamp_ms
+    }
+
+    pub(super) fn fate(self) -> Fate {
         let time = || Time::from_bytes(self.chunk_at(self.slot.key_len.into()));
-        let fate = match deadline {
+        match self.slot.deadline {
             Deadline::None => Fate::Stays,
             Deadline::Expiry => Fate::Ends(time()),
             Deadline::Collection => Fate::Ended(time()),
-        };
-        RecordHead { seq, version, timestamp_ms, fate }
+        }
+    }
+
+    pub(super) fn head(self) -> RecordHead {
+        let RecordSlot { seq, version, timestamp_ms, .. } = *self.slot;
+        RecordHead { seq, version, timestamp_ms, fate: self.fate() }
     }
 
     pub(super) fn key(self) -> &'a str {
@@ -417,7 +432,7 @@ mod tests {
             slots.end(number, kept);
             let held = slots.get(number).unwrap();
             assert_eq!((held.key(), held.proof(), held.value().len()), (key, &b"proof"[..], 0));
-            assert_eq!((held.head().fate, held.len()), (Fate::Ended(kept), key.len() + 5));
+            assert_eq!((held.fate(), held.len()), (Fate::Ended(kept), key.len() + 5));
             assert!(slots.large.is_empty());
             slots.set_proof(number, b"");
             let held = slots.get(number).unwrap();

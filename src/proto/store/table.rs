@@ -161,19 +161,19 @@ impl<'a> RecordRef<'a> {
     }
 
     pub(super) fn seq(self) -> u64 {
-        self.slot.head().seq
+        self.slot.seq()
     }
 
     pub(super) fn version(self) -> u64 {
-        self.slot.head().version
+        self.slot.version()
     }
 
     pub(super) fn timestamp_ms(self) -> u64 {
-        self.slot.head().timestamp_ms
+        self.slot.timestamp_ms()
     }
 
     pub(super) fn fate(self) -> Fate {
-        self.slot.head().fate
+        self.slot.fate()
     }
 
     pub(super) fn is_deleted(self) -> bool {
