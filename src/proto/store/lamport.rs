@@ -14,15 +14,17 @@ pub(super) const AHEAD_MS: u64 = 24 * 3_600 * 1_000;
 const PER_MS: u64 = 1 << 20;
 /// Versions per wall-clock millisecond. Stays below 2^53 until 2089, so JSON readers with doubles are exact.
 const COUNTED_PER_MS: u64 = 1 << 12;
+/// The limit of the bound. It leaves room above all accepted versions, however wrong the wall clock is.
+const BOUND_MAX: u64 = u64::MAX - (1 << 48);
 
 /// The greatest version accepted now. The bound only grows, so a refused version may be accepted later.
-pub(crate) const fn bound(wall_ms: u64) -> u64 {
-    wall_ms.saturating_sub(BEGIN_MS).saturating_add(AHEAD_MS).saturating_mul(PER_MS)
+pub(crate) fn bound(wall_ms: u64) -> u64 {
+    wall_ms.saturating_sub(BEGIN_MS).saturating_add(AHEAD_MS).saturating_mul(PER_MS).min(BOUND_MAX)
 }
 
 /// The least version that is given to a write at that time.
-pub(crate) const fn least(wall_ms: u64) -> u64 {
-    wall_ms.saturating_sub(BEGIN_MS).saturating_mul(COUNTED_PER_MS)
+pub(crate) fn least(wall_ms: u64) -> u64 {
+    wall_ms.saturating_sub(BEGIN_MS).saturating_mul(COUNTED_PER_MS).min(BOUND_MAX)
 }
 
 /// Issues versions above all that this node has written or accepted. Shared by a handle and its successive cores.
@@ -68,7 +70,17 @@ mod tests {
         assert_eq!(bound(0), AHEAD_MS * PER_MS);
         assert_eq!(bound(BEGIN_MS), AHEAD_MS * PER_MS);
         assert!(bound(BEGIN_MS + 1) > bound(BEGIN_MS));
-        assert_eq!(bound(u64::MAX), u64::MAX);
+        assert_eq!(bound(u64::MAX), BOUND_MAX);
+    }
+
+    #[test]
+    fn a_write_supersedes_every_accepted_version_under_any_wall_clock() {
+        for wall_ms in [1 << 45, 1 << 62, u64::MAX] {
+            let clock = Lamport::default();
+            clock.witness(bound(wall_ms));
+            let (first, second) = (clock.tick(wall_ms), clock.tick(wall_ms));
+            assert!(bound(wall_ms) < first && first < second);
+        }
     }
 
     #[test]
