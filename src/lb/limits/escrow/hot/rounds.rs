@@ -47,7 +47,8 @@ impl HotKey {
         for borrower in self.account.overdue().filter(is_gone).collect::<Vec<_>>() {
             self.account.take_back(borrower, Portion::NONE, 0.0, 0.0);
         }
-        let loans: Vec<_> = self.plan(division.me).loans_to(division.me).collect();
+        let plan = self.plan(division.me);
+        let loans: Vec<_> = plan.loans_to(division.me).collect();
         let is_off_plan =
             loans.iter().any(|(from, loan)| !(*loan - self.account.borrowed_from(*from)).is_none());
         let must_renew = self.account.is_borrowing()
@@ -56,7 +57,9 @@ impl HotKey {
         let replan = is_off_plan.then(|| self.peers.next_round(self.pause));
         let renewal = must_renew.then(|| self.peers.next_round(self.pause_max()));
         match [self.round_due(), replan, renewal].into_iter().flatten().min() {
-            Some(due) if due <= now => (self.begin_round(&loans), Some(self.peers.next_round(self.pause))),
+            Some(due) if due <= now => {
+                (self.begin_round(plan.need_of(division.me), &loans), Some(self.peers.next_round(self.pause)))
+            }
             Some(due) => (Vec::new(), Some(due)),
             None => (Vec::new(), self.is_in_use().then(|| now + TERM_MIN / 2)),
         }
@@ -103,11 +106,14 @@ impl HotKey {
         !self.peers.is_in_round(self.account.now())
     }
 
-    fn begin_round(&mut self, loans: &[(PartyId, Portion)]) -> Vec<PartyId> {
+    fn begin_round(&mut self, need: Portion, loans: &[(PartyId, Portion)]) -> Vec<PartyId> {
         let (terms, missing) = (self.account.terms(), self.waiting as f64 - self.account.level());
         let going: f64 =
             loans.iter().map(|(from, loan)| self.account.borrowed_from(*from).above(*loan).size).sum();
-        let room = if terms.is_rate() { (self.account.used() - going * terms.size).max(0.0) } else { 0.0 };
+        // A node that asks for tokens keeps its room, so one that the plan leaves out would block the nodes before it.
+        let is_left_out = self.waiting > 0 && !self.is_pooled() && need.size <= 0.0;
+        let takes_tokens = terms.is_rate() && !is_left_out;
+        let room = if takes_tokens { (self.account.used() - going * terms.size).max(0.0) } else { 0.0 };
         let spare = |of: &Position| (of.level - of.floor).max(0.0) + SLACK;
         let all_spare: f64 = self.peers.positions().map(|(_, position)| spare(&position)).sum();
         let all_free = self.peers.sums().free.max(SLACK);

@@ -76,6 +76,16 @@ fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
 }
 
 #[test]
+fn nodes_that_compete_for_a_small_burst_leave_one_token_at_most_and_lose_none() {
+    for (seed, (count, nodes)) in (0..30).zip([(3, 4), (2, 7), (9, 7)].into_iter().cycle()) {
+        let (mut world, limit) = (EscrowWorld::new(nodes, seed), Rate::per_hour(count).strict().0);
+        let allowed = world.compete((0..nodes).cycle().take(60), limit);
+        world.idle(5_000);
+        assert_eq!(allowed + world.compete(0..1, limit), count, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_request_passes_after_the_wait_that_its_denial_names() {
     for mode in MODES {
         let (mut world, limit) = (EscrowWorld::new(8, 1), Rate::per_minute(5).with_mode(mode).0);

@@ -119,6 +119,27 @@ impl EscrowWorld {
         decision.unwrap()
     }
 
+    /// Makes a request at each of `nodes` at once, each of which may wait for 200 ms. Returns how many are allowed.
+    pub(super) fn compete(&mut self, nodes: impl Iterator<Item = usize>, limit: Allowance) -> u64 {
+        let (mut waiting, mut allowed, end) = (Vec::new(), 0, self.now + 200);
+        let mut is_open = |decision: Option<Decision>| {
+            allowed += u64::from(decision.as_ref().is_some_and(Decision::is_allowed));
+            decision.is_none()
+        };
+        for node in nodes {
+            let buckets = &self.nodes[&node].buckets;
+            if is_open(buckets.request(KEY, limit, 1, true, self.time())) {
+                waiting.push(Arc::clone(buckets));
+            }
+        }
+        while !waiting.is_empty() {
+            self.step();
+            waiting
+                .retain(|at| is_open(at.resume(at.fingerprint(KEY, limit), 1, self.now < end, self.time())));
+        }
+        allowed
+    }
+
     pub(super) fn release(&self, node: usize, limit: Allowance) {
         let buckets = &self.nodes[&node].buckets;
         buckets.refund(buckets.fingerprint(KEY, limit), limit, 1, self.time());
