@@ -198,6 +198,9 @@ async fn play() -> Outcome {
     let took = begun.elapsed().as_millis();
     show(&format!("web-1 is killed: {took} ms later no balancer sends it anything."), "web-1").await?;
 
+    hang_up((0..8).map(|_| visitor("backend=web-3")), &balancers[0]).await?;
+    show("8 clients hang up on a download: that does not count against the backend.", "").await?;
+
     let (mut download, balancer) = (visitor("backend=web-2"), balancers[1].clone());
     let download = tokio::spawn(async move { download.ask(&balancer, "/download").await });
     while !fs::exists("web-2/downloading")? && !download.is_finished() {
@@ -218,6 +221,20 @@ async fn play() -> Outcome {
 
     visitors.shutdown().await;
     show_limit(&cluster, visitor(""), &balancers).await
+}
+
+/// Begins downloads, and closes their connections once web-3 works on one.
+async fn hang_up(visitors: impl Iterator<Item = Visitor>, balancer: &str) -> Outcome {
+    let mut downloads = JoinSet::new();
+    for mut visitor in visitors {
+        let balancer = balancer.to_owned();
+        downloads.spawn(async move { visitor.ask(&balancer, "/download").await });
+    }
+    while !fs::exists("web-3/downloading")? && downloads.try_join_next().is_none() {
+        sleep(SECOND / 100).await;
+    }
+    downloads.shutdown().await;
+    Ok(())
 }
 
 /// Sets a limit for each client, and has one visitor exceed it over both balancers.

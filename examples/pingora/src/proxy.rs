@@ -110,7 +110,9 @@ impl ProxyHttp for Proxy {
 
     fn error_while_proxy(&self, _: &HttpPeer, s: &mut Session, e: BError, _: &mut Ctx, _: bool) -> BError {
         let has_begun = s.response_written().is_some() || s.retry_buffer_truncated();
-        Box::new(Error { retry: (!has_begun && s.req_header().method.is_idempotent()).into(), ..*e })
+        // A retry counts against the backend, so clients that hang up could open its circuit.
+        let may_retry = !has_begun && e.esource == ErrorSource::Upstream;
+        Box::new(Error { retry: (may_retry && s.req_header().method.is_idempotent()).into(), ..*e })
     }
 
     async fn response_filter(&self, s: &mut Session, head: &mut ResponseHeader, ctx: &mut Ctx) -> Result<()> {
