@@ -33,6 +33,10 @@ impl Awareness {
         self.missed + 1
     }
 
+    pub(super) fn misses_messages(&self) -> bool {
+        self.missed > 0
+    }
+
     /// A probe was answered.
     pub(super) fn improve(&mut self) {
         self.score = self.score.saturating_sub(1);

@@ -20,6 +20,9 @@ const EARLY_PINGS: usize = 3;
 const DIAL_PATIENCE: Duration = Duration::from_millis(2_500);
 /// The size of the control group.
 const CHECK_OTHERS: usize = 3;
+/// Pings to each member from a node that has been missing messages. Its checks are void again and again, and with
+/// single pings one in 200 would pass by chance if it lost 80 % in each direction.
+const LOSSY_PINGS: usize = 3;
 
 /// The running checks, by suspect. Invariant: each has a `Timer::CheckEnd`.
 #[derive(Clone, Debug, Default)]
@@ -28,7 +31,9 @@ pub(super) struct LastChecks(BTreeMap<NodeId, Check>);
 #[derive(Clone, Debug)]
 struct Check {
     begun: Time,
+    /// The size of the control group, the pings to each of its members, and their acks.
     asked: usize,
+    pings: usize,
     answered: usize,
     /// The number of members pinged in the suspect's zone, if that is remote.
     neighbours: usize,
@@ -81,12 +86,13 @@ impl Protocol {
             left.map_or(Duration::ZERO, |suspicion| suspicion.ends().since(now.time).min(DIAL_PATIENCE));
         let mut wait =
             if member.linked && !is_early { self.direct_timeout(suspect) } else { self.config.ping_timeout };
-        for _ in 0..if is_early { EARLY_PINGS } else { 1 } {
+        let pings = if self.swim.awareness.misses_messages() { LOSSY_PINGS } else { 1 };
+        for _ in 0..if is_early { EARLY_PINGS } else { pings } {
             self.ping(suspect, PingPurpose::Check, None, now);
         }
         let others = self.some_to_check_with(suspect);
         let neighbours = self.neighbours_of(suspect, CHECK_OTHERS);
-        for other in &others {
+        for other in others.iter().cycle().take(others.len() * pings) {
             wait = wait.max(self.direct_timeout(other));
             self.ping(other, PingPurpose::CheckOther(suspect.clone()), None, now);
         }
@@ -96,7 +102,8 @@ impl Protocol {
             self.ping(neighbour, PingPurpose::CheckNeighbour(suspect.clone()), None, now);
         }
         let (asked, neighbours) = (others.len(), neighbours.len());
-        self.swim.checks.0.insert(suspect.clone(), Check { begun: now.time, asked, answered: 0, neighbours });
+        let check = Check { begun: now.time, asked, pings, answered: 0, neighbours };
+        self.swim.checks.0.insert(suspect.clone(), check);
         let wait = wait.max(CHECK_MIN).min(self.config.ping_timeout.max(CHECK_MIN)).max(to_dial);
         self.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait);
     }
@@ -119,7 +126,8 @@ impl Protocol {
             // No control group: blame the suspect among two or three nodes, else wait for the maximum timeout.
             self.members.live() <= 3 || suspicion.ends_at_most() <= now.time
         } else {
-            check.answered >= check.asked.min(2)
+            // Two members must answer, and may miss one of their repeated pings.
+            check.answered + usize::from(check.pings > 1) >= check.asked.min(2) * check.pings
         };
         let silence = self.silence_of(suspect, &check);
         if silence == Silence::OfZone && (check.asked == 0 || check.answered > 0) {

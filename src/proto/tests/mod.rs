@@ -5,6 +5,7 @@ mod ages;
 mod backlog;
 mod bad_input;
 mod distrust;
+mod last_check;
 mod membership;
 mod models;
 mod old_writes;

@@ -165,6 +165,20 @@ fn a_half_connected_member_causes_no_false_deaths_among_the_others() {
 
 #[test]
 #[ignore = "takes several seconds"]
+fn the_last_checks_of_a_half_connected_member_do_not_pass_by_chance() {
+    seeds(0..16, |world| {
+        (world.settings.confirmations, world.settings.suspicion) = (0, Some(ms(500)));
+        let nodes = settled(world, 8);
+        world.half_connect(&nodes[5], 0.8);
+        world.run(secs(600));
+        assert!(
+            nodes.iter().all(|member| world.event_times(&nodes[5], EventKind::NodeDead, member).is_empty())
+        );
+    });
+}
+
+#[test]
+#[ignore = "takes several seconds"]
 fn a_paused_process_catches_up_after_its_inbox_overflows() {
     let mut world = World::new(1);
     let nodes = settled(&mut world, 3);

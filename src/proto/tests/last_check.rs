@@ -1,0 +1,36 @@
+//! Tests the control group of the last check.
+
+use std::collections::BTreeMap;
+
+use super::membership::{a_knowing_b, accuse, run, status};
+use crate::{
+    NodeStatus,
+    proto::{testing::support::*, timers::Timer},
+};
+
+#[test]
+fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
+    for (delivered, expected) in [(1, NodeStatus::Suspect), (3, NodeStatus::Dead)] {
+        let mut a = a_knowing_b(0);
+        let mut others = BTreeMap::from(["c", "d"].map(|name| (id(name), (core(name), delivered))));
+        for (other, _) in others.values_mut() {
+            connect(&mut a, other, at(0));
+        }
+        a.timers.clear(&Timer::Period);
+        accuse(&mut a, 0, true, "c", 1);
+        run(&mut a, 700);
+        assert_eq!(a.counters().self_checks_void, 1);
+        a.begin_check(&id("b"), at(700));
+        for (to, ping) in sent(&drain(&mut a)) {
+            let Some((other, left @ 1..)) = others.get_mut(&to) else { continue };
+            *left -= 1;
+            drain(other);
+            other.handle_message(&id("a"), &ping, at(700));
+            for (_, ack) in sent(&drain(other)) {
+                a.handle_message(&to, &ack, at(701));
+            }
+        }
+        run(&mut a, 1_300);
+        assert_eq!(status(&a), Some(expected));
+    }
+}
