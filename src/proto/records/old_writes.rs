@@ -55,7 +55,8 @@ impl OldWrites {
 /// Whether a record was written before `limit_ms`. The version decides if it tells a time, because programs often store
 /// only that, and stamp the record again when they load it.
 fn is_before(record: &SyncableState, limit_ms: u64, now: Now) -> bool {
-    if (lamport::least(CLOCK_VERSIONS_FROM_MS)..lamport::least(now.wall_ms + 1)).contains(&record.version) {
+    let timed = lamport::least(CLOCK_VERSIONS_FROM_MS)..lamport::least(now.wall_ms.saturating_add(1));
+    if timed.contains(&record.version) {
         record.version < lamport::least(limit_ms)
     } else {
         (1..limit_ms).contains(&wall_ms(record.timestamp)) // 0 is a placeholder
