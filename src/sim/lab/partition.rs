@@ -35,9 +35,9 @@ here; real ones add some 450 B wherever a claim carries them. Links: 0.25 ms, no
 silence. Thirty seconds later the simulator compares every table and every record (last column).";
 const AFTER: &str = "\
 The design requires that halves merge without an operator after a partition of any length, and converge within 2 \
-push-pull intervals (20 s) times ⌈log2 n⌉. Membership converges within a second and a half and the stores within \
-three, however long the halves were apart. memberlist forgets the dead after 30 s (`GossipToTheDeadTime`), and halves \
-that were apart longer do not find one another by themselves; that was not measured here.
+push-pull intervals (20 s) times ⌈log2 n⌉. Membership converges within three seconds and the stores within four, \
+however long the halves were apart. memberlist forgets the dead after 30 s (`GossipToTheDeadTime`), and halves that \
+were apart longer do not find one another by themselves; that was not measured here.
 
 Each node dials a random dead member every 2.5 s, so among n nodes the first contact comes after 2.5 s / n on \
 average. The resulting claims spread by delegation. After a long cut stores take seconds, because they converge by \
