@@ -51,6 +51,9 @@ static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
 const PORTS: u16 = 1_100;
 /// How long nodes may take to find one another, and to come to rest.
 const LIMIT: Duration = Duration::from_secs(60);
+/// In clusters beyond this size, each join is followed by this pause for each member. Every member verifies a joiner,
+/// and two cores never catch up if 1,000 nodes join back to back.
+const PACED: (usize, Duration) = (256, Duration::from_micros(600));
 
 /// The factor for time limits. Every node checks every other, so the work of forming grows with the square.
 pub fn patience(nodes: usize) -> u32 {
@@ -97,6 +100,7 @@ impl Fleet {
         let here = self.shape.nodes - self.shape.apart;
         self.begun = Instant::now();
         let pause = self.system.gossip_interval() / u32::try_from(here)?;
+        let pace = if here > PACED.0 { PACED.1 } else { Duration::ZERO };
         let mut starting = Vec::new();
         for number in 0..here {
             let setup = self.setup(number);
@@ -109,6 +113,7 @@ impl Fleet {
             }
             self.nodes.push(runtime.block_on(node)?);
             if !self.shape.at_once {
+                let pause = pause + pace * u32::try_from(number)?;
                 runtime.block_on(async { tokio::time::sleep(pause).await });
             }
         }
