@@ -11,7 +11,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol,
-        membership::members::chain_hash,
+        membership::chains::chain_hash,
         store::{Vector, ranges::Ranges},
     },
     wire::{

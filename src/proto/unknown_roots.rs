@@ -9,7 +9,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol, Time,
-        membership::members::chain_hash,
+        membership::chains::chain_hash,
         store::{EntryKey, ranges::Ranges},
     },
     wire::message::{ClaimBody, RecordBatch, SignedClaim, Wants},
@@ -139,7 +139,7 @@ impl Protocol {
     pub(super) fn on_roots_changed(&mut self, now: Now) {
         self.unknown = UnknownRoots::default();
         let is_lost = |id: &NodeId, hash: u64| {
-            self.members.chain(hash).is_some_and(|chain| self.vouch.is_of_unknown_root(id, chain))
+            self.members.chain(hash).is_some_and(|chain| self.vouch.is_of_unknown_root(id, &chain))
         };
         for id in self
             .members

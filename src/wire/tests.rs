@@ -12,6 +12,7 @@ use super::{
     hello::Introduction,
     later_version::with_more_fields,
     message::*,
+    version_1,
 };
 use crate::NodeId;
 
@@ -358,7 +359,7 @@ fn a_missing_field_and_a_longer_tuple_are_refused() {
 fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
     proptest!(|(body in claim_body(), signed in signed(), version in 1..4_u16)| {
         let signed = SignedClaim { body: body.encode(version), ..signed };
-        prop_assert_eq!(signed.speaks_v2(), version >= 2);
+        prop_assert_eq!(version_1::is_later_claim(&signed.body), version >= 2);
         prop_assert_eq!(rmp_serde::from_slice::<ClaimBody>(&signed.body).unwrap(), body);
     });
 }

@@ -29,11 +29,9 @@ impl ClaimBody {
     }
 }
 
-impl SignedClaim {
-    /// Whether the signer speaks wire version 2 or later.
-    pub(crate) fn speaks_v2(&self) -> bool {
-        self.body.first().is_some_and(|marker| *marker != SEVEN_FIELDS)
-    }
+/// Whether the signer of an encoded claim body speaks wire version 2 or later.
+pub(crate) fn is_later_claim(body: &[u8]) -> bool {
+    body.first().is_some_and(|marker| *marker != SEVEN_FIELDS)
 }
 
 /// Unpacks a relayed batch and removes its unknown fields. A node of version 1 would close the relay's connection.

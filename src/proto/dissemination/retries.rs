@@ -8,7 +8,10 @@ use crate::{
     proto::{
         Now, Protocol,
         inbox::Part,
-        membership::{closed_port::PortCue, members},
+        membership::{
+            closed_port::PortCue,
+            members::{self, Member},
+        },
         timers::Timer,
     },
     wire::{codec::Packet, message::Took},
@@ -32,7 +35,7 @@ const TOOK_MAX: usize = 1_024;
 impl Protocol {
     /// `2·srtt + 4·rttvar` of the path, at least 2 ms, at most half a gossip tick; more for bulk and under overload.
     pub(super) fn ack_wait(&self, to: &NodeId, len: usize) -> Duration {
-        let path = self.members.get(to).filter(|member| member.linked).and_then(|member| member.rtt);
+        let path = self.members.get(to).filter(|member| member.linked).and_then(Member::rtt);
         let wait = path.map_or(WAIT_UNKNOWN, |rtt| rtt.smooth * 2 + rtt.var * 4).max(WAIT_MIN);
         let bulk = WAIT_PER.1 * u32::try_from(len / WAIT_PER.0).unwrap_or(u32::MAX);
         let busy = self.overload_delay().max(self.weaving_spread() / WEAVING_PART);
@@ -54,8 +57,7 @@ impl Protocol {
                 let mut sample = now.time.since(handoff.sent);
                 if handoff.acks_late {
                     // The actual delay is unknown, so only the time beyond the longest one counts as queueing.
-                    let least =
-                        self.members.get(from).and_then(|member| member.rtt).map_or(sample, |rtt| rtt.least);
+                    let least = self.members.get(from).and_then(Member::rtt).map_or(sample, |rtt| rtt.least);
                     sample = sample.saturating_sub(ACK_DELAY_MAX).max(least.min(sample));
                 }
                 self.note_ack_time(from, sample);

@@ -9,7 +9,10 @@ use crate::{
     EventData, EventKind, NodeId, NodeStatus,
     proto::{
         Now, Protocol, Time,
-        membership::members::{MEMBERS_MAX, Member, chain_hash, rank},
+        membership::{
+            chains::chain_hash,
+            members::{MEMBERS_MAX, Member, rank},
+        },
     },
     wire::{
         codec, limits,
@@ -130,8 +133,7 @@ impl Protocol {
         if !news && !doubled {
             return ClaimOutcome::Nothing;
         }
-        let Some(chain) = signed.chain.as_ref().or_else(|| self.members.chain(signed.chain_hash)).cloned()
-        else {
+        let Some(chain) = self.members.chain_for(signed) else {
             if !self.unknown.has_met(&body.node_id, signed.chain_hash, now.time) {
                 self.need_claim(sender, &body.node_id, now);
             }
@@ -164,9 +166,8 @@ impl Protocol {
         if !news {
             return ClaimOutcome::Nothing;
         }
-        self.members.keep_chain(signed.chain_hash, chain);
+        self.members.keep_chain(signed.chain_hash, &chain);
         self.swim.claim_requests.0.remove(&body.node_id);
-        let signed = SignedClaim { chain: None, ..signed.clone() };
         let id = body.node_id.clone();
         if self.members.get(&id).is_none() && origin.gone_as(&body).is_none() {
             self.make_room(now);
@@ -187,7 +188,7 @@ impl Protocol {
     /// Notes the validity of the certificate behind a member's claim, which may be newer than its connection's.
     fn note_term(&mut self, id: &NodeId) {
         let chain = self.members.get(id).and_then(|member| self.members.chain(member.signed.chain_hash));
-        let term = chain.and_then(|chain| self.vouch.term(chain));
+        let term = chain.and_then(|chain| self.vouch.term(&chain));
         self.members.note(id, |member| member.term = term);
     }
 
@@ -223,8 +224,7 @@ impl Protocol {
             self.counters.claims_refused += 1;
             return ClaimOutcome::Refused;
         }
-        self.members.keep_chain(signed.chain_hash, chain.clone());
-        let signed = SignedClaim { chain: None, ..signed.clone() };
+        self.members.keep_chain(signed.chain_hash, chain);
         let id = body.node_id.clone();
         if self.members.get(&id).is_none() {
             self.admit(body, signed, ClaimOrigin::Row(standing, age), now);
@@ -235,7 +235,7 @@ impl Protocol {
             core.members.update(&id, now.time, |member| {
                 member.status = if dead { NodeStatus::Dead } else { NodeStatus::Left };
                 member.since = now.time - age;
-                (member.body, member.signed) = (body, signed);
+                member.set_claim(body, signed);
             });
         });
         ClaimOutcome::Nothing
@@ -264,13 +264,12 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn claim_with_chain(&self, node_id: &NodeId) -> Option<SignedClaim> {
-        let signed = self.members.get(node_id)?.signed.clone();
-        let chain = self.members.chain(signed.chain_hash).cloned();
-        Some(SignedClaim { chain, ..signed })
+        let stored = &self.members.get(node_id)?.signed;
+        Some(stored.to_wire(self.members.chain(stored.chain_hash)))
     }
 
     /// Adds a new member to the table.
-    fn admit(&mut self, body: ClaimBody, signed: SignedClaim, origin: ClaimOrigin, now: Now) {
+    fn admit(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin, now: Now) {
         let id = body.node_id.clone();
         self.members.readmit(&id);
         let gone = origin.gone_as(&body);
@@ -295,7 +294,7 @@ impl Protocol {
     }
 
     /// Applies a newer claim of a known member, such as a refutation, a restart or a leave.
-    fn apply_claim(&mut self, body: ClaimBody, signed: SignedClaim, origin: ClaimOrigin, now: Now) {
+    fn apply_claim(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin, now: Now) {
         let id = body.node_id.clone();
         let Some(before) = self.members.get(&id) else { return };
         let (was, old) = (before.status, before.body.clone());
@@ -310,8 +309,7 @@ impl Protocol {
             // The member came back and went again without this node noticing.
             self.with_visibility(&id, |core| {
                 core.members.update(&id, now.time, |member| {
-                    member.body = body;
-                    member.signed = signed;
+                    member.set_claim(body, signed);
                     member.since = now.time - age;
                 });
             });
@@ -364,8 +362,7 @@ impl Protocol {
                 member.status = status;
                 member.suspicion = None;
                 member.forget_accusations();
-                member.body = body;
-                member.signed = signed;
+                member.set_claim(body, signed);
                 if restarted || moved {
                     (member.failed_dials, member.refuses) = (0, false);
                 }
@@ -399,11 +396,10 @@ impl Protocol {
     fn on_own_claim(&mut self, sender: &NodeId, body: &ClaimBody, signed: &SignedClaim, now: Now) {
         let me = self.members.me();
         let same_incarnation = me.is_doubled_by(body, &signed.body);
-        if rank(body) < rank(&me.body) && !same_incarnation || signed.body == me.signed.body {
+        if rank(body) < rank(&me.body) && !same_incarnation || signed.body == me.signed.body() {
             return;
         }
-        let Some(chain) = signed.chain.as_ref().or_else(|| self.members.chain(signed.chain_hash)).cloned()
-        else {
+        let Some(chain) = self.members.chain_for(signed) else {
             return; // cannot be verified
         };
         // Each costs a signature check, valid or not.

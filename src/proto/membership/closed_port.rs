@@ -183,10 +183,10 @@ impl Protocol {
     fn shortest_round_trip(&self, id: &NodeId) -> Option<Duration> {
         let member = self.members.get(id)?;
         if member.linked || self.is_meshed() {
-            return member.rtt.map(|rtt| rtt.least);
+            return member.rtt().map(|rtt| rtt.least);
         }
         let zone = self.members.others().filter(|(_, other)| other.body.zone == member.body.zone);
-        let mut paths: Vec<_> = zone.filter_map(|(_, other)| Some(other.rtt?.least)).collect();
+        let mut paths: Vec<_> = zone.filter_map(|(_, other)| Some(other.rtt()?.least)).collect();
         paths.sort_unstable();
         paths.get(paths.len() / 2).copied()
     }

@@ -7,10 +7,13 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
+
 use super::{
     claims::{ClaimOrigin, ClaimOutcome},
     members::Member,
     round_trip::Rtt,
+    stored_claim::StoredClaim,
 };
 use crate::{
     EventKind, NodeId, NodeStatus,
@@ -18,7 +21,7 @@ use crate::{
     wire::{
         CloseCode, Judgement, codec,
         hello::Introduction,
-        message::{CoreHello, SeenAt, SignedClaim, kind},
+        message::{CoreHello, SeenAt, kind},
     },
 };
 
@@ -62,7 +65,7 @@ impl Protocol {
     pub(crate) fn introduction(&self, peer: Option<&NodeId>) -> Introduction {
         let me = self.members.me();
         // Send the chain that signed the claim; the current one may be newer.
-        let claim = self.claim_with_chain(&self.me).unwrap_or_else(|| me.signed.clone());
+        let claim = me.signed.to_wire(self.members.chain(me.signed.chain_hash));
         let core = CoreHello {
             claim,
             clock: self.store.clock(),
@@ -117,14 +120,13 @@ impl Protocol {
         if body.zone != peer.zone {
             return refuse(CloseCode::IDENTITY_MISMATCH, "its claim names another zone than its hello");
         }
-        let is_held = |held: &SignedClaim| {
-            (&held.body, &held.signature, held.chain_hash)
-                == (&hello.claim.body, &hello.claim.signature, hello.claim.chain_hash)
-        };
         // A stored claim was verified when it arrived.
-        let is_known = self.members.get(&peer.node_id).is_some_and(|known| is_held(&known.signed));
-        let chain = hello.claim.chain.as_ref().or_else(|| self.members.chain(hello.claim.chain_hash));
-        if !is_known && !chain.is_some_and(|chain| self.is_signed(&body, &hello.claim, chain)) {
+        let is_known = self
+            .members
+            .get(&peer.node_id)
+            .is_some_and(|known| known.signed == StoredClaim::of(&hello.claim));
+        let is_signed = |chain: Bytes| self.is_signed(&body, &hello.claim, &chain);
+        if !is_known && !self.members.chain_for(&hello.claim).is_some_and(is_signed) {
             return refuse(CloseCode::IDENTITY_MISMATCH, "its claim is not signed by its certificate");
         }
         match self.members.get(&peer.node_id) {
@@ -167,7 +169,7 @@ impl Protocol {
             (member.failed_dials, member.missed, member.refuses) = (0, false, false);
             member.notes_mut().seen_at = None; // the peer reports it again
             member.speaks = introduction.versions.1;
-            member.rtt = Some(member.rtt.unwrap_or(Rtt::sampled(None, rtt)));
+            member.notes_mut().rtt.get_or_insert(Rtt::sampled(None, rtt));
             member.notes_mut().disabled = hello.disabled.iter().map(Into::into).collect();
             member.notes_mut().signed_types = hello.signed;
         });
@@ -330,7 +332,7 @@ impl Protocol {
     /// Whether to wait for a member's planned first dial, because this node has just started or is behind with its
     /// dials. Dialling on demand would make nodes that start together all dial at once.
     pub(in crate::proto) fn is_awaited(&self, id: &NodeId, now: Now) -> bool {
-        let is_new = |member: &Member| !member.linked && member.rtt.is_none() && member.failed_dials == 0;
+        let is_new = |member: &Member| !member.linked && member.rtt().is_none() && member.failed_dials == 0;
         self.members.get(id).is_some_and(is_new)
             && (!self.swim.dials.due.is_empty() || self.is_starting(now) || self.is_weaving())
             && (self.is_dial_pending(id) || self.timers.at(&Timer::Overlay).is_some())

@@ -18,7 +18,7 @@ use crate::{
     proto::{
         Time,
         crypto::ChainTerm,
-        membership::{round_trip::Rtt, suspicion::Suspicion},
+        membership::{chains::Chains, round_trip::Rtt, stored_claim::StoredClaim, suspicion::Suspicion},
         time::wall_time,
     },
     wire::message::{ClaimBody, RowStatus, Signed, SignedClaim, Span},
@@ -29,8 +29,8 @@ use crate::{
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Member {
     pub(crate) body: ClaimBody,
-    /// The signed encoding of `body`, without the certificates.
-    pub(crate) signed: SignedClaim,
+    /// The signed encoding of `body`.
+    pub(crate) signed: StoredClaim,
     pub(crate) status: NodeStatus,
     /// When the status last changed.
     pub(crate) since: Time,
@@ -39,7 +39,6 @@ pub(crate) struct Member {
     /// When a message last arrived directly from the member.
     pub(crate) heard: Option<Time>,
     pub(crate) heard_ms: u64,
-    pub(crate) rtt: Option<Rtt>,
     /// A connection is established.
     pub(crate) linked: bool,
     /// The member last reported that its initial sync is incomplete.
@@ -70,6 +69,7 @@ pub(crate) struct Member {
 /// The fields of a member that keep their defaults until this node has dealt with it.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberNotes {
+    pub(crate) rtt: Option<Rtt>,
     /// How this node's last probe of it ended, and when.
     pub(crate) probed: Option<(ProbeOutcome, u64)>,
     /// Types that the member does not replicate.
@@ -90,6 +90,7 @@ pub(crate) struct MemberNotes {
 }
 
 static NO_NOTES: MemberNotes = MemberNotes {
+    rtt: None,
     probed: None,
     disabled: BTreeSet::new(),
     signed_types: Signed::None,
@@ -111,17 +112,16 @@ pub(crate) enum PortTrust {
 }
 
 impl Member {
-    pub(crate) fn new(body: ClaimBody, signed: SignedClaim, place: u64, now: Time, wall_ms: u64) -> Self {
+    pub(crate) fn new(body: ClaimBody, signed: &SignedClaim, place: u64, now: Time, wall_ms: u64) -> Self {
         Self {
             body,
-            signed,
+            signed: StoredClaim::of(signed),
             status: NodeStatus::Alive,
             since: now,
             cause: Cow::default(),
             joined_ms: wall_ms,
             heard: None,
             heard_ms: wall_ms,
-            rtt: None,
             linked: false,
             unsynced: false,
             place,
@@ -144,6 +144,14 @@ impl Member {
 
     pub(crate) fn notes_mut(&mut self) -> &mut MemberNotes {
         self.notes.get_or_insert_with(|| Box::new(NO_NOTES.clone()))
+    }
+
+    pub(crate) fn rtt(&self) -> Option<Rtt> {
+        self.notes().rtt
+    }
+
+    pub(crate) fn set_claim(&mut self, body: ClaimBody, signed: &SignedClaim) {
+        (self.body, self.signed) = (body, StoredClaim::of(signed));
     }
 
     /// Drops the traces of accusations, which a new claim overrides.
@@ -193,7 +201,7 @@ impl Member {
             last_probe: self.notes().probed.map(|(outcome, ms)| LastProbe { outcome, at: wall_time(ms) }),
             zone: self.body.zone.clone(),
             tags: self.body.tags.clone(),
-            rtt: self.rtt.map(|rtt| rtt.smooth),
+            rtt: self.rtt().map(|rtt| rtt.smooth),
             certificate_end: self.term.map(|term| wall_time(term.end_ms)),
             renew_by: self.term.map(|term| wall_time(term.renew_by_ms)),
         }
@@ -206,13 +214,13 @@ impl Member {
 
     /// Whether a claim supersedes the stored one. The bytes break ties, so nodes converge even if a key is shared.
     pub(crate) fn is_superseded_by(&self, body: &ClaimBody, text: &[u8]) -> bool {
-        (rank(body), text) > (rank(&self.body), &self.signed.body[..])
+        (rank(body), text) > (rank(&self.body), self.signed.body())
     }
 
     /// Whether a claim differs from the stored one despite equal epoch and incarnation.
     pub(crate) fn is_doubled_by(&self, body: &ClaimBody, text: &[u8]) -> bool {
         (body.epoch, body.incarnation) == (self.body.epoch, self.body.incarnation)
-            && *text != self.signed.body
+            && text != self.signed.body()
     }
 
     pub(crate) fn standing(&self) -> RowStatus {
@@ -290,8 +298,7 @@ pub(crate) struct Members {
     live: usize,
     forgotten: BTreeMap<NodeId, Forgotten>,
     last_departure: Option<Time>,
-    /// Certificate chains by their hash.
-    chains: Arc<BTreeMap<u64, Bytes>>,
+    chains: Arc<Chains>,
     /// A member was removed since the last sweep, so its chain may be unused.
     has_shrunk: bool,
     /// The other live members in ring order, built on first use.
@@ -365,7 +372,7 @@ impl Members {
     }
 
     pub(crate) fn note_rtt(&mut self, peer: &NodeId, sample: Duration) {
-        self.note(peer, |member| member.rtt = Some(Rtt::sampled(member.rtt, sample)));
+        self.note(peer, |member| member.notes_mut().rtt = Some(Rtt::sampled(member.rtt(), sample)));
     }
 
     /// Changes a member, its claim and status included.
@@ -443,7 +450,7 @@ impl Members {
         let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
         hasher.write(id.as_str().as_bytes());
         hasher.write_u8(0);
-        hasher.write(&member.signed.body);
+        hasher.write(member.signed.body());
         hasher.write_u8(match member.standing() {
             RowStatus::Alive | RowStatus::Suspect => 0,
             RowStatus::Dead => 1,
@@ -490,11 +497,19 @@ impl Members {
         self.ring = Some(ring);
     }
 
-    pub(crate) fn chain(&self, hash: u64) -> Option<&Bytes> {
-        self.chains.get(&hash)
+    pub(crate) fn chain(&self, hash: u64) -> Option<Bytes> {
+        self.chains.get(hash)
     }
 
-    pub(crate) fn keep_chain(&mut self, hash: u64, chain: Bytes) {
+    /// The chain that a claim carries, or else the stored one that it names.
+    pub(crate) fn chain_for(&self, signed: &SignedClaim) -> Option<Bytes> {
+        signed.chain.clone().or_else(|| self.chain(signed.chain_hash))
+    }
+
+    pub(crate) fn keep_chain(&mut self, hash: u64, chain: &Bytes) {
+        if self.chain(hash).as_ref() == Some(chain) {
+            return; // as with most claims, and simulated nodes go on sharing their chains
+        }
         if self.chains.len() >= 2 * self.table.len() + 64 {
             self.drop_unused_chains();
         }
@@ -503,7 +518,7 @@ impl Members {
 
     fn drop_unused_chains(&mut self) {
         let used: BTreeSet<_> = self.table.values().map(|member| member.signed.chain_hash).collect();
-        Arc::make_mut(&mut self.chains).retain(|kept, _| used.contains(kept));
+        Arc::make_mut(&mut self.chains).retain(|hash| used.contains(&hash));
     }
 
     /// Replaces the table with the rows of a whole cluster, including this node's.
@@ -511,7 +526,7 @@ impl Members {
     pub(crate) fn begin_with(
         &mut self,
         rows: impl Iterator<Item = (NodeId, Arc<Member>)>,
-        chains: &Arc<BTreeMap<u64, Bytes>>,
+        chains: &Arc<Chains>,
         hash: Option<u64>,
     ) {
         self.table = rows.collect();
@@ -556,11 +571,4 @@ impl Members {
             self.drop_unused_chains();
         }
     }
-}
-
-/// Identifies a certificate chain. Not collision-resistant.
-pub(crate) fn chain_hash(chain: &[u8]) -> u64 {
-    let mut hasher = SipHasher13::new_with_keys(0, 0);
-    hasher.write(chain);
-    hasher.finish()
 }

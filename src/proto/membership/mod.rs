@@ -1,7 +1,7 @@
 //! SWIM membership and failure detection, with the Lifeguard extensions.
 //!
 //! - The table: `members`, changed by signed `claims` and unsigned `accusations`, within a `rate_limit` per sender.
-//!   `forgetting` removes from it.
+//!   `stored_claim` and `chains` keep it small, and `forgetting` removes from it.
 //! - Detection, in order: `schedule`, `probe/turns`, `probe`, `probe/indirect_ping`, `suspicion`, `last_check`.
 //!   `round_trip` sets their timeouts and `awareness`, `overload` and `false_alarms` stretch them; `zones` and
 //!   `isolation` distinguish partitions from deaths.
@@ -13,6 +13,7 @@
 mod accusations;
 mod announcements;
 mod awareness;
+pub(super) mod chains;
 pub(super) mod claims;
 pub(super) mod closed_port;
 pub(super) mod connections;
@@ -37,6 +38,7 @@ pub(super) mod rejoin;
 pub(super) mod round_trip;
 pub(super) mod schedule;
 pub(crate) mod seeds;
+mod stored_claim;
 mod suspicion;
 mod zones;
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::members::Member;
 use crate::{
     NodeId,
     proto::{Protocol, Time},
@@ -57,7 +58,7 @@ impl Protocol {
     /// Takes the time that the ack of a ping or a hand-off took.
     pub(in crate::proto) fn note_ack_time(&mut self, from: &NodeId, took: Duration) {
         if took >= QUEUED
-            && let Some(path) = self.members.get(from).and_then(|member| member.rtt)
+            && let Some(path) = self.members.get(from).and_then(Member::rtt)
             && took >= path.least * 2 + QUEUED
         {
             self.swim.overload.note_slow_ack(from, took.saturating_sub(path.least), self.entered);

@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use super::{
-    claims::signed_message,
-    members::{Member, chain_hash},
-};
+use super::{chains::chain_hash, claims::signed_message, members::Member, stored_claim::StoredClaim};
 use crate::{
     EventKind,
     proto::{ChainTerm, Now, Protocol, timers::Timer},
@@ -51,8 +48,8 @@ impl Protocol {
         } else {
             self.sign(&body, &chain)
         };
-        self.members.keep_chain(signed.chain_hash, chain);
-        let mut member = Member::new(body, signed, self.members.place_of(&self.me), now.time, now.wall_ms);
+        self.members.keep_chain(signed.chain_hash, &chain);
+        let mut member = Member::new(body, &signed, self.members.place_of(&self.me), now.time, now.wall_ms);
         member.cause = "this node".into();
         member.notes_mut().signed_types = self.config.signed.clone();
         self.members.insert(member, now.time);
@@ -100,7 +97,7 @@ impl Protocol {
 
     /// Whether this node has a claim to introduce itself with.
     pub(crate) fn has_signed_claim(&self) -> bool {
-        !self.members.me().signed.signature.is_empty()
+        !self.members.me().signed.signature().is_empty()
     }
 
     fn spread_own_claim(&mut self, body: &ClaimBody, signature: Option<Bytes>, now: Now) {
@@ -114,8 +111,8 @@ impl Protocol {
         // The chain is attached only when new; peers that lack it request it.
         let first = body.incarnation == 0 || signed.chain_hash != before;
         let with_chain = SignedClaim { chain: Some(chain.clone()), ..signed.clone() };
-        self.members.keep_chain(signed.chain_hash, chain);
-        self.members.update(&self.me.clone(), now.time, |member| member.signed = signed.clone());
+        self.members.keep_chain(signed.chain_hash, &chain);
+        self.members.update(&self.me.clone(), now.time, |member| member.signed = StoredClaim::of(&signed));
         self.piggyback(&self.me.clone(), kind::CLAIM, &signed);
         let sent = if first { with_chain } else { signed };
         self.spread_part(kind::CLAIM, &sent, body.left, now);

@@ -6,7 +6,7 @@ mod turns;
 use std::{collections::BTreeMap, time::Duration};
 
 use self::turns::Turns;
-use super::schedule::Schedule;
+use super::{members::Member, schedule::Schedule};
 use crate::{
     NodeId, NodeStatus, ProbeOutcome,
     proto::{Now, Output, Protocol, Rule, Time, timers::Timer},
@@ -153,7 +153,7 @@ impl Protocol {
 
     /// The expected upper bound of a round trip; the ping timeout if there is no sample.
     fn path_wait(&self, id: &NodeId) -> Duration {
-        let path = self.members.get(id).and_then(|member| member.rtt);
+        let path = self.members.get(id).and_then(Member::rtt);
         path.map_or(self.config.ping_timeout, |rtt| (rtt.smooth + rtt.var * 4).max(DIRECT_MIN))
     }
 

@@ -56,7 +56,7 @@ impl Protocol {
 
     fn seems_far(&self, id: &NodeId) -> bool {
         let member = self.members.get(id).filter(|member| member.linked && member.is_live());
-        member.and_then(|member| member.rtt).is_some_and(|rtt| rtt.least > SHORT)
+        member.is_some_and(|member| member.rtt().is_some_and(|rtt| rtt.least > SHORT))
     }
 }
 

@@ -305,7 +305,7 @@ impl Protocol {
             node_id: id.clone(),
             epoch: member.body.epoch,
             incarnation: member.body.incarnation,
-            claim: self.members.hash_of(&member.signed.body),
+            claim: self.members.hash_of(member.signed.body()),
             standing: member.standing(),
             since_ms: age(member.since),
         };
@@ -326,7 +326,7 @@ impl Protocol {
                 let lacks = rows.get(id).is_none_or(|row| {
                     let theirs = (row.epoch, row.incarnation, row.standing == RowStatus::Left);
                     // Differing claims under one incarnation are sent both ways.
-                    ours > theirs || ours == theirs && row.claim != self.members.hash_of(&member.signed.body)
+                    ours > theirs || ours == theirs && row.claim != self.members.hash_of(member.signed.body())
                 });
                 if lacks {
                     plan.claims.push_back(id.clone());

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::slow_key::SigningQueue;
 use crate::{
     EventData, EventKind, NodeId, StateType,
-    proto::{Now, Protocol, Time, membership::members::chain_hash, store::Alike, timers::Timer},
+    proto::{Now, Protocol, Time, membership::chains::chain_hash, store::Alike, timers::Timer},
     wire::{
         codec::{self, Packet},
         limits,
@@ -282,7 +282,7 @@ impl Protocol {
 
     fn chain_of(&self, place: &(NodeId, u64)) -> Option<Bytes> {
         let kept = self.signatures.chains.get(place).map(|(chain, _)| chain);
-        kept.or_else(|| self.members.chain(place.1)).cloned()
+        kept.cloned().or_else(|| self.members.chain(place.1))
     }
 }
 
@@ -410,10 +410,10 @@ impl Protocol {
     fn signer(&mut self, from: &NodeId, place: (NodeId, u64), now: Now) -> Result<Bytes, Fault> {
         let chain = match self.signatures.chains.get(&place) {
             Some((chain, true)) => return Ok(chain.clone()),
-            Some((chain, false)) => Some(chain),
+            Some((chain, false)) => Some(chain.clone()),
             None => self.members.chain(place.1),
         };
-        if let Some(chain) = chain.cloned().filter(|chain| self.vouch.has_issued(&place.0, chain)) {
+        if let Some(chain) = chain.filter(|chain| self.vouch.has_issued(&place.0, chain)) {
             self.keep_signer(&place, chain.clone());
             return Ok(chain);
         }

@@ -9,7 +9,7 @@ use crate::{
     NodeId,
     proto::{
         CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time,
-        membership::{claims::signed_message, members::chain_hash},
+        membership::{chains::chain_hash, claims::signed_message},
     },
     wire::{
         hello::VERSION_MAX,

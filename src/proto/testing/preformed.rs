@@ -1,18 +1,13 @@
 //! Starts simulated nodes with complete member tables, to avoid the joins of a large cluster.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
-
-use bytes::Bytes;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use crate::{
     NodeId,
     proto::{
         Now, Protocol,
         membership::{
+            chains::Chains,
             members::{Member, PortTrust},
             round_trip::Rtt,
         },
@@ -23,18 +18,18 @@ use crate::{
 pub(crate) struct Formed {
     /// Each row in an unconnected and a connected variant.
     rows: Vec<(NodeId, [Arc<Member>; 2])>,
-    chains: Arc<BTreeMap<u64, Bytes>>,
+    chains: Arc<Chains>,
     hash: Option<u64>,
 }
 
 impl Formed {
     pub(crate) fn of<'a>(cores: impl Iterator<Item = &'a Protocol>, rtt: Duration) -> Self {
-        let mut chains = BTreeMap::new();
+        let mut chains = Chains::default();
         let mut rows: Vec<_> = cores
             .map(|core| {
                 let me = core.members.me();
                 if let Some(chain) = core.members.chain(me.signed.chain_hash) {
-                    chains.insert(me.signed.chain_hash, chain.clone());
+                    chains.insert(me.signed.chain_hash, &chain);
                 }
                 let mut apart = me.clone();
                 apart.cause = "the cluster was formed with it".into();
@@ -42,7 +37,7 @@ impl Formed {
                 linked.linked = true;
                 linked.port = PortTrust::Answers;
                 linked.heard = Some(linked.since);
-                linked.rtt = Some(Rtt::sampled(None, rtt));
+                linked.notes_mut().rtt = Some(Rtt::sampled(None, rtt));
                 (core.me.clone(), [Arc::new(apart), Arc::new(linked)])
             })
             .collect();

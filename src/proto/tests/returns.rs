@@ -9,8 +9,8 @@ use crate::{
     proto::{
         Output, Protocol,
         membership::{
+            chains::chain_hash,
             claims::{ClaimOrigin, signed_message},
-            members::chain_hash,
         },
         testing::{fixtures::seal, support::*},
     },

@@ -458,7 +458,7 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     connect(&mut b, &mut c, at(1));
     wire(&mut b, &mut c, &[]).run(1, 9);
     c.members.remove(&id("a"), at(9).time); // as if it had never heard of it
-    c.members.keep_chain(chain_of(&a), Bytes::from_static(b"b#0"));
+    c.members.keep_chain(chain_of(&a), &Bytes::from_static(b"b#0"));
     drain(&mut c);
     drain(&mut b);
     let batch = written(&mut a, "x", 5, 10);
@@ -494,7 +494,7 @@ fn untrusted_certificates_are_refused_and_their_sender_is_reported() {
     let mut batch = written(&mut a, "x", 5, 10);
     let chain = Bytes::from_static(b"mallory");
     let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();
-    proof.chain_hash = crate::proto::membership::members::chain_hash(&chain);
+    proof.chain_hash = crate::proto::membership::chains::chain_hash(&chain);
     batch.records[0].proof = codec::encode(&proof).into();
     tell(&mut c, "m", &batch, 20);
     drain(&mut c);
@@ -511,7 +511,7 @@ fn a_record_signed_under_an_unknown_root_names_nobody_and_its_certificates_are_a
     let mut batch = written(&mut a, "x", 5, 10);
     let chain = Bytes::from_static(b"a.gone");
     let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();
-    proof.chain_hash = crate::proto::membership::members::chain_hash(&chain);
+    proof.chain_hash = crate::proto::membership::chains::chain_hash(&chain);
     batch.records[0].proof = codec::encode(&proof).into();
     let need = message(kind::NEED_CHAIN, &NeedChain { node_id: id("a"), chain_hash: proof.chain_hash });
     let asked =

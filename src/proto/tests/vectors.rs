@@ -38,7 +38,7 @@ fn members() -> Members {
     let text = codec::encode(&body).into();
     let signed = SignedClaim { body: text, signature: Bytes::new(), chain_hash: 0, chain: None };
     let mut members = Members::new(id("lb-1"), key_of("edge"));
-    members.insert(Member::new(body, signed, 0, Time::ZERO, 0), Time::ZERO);
+    members.insert(Member::new(body, &signed, 0, Time::ZERO, 0), Time::ZERO);
     members
 }
 

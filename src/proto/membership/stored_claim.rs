@@ -1,0 +1,39 @@
+//! A member's signed claim in the form that the table keeps: one allocation, without the certificates.
+
+use bytes::Bytes;
+
+use crate::wire::{message::SignedClaim, version_1};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StoredClaim {
+    /// The encoded body, then the signature.
+    bytes: Box<[u8]>,
+    body_len: usize,
+    pub(crate) chain_hash: u64,
+}
+
+impl StoredClaim {
+    pub(crate) fn of(signed: &SignedClaim) -> Self {
+        let bytes = [&signed.body[..], &signed.signature[..]].concat().into();
+        Self { bytes, body_len: signed.body.len(), chain_hash: signed.chain_hash }
+    }
+
+    pub(crate) fn body(&self) -> &[u8] {
+        &self.bytes[..self.body_len]
+    }
+
+    pub(crate) fn signature(&self) -> &[u8] {
+        &self.bytes[self.body_len..]
+    }
+
+    /// Whether the signer speaks wire version 2 or later.
+    pub(crate) fn speaks_v2(&self) -> bool {
+        version_1::is_later_claim(self.body())
+    }
+
+    pub(crate) fn to_wire(&self, chain: Option<Bytes>) -> SignedClaim {
+        let mut body = Bytes::copy_from_slice(&self.bytes);
+        let signature = body.split_off(self.body_len);
+        SignedClaim { body, signature, chain_hash: self.chain_hash, chain }
+    }
+}
