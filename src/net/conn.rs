@@ -35,7 +35,6 @@ pub(crate) struct Conn {
     pub(crate) dialled: bool,
     pub(super) since: Instant,
     pub(crate) connection: quinn::Connection,
-    pub(crate) chain: Vec<CertificateDer<'static>>,
     /// When the chain expires, given the current roots.
     pub(super) not_after: Mutex<SystemTime>,
     /// The identity generation under which it was verified.
@@ -71,7 +70,6 @@ impl Conn {
             dialled,
             since: now,
             connection,
-            chain: admission.chain,
             not_after: Mutex::new(admission.not_after),
             generation: admission.generation,
             messages: MessageQueue::default(),
@@ -122,9 +120,14 @@ impl Conn {
     }
 }
 
-/// A peer's verified certificate chain.
+/// The peer's certificate chain. TLS keeps it for as long as the connection, so no copy is stored.
+pub(super) fn peer_chain(connection: &quinn::Connection) -> Option<Vec<CertificateDer<'static>>> {
+    connection.peer_identity()?.downcast().ok().map(|chain| *chain)
+}
+
+/// The result of verifying a peer's certificate chain.
+#[derive(Clone, Copy)]
 pub(crate) struct Admission {
-    pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) not_after: SystemTime,
     pub(crate) generation: u64,
 }

@@ -12,7 +12,6 @@ use std::{
 
 use bytes::Bytes;
 use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream};
-use rustls::pki_types::CertificateDer;
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{error::Elapsed, sleep, timeout},
@@ -27,7 +26,7 @@ use crate::{
     identity::{self, RejectionKind, Role},
     net::{
         Closed, Shared, close,
-        conn::{Admission, Conn},
+        conn::{Admission, Conn, peer_chain},
         frame::{self, FrameFault},
         handshake, reach, stream,
     },
@@ -218,10 +217,8 @@ fn identify(
     role: Role,
 ) -> Result<(identity::Peer, Admission), Closed> {
     let generation = shared.generation.load(std::sync::atomic::Ordering::Relaxed);
-    let chain = connection
-        .peer_identity()
-        .and_then(|identity| identity.downcast::<Vec<CertificateDer<'static>>>().ok())
-        .ok_or_else(|| Closed::ours(CloseCode::IDENTITY_MISMATCH, "no certificate"))?;
+    let chain =
+        peer_chain(connection).ok_or_else(|| Closed::ours(CloseCode::IDENTITY_MISMATCH, "no certificate"))?;
     if chain.iter().map(|certificate| certificate.len()).sum::<usize>() > CHAIN_LEN_MAX {
         return Err(Closed::ours(
             CloseCode::TOO_LARGE,
@@ -235,7 +232,7 @@ fn identify(
         };
         Closed::ours(code, rejection.reason)
     })?;
-    let admission = Admission { chain: *chain, not_after: peer.not_after, generation };
+    let admission = Admission { not_after: peer.not_after, generation };
     Ok((peer, admission))
 }
 

@@ -526,7 +526,7 @@ impl Shared {
     /// Verifies a peer against the current identity, and closes the connection if that fails.
     fn still_trusted(&self, conn: &Conn) -> bool {
         let role = if conn.dialled { Role::Dialled } else { Role::Dialler };
-        let reason = match self.tls.judge(&conn.chain, role) {
+        let reason = match self.tls.judge(&conn::peer_chain(&conn.connection).unwrap_or_default(), role) {
             Ok(peer) if peer.cluster == self.config.cluster => {
                 *lock(&conn.not_after) = peer.not_after; // a root may have come or gone
                 return true;
