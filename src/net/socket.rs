@@ -30,9 +30,11 @@ const REPORTED: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 const ALL_AT_ONCE: bool = cfg!(any(target_os = "linux", target_os = "android"));
 /// The usual limit of packets per system call. quinn offers 32 buffers, and each that was ever used stays resident.
 const RECEIVED_AT_ONCE: usize = 4;
-/// Full batches in a row, after which all buffers are used. quinn yields after a batch or two, so on a busy runtime
+/// Full batches in a row, after which their size doubles. quinn yields after a batch or two, so on a busy runtime
 /// small ones would leave packets waiting for seconds.
-const BACKLOG_FROM: usize = 8;
+const DOUBLES_AFTER: usize = 6;
+/// Enough for all of quinn's buffers.
+const DOUBLINGS_MAX: usize = 3;
 /// The smallest frame that is sent with segmentation offload. quinn gives every connection that sends while offload is
 /// on a buffer of ten packets, and never shrinks it.
 const OFFLOAD_FROM: usize = 8 * 1024;
@@ -148,7 +150,7 @@ impl AsyncUdpSocket for ClosableSocket {
         }
         let Some(live) = self.live.load_full() else { return Poll::Pending };
         let full_batches = self.full_batches.swap(0, Relaxed);
-        let used = if full_batches < BACKLOG_FROM { bufs.len().min(RECEIVED_AT_ONCE) } else { bufs.len() };
+        let used = bufs.len().min(RECEIVED_AT_ONCE << (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX));
         let (bufs, meta) = (&mut bufs[..used], &mut meta[..used]);
         loop {
             if let Err(error) = ready!(live.io.poll_recv_ready(cx)) {
@@ -256,7 +258,7 @@ mod tests {
         let sender = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).unwrap();
         let (mut room, mut meta) = ([[0; 8]; 32], [RecvMeta::default(); 32]);
         let mut bufs = room.each_mut().map(|room| IoSliceMut::new(room));
-        for (packets, largest) in [(BACKLOG_FROM * RECEIVED_AT_ONCE + 40, 32), (20, RECEIVED_AT_ONCE)] {
+        for (packets, largest) in [(DOUBLES_AFTER * (4 + 8 + 16) + 40, 32), (70, 8), (20, RECEIVED_AT_ONCE)] {
             for _ in 0..packets {
                 sender.send_to(b"packet", socket.address).unwrap();
             }

@@ -38,6 +38,9 @@ use crate::{
 
 /// Frames queued per exchange. The core keeps fewer in flight.
 const FRAMES_MAX: usize = 32;
+/// The bytes after which an exchange uses segmentation offload. A short one would save a few system calls, and leave
+/// both nodes with larger buffers for good.
+const LONG_EXCHANGE: u64 = 64 * 1024;
 /// Limits on a message stream's queue. A larger message is accepted if the queue is empty.
 const MESSAGES_MAX: usize = 256;
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
@@ -353,7 +356,9 @@ async fn write_exchange(
             return send.finish().map_err(|_| FrameFault::Lost);
         };
         let size = bytes.len();
-        shared.expect_frame(size);
+        if moved.bytes() >= LONG_EXCHANGE {
+            shared.expect_frame(size);
+        }
         write_frame(send, bytes).await?;
         moved.add(size);
         shared.counters.frames_sent.one();
