@@ -3,6 +3,7 @@
 #[cfg(any(test, feature = "fuzzing"))]
 mod check;
 mod entries;
+mod signers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
-pub(super) use self::entries::EntrySummary;
+pub(super) use self::{entries::EntrySummary, signers::signer_of};
 use super::{
     RECORD_OVERHEAD, Taken,
     dots::{DotIndex, block_of},
@@ -24,7 +25,6 @@ use super::{
 use crate::{
     NodeId, StateType, SyncableState, Value,
     proto::{Time, store::ranges::Ranges, time::wall_time},
-    wire::{codec, message::Proof},
 };
 
 /// Records up to this size are hashed from a single stack buffer.
@@ -713,24 +713,6 @@ impl RecordTable {
         }
     }
 
-    /// Replaces the proof of the record with this key and dot, if it is stored.
-    pub(super) fn set_proof(&mut self, key: &str, dot: (&NodeId, u64, u64), proof: &[u8]) {
-        if let Some(number) = self.find(key, dot.0)
-            && self
-                .at_number(Some(number))
-                .is_some_and(|held| (held.source(), held.epoch(), held.seq()) == dot)
-        {
-            self.unindex(number);
-            self.slots.set_proof(number, proof);
-            self.index(number);
-        }
-    }
-
-    pub(super) fn has_signer(&self, source: &NodeId, chain_hash: u64) -> bool {
-        let mut entries = self.numbers.range((source.clone(), 0)..=(source.clone(), u64::MAX));
-        entries.any(|(_, number)| self.entries[*number as usize].signers.contains_key(&chain_hash))
-    }
-
     /// A record's terms in the digest and in its block hash. The latter differs for one write with and without expiry.
     fn hashes(held: RecordRef<'_>) -> (u64, u64) {
         let hash = Self::record_hash(held);
@@ -771,12 +753,4 @@ fn range_hash((hash_key, source, epoch): ((u64, u64), &NodeId, u64), (lo, hi): (
     hasher.write(&epoch.to_le_bytes());
     hasher.write([lo, hi].map(u64::to_le_bytes).as_flattened());
     hasher.finish()
-}
-
-/// The hash of the chain that made a proof.
-pub(super) fn signer_of(proof: &[u8]) -> Option<u64> {
-    if proof.is_empty() {
-        return None;
-    }
-    codec::decode(proof).ok().map(|proof: Proof| proof.chain_hash)
 }
