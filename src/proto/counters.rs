@@ -172,6 +172,8 @@ counters! {
         pub records_refused: u64,
         /// Local records signed: when first sent, and again for each new certificate.
         pub records_signed: u64,
+        /// Signatures replaced after their writer's certificate changed.
+        pub records_renewed: u64,
         /// Records refused for lack of a required signature.
         pub records_unsigned: u64,
         /// Records with an invalid signature, and writer certificates that no trusted authority issued.

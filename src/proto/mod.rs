@@ -66,7 +66,7 @@ use self::{
     dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
     membership::{Swim, members::Members},
     push_pull::{PushPull, bootstrap::Bootstrap},
-    records::{old_writes::OldWrites, retirement::Retirement, signatures::Signatures},
+    records::{old_writes::OldWrites, renewal::Renewal, retirement::Retirement, signatures::Signatures},
     revocation_lists::Lists,
     store::{Store, StoreConfig},
     timers::{Timer, Timers},
@@ -102,6 +102,7 @@ pub(crate) struct Protocol {
     store: Store,
     retirement: Retirement,
     signatures: Signatures,
+    renewal: Renewal,
     old_writes: OldWrites,
     unknown: UnknownRoots,
     spreader: Spreader,
@@ -151,6 +152,7 @@ impl Protocol {
             bootstrap: Bootstrap::default(),
             lists: Lists::default(),
             signatures: Signatures::default(),
+            renewal: Renewal::default(),
             old_writes: OldWrites::default(),
             unknown: UnknownRoots::default(),
             #[cfg(feature = "metrics")]
@@ -230,6 +232,7 @@ impl Protocol {
             Timer::Purge => self.purge(now),
             Timer::Deferred => self.write_deferred(now),
             Timer::Resend => self.resend_page(now),
+            Timer::PullRenewals => self.pull_renewals(now),
             Timer::Sweep => self.sweep(now),
         }
     }
@@ -251,6 +254,7 @@ impl Protocol {
         self.store.collect(now);
         self.note_collected();
         self.retire_epochs(now);
+        self.await_renewals(now);
         self.sweep_lists(now);
         self.outputs.shrink_to(OUTPUTS_KEPT);
     }

@@ -72,6 +72,8 @@ pub(crate) enum Timer {
     Purge,
     /// Re-sign the next page of local records.
     Resend,
+    /// Pull records whose new signatures have not arrived.
+    PullRenewals,
     /// The next page of writes that waited for the initial sync.
     Deferred,
     Sweep,

@@ -4,7 +4,10 @@ use std::{
     collections::{BTreeMap, VecDeque},
     hash::Hasher as _,
     net::SocketAddr,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -54,7 +57,8 @@ impl World {
             config.zone = Some(format!("zone-{}", zones.number(address)));
         }
         let (secret, revoked) = (self.secret, Arc::clone(&self.revoked));
-        let vouch = Arc::new(KeyedHashes { id: id.clone(), secret, revoked });
+        let renewals = Arc::clone(self.renewals.entry(id.clone()).or_default());
+        let vouch = Arc::new(KeyedHashes { id: id.clone(), renewals, secret, revoked });
         let seed = self.rng.u64(..);
         let core = Protocol::new(config, vouch, seed, Now { time: Time::ZERO, wall_ms });
         self.note(&id, &format!("starts with epoch {epoch}"));
@@ -406,8 +410,19 @@ pub(super) fn sealed_list(secret: u64, issuer: u64, number: u64) -> List {
 /// Cheap stand-ins for certificates and signatures: hashes keyed with the world's secret.
 pub(crate) struct KeyedHashes {
     id: NodeId,
+    renewals: Arc<AtomicU64>,
     secret: u64,
     revoked: Arc<OnceLock<NodeId>>,
+}
+
+impl KeyedHashes {
+    /// The node's id, followed by `#` and a number once it was renewed.
+    fn certificate(&self) -> String {
+        match self.renewals.load(Ordering::Relaxed) {
+            0 => self.id.to_string(),
+            number => format!("{}#{number}", self.id),
+        }
+    }
 }
 
 fn keyed_hash(secret: u64, node: &str, message: &[u8]) -> [u8; 8] {
@@ -420,11 +435,11 @@ fn keyed_hash(secret: u64, node: &str, message: &[u8]) -> [u8; 8] {
 
 impl CoreCrypto for KeyedHashes {
     fn chain(&self) -> Bytes {
-        Bytes::copy_from_slice(self.id.as_str().as_bytes())
+        self.certificate().into()
     }
 
     fn sign(&self, message: &[u8]) -> Option<Bytes> {
-        Some(Bytes::copy_from_slice(&keyed_hash(self.secret, self.id.as_str(), message)))
+        Some(Bytes::copy_from_slice(&keyed_hash(self.secret, &self.certificate(), message)))
     }
 
     fn verify(
@@ -443,7 +458,7 @@ impl CoreCrypto for KeyedHashes {
     }
 
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
-        chain == node.as_str().as_bytes()
+        chain.split(|byte| *byte == b'#').next() == Some(node.as_str().as_bytes())
     }
 
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {

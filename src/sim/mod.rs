@@ -40,7 +40,7 @@ use std::{
     net::SocketAddr,
     ops::Range,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -104,6 +104,8 @@ pub(crate) struct World {
     lies_sent: BTreeMap<Lie, u64>,
     /// The node whose certificate is revoked.
     revoked: Arc<OnceLock<NodeId>>,
+    /// How often each node's certificate was renewed.
+    renewals: BTreeMap<NodeId, Arc<AtomicU64>>,
     pub(crate) zones: Option<Zones>,
     /// Overrides of `link`, by direction.
     links: BTreeMap<(SocketAddr, SocketAddr), LinkSettings>,
@@ -159,6 +161,7 @@ impl World {
             liar: None,
             lies_sent: BTreeMap::new(),
             revoked: Arc::default(),
+            renewals: BTreeMap::new(),
             zones: None,
             links: BTreeMap::new(),
             refused: Vec::new(),

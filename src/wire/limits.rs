@@ -77,6 +77,8 @@ pub(crate) const DIRECT_COMES: Duration = Duration::from_secs(20);
 pub(crate) const DIRECT_RUNNING_MAX: usize = 64;
 /// Concurrent push-pull exchanges in each direction. Incoming ones must be from different peers.
 pub(crate) const EXCHANGES_MAX: usize = 2;
+/// Dots in one pull. A node that lacks more starts a push-pull.
+pub(crate) const PULL_MAX: u64 = 64;
 /// Handshakes from one address. The burst admits all nodes of one test machine at once.
 pub(crate) const HANDSHAKES: (u32, u32) = (20, 160);
 /// Handshakes from all addresses: both the rate per second and the burst.

@@ -22,8 +22,6 @@ use crate::{
 
 /// Gives the relays time to deliver before a change is gossiped.
 const NEWS_AGE: Duration = Duration::from_millis(30);
-/// The most dots in a pull; more start a push-pull.
-const PULL_MAX: u64 = 64;
 /// The most ranges per entry. A digest is a hint and need not be complete.
 const RANGES_MAX: usize = 8;
 /// The longest reply to a pull, in bytes.
@@ -154,7 +152,7 @@ impl Protocol {
             return;
         }
         self.counters.gossip_useful += 1;
-        if count <= PULL_MAX {
+        if count <= limits::PULL_MAX {
             self.send_part(from, kind::PULL, &DotList { dots: missing });
         } else {
             self.sync_early(from, now);
@@ -171,7 +169,7 @@ impl Protocol {
             let Some(state_type) = kept else { continue };
             let Some(wanted) = Ranges::from_wire(&dots.ranges) else { continue };
             count = count.saturating_add(wanted.count());
-            if count > PULL_MAX || packet.len() > REPLY_LEN {
+            if count > limits::PULL_MAX || packet.len() > REPLY_LEN {
                 gone = true;
                 break;
             }

@@ -1,10 +1,9 @@
-//! Record signatures: made before a record is sent, verified before it is stored or relayed, and renewed with the
-//! certificate.
+//! Record signatures: made before a record is sent, and verified before it is stored or relayed.
 //!
 //! Validity depends only on the record and the trusted roots, not on later expiry or revocation of the certificate.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
@@ -27,9 +26,6 @@ const NEED_EVERY: Duration = Duration::from_millis(500);
 const NEEDED_MAX: usize = 1_024;
 /// The minimum interval between `RecordForged` events for one sender.
 const NAMED_EVERY: Duration = Duration::from_secs(60);
-/// Re-signing proceeds by one page per pause, while fewer than `AGAIN_ROOM` bytes wait to be sent.
-const AGAIN_PAUSE: Duration = Duration::from_millis(10);
-const AGAIN_ROOM: usize = 64 * 1024;
 /// The wait after the key failed to sign.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -65,8 +61,6 @@ pub(crate) struct Signatures {
     needed: BTreeMap<(NodeId, u64), Time>,
     /// When each member was last reported as a forger.
     named: BTreeMap<NodeId, Time>,
-    /// Types still to re-sign, each with the start of its next page.
-    again: VecDeque<(StateType, u32)>,
     /// The end of the wait after the key failed.
     rests: Option<Time>,
     pub(super) queue: SigningQueue,
@@ -76,6 +70,12 @@ impl Signatures {
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
     pub(crate) fn waiting_for(&self) -> usize {
         self.needed.len()
+    }
+
+    /// Forgets what depended on the previous identity: the verdicts on chains, and the key's failure.
+    pub(super) fn change_identity(&mut self) {
+        self.chains.values_mut().for_each(|(_, issued)| *issued = false);
+        self.rests = None;
     }
 
     pub(crate) fn sweep(&mut self, now: Time) {
@@ -105,7 +105,7 @@ fn signed_message(
 
 /// Signing.
 impl Protocol {
-    /// Signs the local records in a batch that the current certificate has not signed. Signing at send time makes
+    /// Signs the local records in a batch for one peer, unless the current certificate has. Signing at send time makes
     /// values that are overwritten before then free.
     ///
     /// Returns `false` if records were removed because the key is slow or fails. They are spread once they are signed.
@@ -116,6 +116,11 @@ impl Protocol {
         if self.vouch.is_slow() {
             return self.queue_for_key(batch, false, now);
         }
+        self.resend_outdated(batch, now);
+        self.sign_at_once(batch, now)
+    }
+
+    fn sign_at_once(&mut self, batch: &mut RecordBatch, now: Now) -> bool {
         let chain_hash = self.members.me().signed.chain_hash;
         for at in 0..batch.records.len() {
             let before = codec::decode::<Proof>(&batch.records[at].proof);
@@ -138,11 +143,14 @@ impl Protocol {
         urgent: bool,
         now: Now,
     ) -> bool {
-        if self.is_to_sign(batch) && self.vouch.is_slow() {
+        if !self.is_to_sign(batch) {
+            return true;
+        }
+        if self.vouch.is_slow() {
             self.queue_for_key(batch, urgent, now);
             return !batch.records.is_empty();
         }
-        self.sign_batch(batch, now)
+        self.sign_at_once(batch, now)
     }
 
     fn is_to_sign(&self, batch: &RecordBatch) -> bool {
@@ -202,47 +210,6 @@ impl Protocol {
         }
     }
 
-    /// After a certificate change: resends local records, and has cached chains verified against the new roots.
-    pub(in crate::proto) fn re_sign_records(&mut self, now: Now) {
-        if !self.config.signed.is_none() {
-            if self.vouch.is_slow() {
-                self.signatures.queue.take_back();
-                // Records are sent with their old signatures until it is their turn.
-                let former = (self.me.clone(), self.members.me().signed.chain_hash);
-                if let Some(chain) = self.chain_of(&former) {
-                    self.keep_signer(&former, chain);
-                }
-            } else {
-                self.signatures.queue = SigningQueue::default();
-            }
-            self.signatures.chains.values_mut().for_each(|(_, issued)| *issued = false);
-            self.signatures.rests = None; // the key may have changed
-            self.resend_at(now.time);
-        }
-    }
-
-    /// Restarts the re-signing of all local records at the given time.
-    fn resend_at(&mut self, at: Time) {
-        let types = self.store.types().into_iter().filter(|of| self.config.signed.covers(of.as_str()));
-        self.signatures.again = types.map(|of| (of, 0)).collect();
-        self.timers.set(Timer::Resend, at);
-    }
-
-    /// Queues the next page of local records to be signed and sent again.
-    pub(in crate::proto) fn resend_page(&mut self, now: Now) {
-        if self.store.unspread_bytes() + self.signatures.queue.bytes() < AGAIN_ROOM
-            && let Some((of, first)) = self.signatures.again.pop_front()
-        {
-            if let Some(next) = self.store.resend_page(&of, first, self.current_chain_hash()) {
-                self.signatures.again.push_front((of, next));
-            }
-            self.flush_soon(now);
-        }
-        if !self.signatures.again.is_empty() {
-            self.timers.set(Timer::Resend, now.time + AGAIN_PAUSE);
-        }
-    }
-
     /// Adds the chains that signed a push-pull batch, unless the peer already has them.
     pub(in crate::proto) fn add_chains(
         &self,
@@ -280,7 +247,7 @@ impl Protocol {
         }
     }
 
-    fn chain_of(&self, place: &(NodeId, u64)) -> Option<Bytes> {
+    pub(super) fn chain_of(&self, place: &(NodeId, u64)) -> Option<Bytes> {
         let kept = self.signatures.chains.get(place).map(|(chain, _)| chain);
         kept.cloned().or_else(|| self.members.chain(place.1))
     }
@@ -369,6 +336,7 @@ impl Protocol {
         if renewed {
             let dot = (&batch.source, batch.epoch, record.seq);
             self.store.set_proof(of, &record.key, dot, &record.proof);
+            self.note_renewed(&batch.source, (from, way), now);
         }
         Ok(())
     }

@@ -37,7 +37,7 @@ pub(crate) use self::{
     delta::{Cursor, Holdings},
     outbox::SendLane,
     own::undate_tombstones,
-    proofs::Alike,
+    proofs::{Alike, SourceCursor},
     retirement::Attendance,
     table::{BlockSums, Vector},
 };

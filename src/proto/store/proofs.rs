@@ -1,7 +1,10 @@
 //! Compares and replaces the signatures (proofs) stored with records. Does no cryptography.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::{
     PAGE, Store,
+    ranges::Ranges,
     slots::Fate,
     table::{RecordRef, signer_of},
 };
@@ -17,6 +20,18 @@ pub(crate) enum Alike {
     /// Equal except for the proof; has the chain hash of the stored one.
     ButProof(u64),
     Wholly,
+}
+
+/// A place among one source's records: type, epoch and sequence number.
+pub(crate) type SourceCursor = (StateType, u64, u64);
+
+/// A page of one source's records that its current chain has not signed.
+#[derive(Debug, Default)]
+pub(crate) struct Outdated {
+    /// By type and epoch.
+    pub(crate) dots: BTreeMap<(StateType, u64), Ranges>,
+    /// The start of the next page.
+    pub(crate) next: Option<SourceCursor>,
 }
 
 /// Whether both are the same write, even if one copy has expired.
@@ -66,7 +81,43 @@ impl Store {
 
     /// Whether any stored record was signed with this chain.
     pub(crate) fn has_signer(&self, source: &NodeId, chain_hash: u64) -> bool {
-        self.tables.values().any(|table| table.has_signer(source, chain_hash))
+        self.tables.values().flat_map(|table| table.signers_of(source)).any(|(_, by)| by == chain_hash)
+    }
+
+    /// Each source with each chain that signed some of its records; a pair may repeat.
+    pub(crate) fn signers(&self) -> impl Iterator<Item = (&NodeId, u64)> {
+        self.tables.values().flat_map(|table| table.signers())
+    }
+
+    /// Finds up to `most` records of a source that another chain signed, in one page from `first` on.
+    pub(crate) fn outdated(
+        &self,
+        (source, chain_hash): (&NodeId, u64),
+        first: Option<&SourceCursor>,
+        most: u64,
+    ) -> Outdated {
+        let mut entries = BTreeSet::new();
+        for (of, table) in &self.tables {
+            let others = table.signers_of(source).filter(|(_, by)| *by != chain_hash);
+            entries.extend(others.map(|(epoch, _)| (of, epoch)));
+        }
+        entries.retain(|entry| first.is_none_or(|(of, epoch, _)| *entry >= (of, *epoch)));
+        let records = entries.into_iter().flat_map(|(of, epoch)| {
+            let lo = first.filter(|first| (&first.0, first.1) == (of, epoch)).map_or(0, |first| first.2);
+            self.tables[of].at(source, epoch, lo, u64::MAX).map(move |held| (of, held))
+        });
+        let (mut page, mut found) = (Outdated::default(), 0);
+        for (looked, (of, held)) in (0..).zip(records) {
+            if looked == PAGE || found == most {
+                page.next = Some((of.clone(), held.epoch(), held.seq()));
+                break;
+            }
+            if signer_of(held.proof()).is_some_and(|by| by != chain_hash) {
+                page.dots.entry((of.clone(), held.epoch())).or_default().insert(held.seq());
+                found += 1;
+            }
+        }
+        page
     }
 
     /// Queues a page of this epoch's own records that the chain has not signed. Returns the start of the next page.
@@ -83,5 +134,16 @@ impl Store {
             }
         }
         None
+    }
+
+    /// Queues the record under a key, if it is this epoch's own.
+    pub(crate) fn resend(&mut self, of: &StateType, key: &str) {
+        let Some(table) = self.tables.get(of) else { return };
+        let number = table.find(key, &self.config.me);
+        if let Some((number, held)) = number.zip(table.at_number(number))
+            && (held.source(), held.epoch()) == (&self.config.me, self.config.epoch)
+        {
+            self.outbox.push(of, (number, false), held.seq(), held.size() + self.proof_room(of), false);
+        }
     }
 }

@@ -25,6 +25,17 @@ pub(crate) fn core_seeded(name: &str, seed: u64) -> Protocol {
     made(name, seed, |_| ())
 }
 
+impl Protocol {
+    pub(crate) fn own_chain_hash(&self) -> u64 {
+        self.members.me().signed.chain_hash
+    }
+
+    /// Whether this chain of the writer signed a stored record.
+    pub(crate) fn has_records_by(&self, writer: &NodeId, chain_hash: u64) -> bool {
+        self.store.has_signer(writer, chain_hash)
+    }
+}
+
 /// The messages among the outputs, by receiver.
 pub(crate) fn sent(outputs: &[Output]) -> Vec<(NodeId, Bytes)> {
     let send = |output: &Output| match output {

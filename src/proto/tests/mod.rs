@@ -13,6 +13,7 @@ mod overload;
 mod push_pull;
 mod reconfigure;
 mod relays;
+mod renewal;
 mod repair;
 mod restarts;
 mod retirement;

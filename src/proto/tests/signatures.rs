@@ -87,7 +87,7 @@ impl CoreCrypto for Renewable {
     }
 }
 
-fn renewable(name: &str, signed: Signed) -> (Protocol, Arc<Renewable>) {
+pub(super) fn renewable(name: &str, signed: Signed) -> (Protocol, Arc<Renewable>) {
     renewable_in("edge", name, signed)
 }
 
@@ -132,7 +132,7 @@ pub(super) fn number(core: &Protocol, key: &str) -> Option<u64> {
 }
 
 /// The records in a core's outgoing messages, including hand-offs.
-fn batches(outputs: &[Output]) -> Vec<RecordBatch> {
+pub(super) fn batches(outputs: &[Output]) -> Vec<RecordBatch> {
     let mut batches = Vec::new();
     for (_, bytes) in sent(outputs) {
         for (part, body) in codec::parts(&bytes).unwrap() {
@@ -148,7 +148,7 @@ fn batches(outputs: &[Output]) -> Vec<RecordBatch> {
 }
 
 /// The batch that `a` spreads for a write.
-fn written(a: &mut Protocol, key: &str, number: u64, ms: u64) -> RecordBatch {
+pub(super) fn written(a: &mut Protocol, key: &str, number: u64, ms: u64) -> RecordBatch {
     a.handle_timeout(at(ms));
     drain(a);
     put(a, key, number, ms);
@@ -370,67 +370,6 @@ fn an_unverified_record_is_not_relayed() {
 }
 
 #[test]
-fn after_a_new_certificate_live_records_are_signed_anew_under_the_same_dots() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
-    connect(&mut a, &mut b, at(0));
-    wire(&mut a, &mut b, &[]).run(0, 50);
-    for key in 0..1_500 {
-        put(&mut a, &format!("k{key}"), key, 50);
-    }
-    wire(&mut a, &mut b, &[]).run(50, 400);
-    let before = (b.store.vector(&routes()), b.store.digest(&routes()), b.get(&routes(), "k7"));
-    let (held, signed) = (b.counters().records_held, a.counters().records_signed);
-    assert_eq!((held, signed), (1_500, 1_500));
-    let old = chain_of(&a);
-    keys.generation.fetch_add(1, SeqCst);
-    a.on_new_certificate(at(400));
-    assert_ne!(chain_of(&a), old);
-    wire(&mut a, &mut b, &[]).run(400, 2_000);
-    assert_eq!(a.counters().records_signed, 3_000);
-    for core in [&a, &b] {
-        assert!(core.store.has_signer(&id("a"), chain_of(&a)));
-        assert!(!core.store.has_signer(&id("a"), old), "nothing is left that was signed by the old one");
-    }
-    assert_eq!((b.store.vector(&routes()), b.store.digest(&routes()), b.get(&routes(), "k7")), before);
-    assert_eq!(b.counters().records_forged + b.counters().records_unsigned, 0);
-    b.check();
-}
-
-#[test]
-fn an_unsent_record_is_sent_once_under_the_new_certificate() {
-    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
-    connect(&mut a, &mut b, at(0));
-    written(&mut a, "x", 5, 10);
-    put(&mut a, "w", 7, 12); // leaves at once, and what follows waits
-    put(&mut a, "y", 6, 12);
-    keys.generation.fetch_add(1, SeqCst);
-    a.on_new_certificate(at(12));
-    a.handle_timeout(at(12));
-    a.handle_timeout(at(14));
-    let mut told: Vec<RecordBatch> = Vec::new();
-    for batch in batches(&drain(&mut a)) {
-        // Nobody acknowledges, so the same is handed over again.
-        if !told.contains(&batch) {
-            told.push(batch);
-        }
-    }
-    let records: Vec<_> = told.iter().flat_map(|batch| &batch.records).collect();
-    assert_eq!(records.iter().filter(|record| record.key == "y").count(), 1);
-    let by_new =
-        |record: &&&WireRecord| codec::decode::<Proof>(&record.proof).unwrap().chain_hash == chain_of(&a);
-    assert_eq!(
-        records.iter().filter(by_new).count(),
-        3,
-        "the other two were told before, and are told again"
-    );
-    assert!(told.iter().all(|batch| batch.carried.is_empty()), "no dot was superseded: {told:?}");
-}
-
-fn chain_of(core: &Protocol) -> u64 {
-    core.members.me().signed.chain_hash
-}
-
-#[test]
 fn a_joiner_receives_the_certificates_of_a_departed_writer() {
     let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
     connect(&mut a, &mut b, at(0));
@@ -443,7 +382,7 @@ fn a_joiner_receives_the_certificates_of_a_departed_writer() {
     wire(&mut a, &mut b, &[kind::SPREAD]).run(100, 101);
     b.handle_message(&id("a"), &message(kind::CLAIM, &a.claim_with_chain(&id("a")).unwrap()), at(101));
     b.handle_disconnected(&id("a"), crate::wire::CloseCode::LEFT, true, at(102));
-    assert!(!b.store.has_signer(&id("a"), chain_of(&a)), "the record is signed by the one before");
+    assert!(!b.store.has_signer(&id("a"), a.own_chain_hash()), "the record is signed by the one before");
     let mut c = signing("c");
     connect(&mut b, &mut c, at(110));
     wire(&mut b, &mut c, &[kind::NEED_CHAIN]).run(110, 200);
@@ -458,7 +397,7 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     connect(&mut b, &mut c, at(1));
     wire(&mut b, &mut c, &[]).run(1, 9);
     c.members.remove(&id("a"), at(9).time); // as if it had never heard of it
-    c.members.keep_chain(chain_of(&a), &Bytes::from_static(b"b#0"));
+    c.members.keep_chain(a.own_chain_hash(), &Bytes::from_static(b"b#0"));
     drain(&mut c);
     drain(&mut b);
     let batch = written(&mut a, "x", 5, 10);
@@ -466,7 +405,7 @@ fn missing_certificates_are_requested_and_unsolicited_ones_ignored() {
     c.handle_message(&id("b"), &message(kind::CHAIN, &chain), at(15));
     tell(&mut c, "b", &batch, 20);
     tell(&mut c, "b", &batch, 21);
-    let need = NeedChain { node_id: id("a"), chain_hash: chain_of(&a) };
+    let need = NeedChain { node_id: id("a"), chain_hash: a.own_chain_hash() };
     let asked = sent(&drain(&mut c));
     let in_version_2 = |packet: Bytes| Bytes::from([&[2], &packet[1..]].concat());
     assert_eq!(

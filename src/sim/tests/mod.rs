@@ -16,6 +16,7 @@ mod membership;
 mod overlay;
 mod overload;
 mod paths;
+mod renewal;
 mod restarts;
 mod signatures;
 mod state;

@@ -20,9 +20,18 @@ impl RecordTable {
         }
     }
 
-    pub(in super::super) fn has_signer(&self, source: &NodeId, chain_hash: u64) -> bool {
-        let mut entries = self.numbers.range((source.clone(), 0)..=(source.clone(), u64::MAX));
-        entries.any(|(_, number)| self.entries[*number as usize].signers.contains_key(&chain_hash))
+    /// The chains that signed a source's records, each with the records' epoch.
+    pub(in super::super) fn signers_of(&self, source: &NodeId) -> impl Iterator<Item = (u64, u64)> {
+        let entries = self.numbers.range((source.clone(), 0)..=(source.clone(), u64::MAX));
+        let entries = entries.map(|(_, number)| &self.entries[*number as usize]);
+        entries.flat_map(|entry| entry.signers.keys().map(|chain_hash| (entry.epoch, *chain_hash)))
+    }
+
+    /// Each source with each chain that signed some of its records; a pair may repeat.
+    pub(in super::super) fn signers(&self) -> impl Iterator<Item = (&NodeId, u64)> {
+        self.entries
+            .iter()
+            .flat_map(|entry| entry.signers.keys().map(|chain_hash| (&entry.source, *chain_hash)))
     }
 }
 

@@ -1,0 +1,122 @@
+//! New signatures after a writer's certificate has changed. Whole clusters are in `sim::tests::renewal`.
+
+use super::signatures::{batches, put, renewable, routes, signing, written};
+use crate::{
+    proto::{Protocol, Signed, testing::support::*},
+    wire::{
+        codec,
+        message::{DotList, Dots, Proof, RecordBatch, WireRecord, kind},
+    },
+};
+
+#[test]
+fn after_a_new_certificate_live_records_are_signed_anew_under_the_same_dots() {
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+    connect(&mut a, &mut b, at(0));
+    wire(&mut a, &mut b, &[]).run(0, 50);
+    for key in 0..1_500 {
+        put(&mut a, &format!("k{key}"), key, 50);
+    }
+    wire(&mut a, &mut b, &[]).run(50, 400);
+    let before = (b.store.vector(&routes()), b.store.digest(&routes()), b.get(&routes(), "k7"));
+    let (held, signed) = (b.counters().records_held, a.counters().records_signed);
+    assert_eq!((held, signed), (1_500, 1_500));
+    let old = a.own_chain_hash();
+    keys.renew();
+    a.on_new_certificate(at(400));
+    assert_ne!(a.own_chain_hash(), old);
+    wire(&mut a, &mut b, &[]).run(400, 2_000);
+    assert_eq!(a.counters().records_signed, 3_000);
+    for core in [&a, &b] {
+        assert!(core.store.has_signer(&id("a"), a.own_chain_hash()));
+        assert!(!core.store.has_signer(&id("a"), old), "nothing is left that was signed by the old one");
+    }
+    assert_eq!((b.store.vector(&routes()), b.store.digest(&routes()), b.get(&routes(), "k7")), before);
+    assert_eq!(b.counters().records_forged + b.counters().records_unsigned, 0);
+    b.check();
+}
+
+#[test]
+fn an_unsent_record_is_sent_once_under_the_new_certificate() {
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+    connect(&mut a, &mut b, at(0));
+    written(&mut a, "x", 5, 10);
+    put(&mut a, "w", 7, 12); // leaves at once, and what follows waits
+    put(&mut a, "y", 6, 12);
+    keys.renew();
+    a.on_new_certificate(at(12));
+    a.handle_timeout(at(12));
+    a.handle_timeout(at(14));
+    let mut told: Vec<RecordBatch> = Vec::new();
+    for batch in batches(&drain(&mut a)) {
+        // Nobody acknowledges, so the same is handed over again.
+        if !told.contains(&batch) {
+            told.push(batch);
+        }
+    }
+    let records: Vec<_> = told.iter().flat_map(|batch| &batch.records).collect();
+    assert_eq!(records.iter().filter(|record| record.key == "y").count(), 1);
+    let by_new = |record: &&&WireRecord| {
+        codec::decode::<Proof>(&record.proof).unwrap().chain_hash == a.own_chain_hash()
+    };
+    assert_eq!(
+        records.iter().filter(by_new).count(),
+        3,
+        "the other two were told before, and are told again"
+    );
+    assert!(told.iter().all(|batch| batch.carried.is_empty()), "no dot was superseded: {told:?}");
+}
+
+/// A writer that has just been renewed, a replica with its records, and the hash of the chain that signed those.
+fn renewed_at_400(records: u64) -> (Protocol, Protocol, u64) {
+    let ((mut a, keys), mut b) = (renewable("a", Signed::All), signing("b"));
+    connect(&mut a, &mut b, at(0));
+    wire(&mut a, &mut b, &[]).run(0, 50);
+    for key in 0..records {
+        put(&mut a, &format!("k{key}"), key, 50);
+    }
+    wire(&mut a, &mut b, &[]).run(50, 400);
+    let old = a.own_chain_hash();
+    keys.renew();
+    a.on_new_certificate(at(400));
+    (a, b, old)
+}
+
+#[test]
+fn a_record_that_is_signed_again_for_one_peer_is_still_spread() {
+    let (mut a, mut b, old) = renewed_at_400(10);
+    let dots = Dots { state_type: (&routes()).into(), source: id("a"), epoch: WALL_MS, ranges: vec![(1, 4)] };
+    a.handle_message(&id("b"), &message(kind::PULL, &DotList { dots: vec![dots] }), at(400));
+    assert_eq!(a.counters().records_signed, 14);
+    wire(&mut a, &mut b, &[kind::RECORDS]).run(400, 500);
+    assert!(!b.has_records_by(&id("a"), old));
+    assert_eq!((a.counters().records_signed, b.counters().records_renewed), (20, 10));
+}
+
+#[test]
+fn lost_signatures_are_pulled_page_by_page_and_then_no_more() {
+    let (mut a, mut b, old) = renewed_at_400(1_500);
+    wire(&mut a, &mut b, &[kind::SPREAD, kind::PULL]).run(400, 5_000);
+    assert_eq!(b.counters().records_renewed, 0);
+    let before = a.counters().pulls_served;
+    wire(&mut a, &mut b, &[]).run(5_000, 13_000);
+    assert!(!b.has_records_by(&id("a"), old));
+    wire(&mut a, &mut b, &[]).run(13_000, 25_000);
+    assert_eq!(a.counters().pulls_served - before, 1_500_u64.div_ceil(64));
+    b.check();
+}
+
+#[test]
+fn an_old_signature_is_found_behind_pages_of_new_ones() {
+    let (mut a, mut b, old) = renewed_at_400(1_500);
+    b.handle_message(&id("a"), &message(kind::CLAIM, &a.claim_with_chain(&id("a")).unwrap()), at(400));
+    for first in (1..1_500).step_by(64) {
+        let ranges = vec![(first, (first + 63).min(1_499))];
+        let dots = Dots { state_type: (&routes()).into(), source: id("a"), epoch: WALL_MS, ranges };
+        a.handle_message(&id("b"), &message(kind::PULL, &DotList { dots: vec![dots] }), at(400));
+    }
+    wire(&mut a, &mut b, &[kind::SPREAD, kind::PULL]).run(400, 5_000);
+    assert_eq!(b.counters().records_renewed, 1_499);
+    wire(&mut a, &mut b, &[]).run(5_000, 13_000);
+    assert!(!b.has_records_by(&id("a"), old));
+}
