@@ -54,6 +54,8 @@ use crate::{
 const PORT: u16 = 7946;
 /// The virtual time limit of `until`.
 const LIMIT: Duration = Duration::from_secs(600);
+/// The wait for a node's initial sync. A lone node whose seeds do not answer is never synced.
+const SYNC_LIMIT: Duration = Duration::from_secs(15);
 
 /// A cluster of nodes `n0`, `n1` and so on, which dereferences to a slice of [`Cluster`]s.
 ///
@@ -70,7 +72,8 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts up to 250 nodes and waits until they see one another.
+    /// Starts up to 250 nodes and waits until they see one another and are [synced](Cluster::wait_synced), which takes
+    /// about three virtual seconds.
     ///
     /// # Errors
     /// The errors of [`Cluster::start`].
@@ -113,6 +116,10 @@ impl TestCluster {
             cluster.nodes.push(node);
         }
         cluster.until("all see all", |all| all.iter().all(|node| node.cluster_size() == nodes)).await;
+        // Otherwise chance would decide whether the survivors of an early crash can found the cluster.
+        for node in &cluster.nodes {
+            let _ = node.wait_synced(SYNC_LIMIT).await;
+        }
         Ok(cluster)
     }
 
@@ -200,6 +207,22 @@ mod tests {
 
     fn has(node: &Cluster, key: &str) -> bool {
         node.get(&"routes".into(), key).is_some()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn all_nodes_are_synced_at_the_start() {
+        for size in [1, 3] {
+            for node in TestCluster::start(size).await.unwrap().iter() {
+                node.wait_synced(Duration::ZERO).await.unwrap();
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lone_node_whose_seed_is_missing_starts_unsynced() {
+        let configure = |_, config| Config { seeds: vec![address(9).to_string()], ..config };
+        let cluster = TestCluster::start_with(1, configure).await.unwrap();
+        assert!(cluster[0].wait_synced(Duration::ZERO).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]
