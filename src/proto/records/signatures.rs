@@ -105,8 +105,8 @@ fn signed_message(
 
 /// Signing.
 impl Protocol {
-    /// Signs the local records in a batch for one peer, unless the current certificate has. Signing at send time makes
-    /// values that are overwritten before then free.
+    /// Signs the local records that the current certificate has not signed, in a batch for a single peer. Signing at
+    /// send time makes values that are overwritten before then free.
     ///
     /// Returns `false` if records were removed because the key is slow or fails. They are spread once they are signed.
     pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch, now: Now) -> bool {

@@ -6,7 +6,7 @@ use super::{
     PAGE, Store,
     ranges::Ranges,
     slots::Fate,
-    table::{RecordRef, signer_of},
+    table::{RecordRef, RecordTable, signer_of},
 };
 use crate::{
     NodeId, StateType,
@@ -86,7 +86,7 @@ impl Store {
 
     /// Each source with each chain that signed some of its records; a pair may repeat.
     pub(crate) fn signers(&self) -> impl Iterator<Item = (&NodeId, u64)> {
-        self.tables.values().flat_map(|table| table.signers())
+        self.tables.values().flat_map(RecordTable::signers)
     }
 
     /// Finds up to `most` records of a source that another chain signed, in one page from `first` on.
