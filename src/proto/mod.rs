@@ -207,6 +207,7 @@ impl Protocol {
             Timer::PortCheck(id) => self.continue_port_check(&id, now),
             Timer::PortTest => self.test_next_port(now),
             Timer::Measure(id, pings) => self.measure_path(&id, pings, now),
+            Timer::Settled(id) => self.forget_slow_start(&id),
             Timer::ReportDeath(id) => self.report_death(&id, now),
             Timer::Refute => self.refute_now(now),
             Timer::Sign => self.retry_signing(now),

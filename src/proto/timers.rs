@@ -34,6 +34,8 @@ pub(crate) enum Timer {
     PortTest,
     /// Ping a new connection to measure it; with the number of earlier pings.
     Measure(NodeId, u32),
+    /// A member that joined or restarted is past its start.
+    Settled(NodeId),
     /// Spread a death that a closed port revealed.
     ReportDeath(NodeId),
     /// Send a deferred refutation.

@@ -179,6 +179,7 @@ impl Protocol {
         self.hear(peer, now);
         self.plan_port_test(peer, now);
         self.plan_measurement(peer, 0, now);
+        self.await_settling(peer, now);
         self.raise_epoch_for_peer(introduction.your_epoch, now);
         if was_forgotten {
             // The other members forgot it too, and readmit it only with a higher incarnation.

@@ -102,6 +102,15 @@ impl Protocol {
         is_settling(self.members.me(), now) || !self.is_synced() && !self.is_meshed()
     }
 
+    /// Plans `forget_slow_start` for a member that has just started, unless this node is starting too.
+    pub(super) fn await_settling(&mut self, id: &NodeId, now: Now) {
+        let Some(member) = self.members.get(id).filter(|member| is_settling(member, now)) else { return };
+        if !self.is_starting(now) && !self.is_weaving() {
+            let rest = member.body.epoch.saturating_add(SETTLING_MS).saturating_sub(now.wall_ms);
+            self.timers.set(Timer::Settled(id.clone()), now.time + Duration::from_millis(rest));
+        }
+    }
+
     /// Whether planned dials must wait, because members are still joining or the last handshakes caused an overload.
     pub(super) fn awaits_calm(&self, now: Now) -> bool {
         self.is_starting(now) && now.time.since(self.members.changed) < CALM + self.overload_delay()

@@ -154,7 +154,7 @@ impl Protocol {
     /// The expected upper bound of a round trip; the ping timeout if there is no sample.
     fn path_wait(&self, id: &NodeId) -> Duration {
         let path = self.members.get(id).and_then(Member::rtt);
-        path.map_or(self.config.ping_timeout, |rtt| (rtt.smooth + rtt.var * 4).max(DIRECT_MIN))
+        path.map_or(self.config.ping_timeout, |rtt| rtt.bound().max(DIRECT_MIN))
     }
 
     /// Ends a probe that got no ack, directly or indirectly.

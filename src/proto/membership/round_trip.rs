@@ -2,6 +2,7 @@
 //!
 //! The first sample comes from the handshake, and includes its computation and that of others on the same hosts: up to
 //! 140 ms on loopback. Probes reach few members of a large cluster, so a new connection is measured again by pings.
+//! For the same reasons, the slow acks of a member that joins or restarts are forgotten once it has settled.
 
 use std::time::Duration;
 
@@ -35,6 +36,11 @@ impl Rtt {
             },
         }
     }
+
+    /// The expected upper bound of a round trip.
+    pub(super) fn bound(self) -> Duration {
+        self.smooth + self.var * 4
+    }
 }
 
 impl Protocol {
@@ -51,6 +57,16 @@ impl Protocol {
         if self.seems_far(id) && !self.is_leaving() {
             self.ask_sign_of_life(id, now);
             self.plan_measurement(id, pings + 1, now);
+        }
+    }
+
+    /// Starts the estimate again from the shortest round trip, if that lowers it.
+    pub(in crate::proto) fn forget_slow_start(&mut self, id: &NodeId) {
+        let Some(member) = self.members.get(id) else { return };
+        let Some(rtt) = member.rtt() else { return };
+        let fresh = Rtt::sampled(None, rtt.least);
+        if fresh.bound() < rtt.bound() {
+            self.members.note(id, |member| member.notes_mut().rtt = Some(fresh));
         }
     }
 

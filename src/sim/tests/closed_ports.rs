@@ -58,6 +58,28 @@ fn a_slow_moment_in_the_past_does_not_delay_the_check() {
 }
 
 #[test]
+fn the_slow_acks_of_a_restart_do_not_delay_the_next_detection() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 8);
+        let (others, restarted) = nodes.split_at(7);
+        let slowest =
+            |world: &World| others.iter().filter_map(|node| world.info(node, &restarted[0])?.rtt).max();
+        world.kill(&restarted[0]);
+        world.run(secs(2));
+        world.restart(&restarted[0]);
+        world.run(secs(1));
+        let usual = std::mem::replace(&mut world.link.delay, ms(50));
+        world.run(secs(2));
+        world.link.delay = usual;
+        assert!(slowest(world) > Some(ms(10)));
+        world.run(ms(1_200));
+        assert!(slowest(world) < Some(ms(2)), "{:?}", slowest(world));
+        world.kill(&restarted[0]);
+        world.run_until(ms(1_300), |world| world.all_see(&restarted[0], NodeStatus::Dead));
+    });
+}
+
+#[test]
 #[ignore = "slow without optimisation"]
 fn nodes_without_evidence_take_the_usual_time() {
     for (fault, blind) in [(PortFault::Filtered, 8), (PortFault::Answering, 8), (PortFault::Filtered, 1)] {
