@@ -31,7 +31,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let traces = tracing_opentelemetry::layer().with_tracer(provider.tracer("phalanx"));
     tracing_subscriber::registry()
         .with(traces.with_filter(EnvFilter::new("info,phalanx=debug")))
-        .with(tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_filter(EnvFilter::new("info")))
+        .with(
+            tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_filter(EnvFilter::new("info")),
+        )
         .init();
 
     let authority = Authority::generate("edge")?;
