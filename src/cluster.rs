@@ -354,8 +354,8 @@ impl Cluster {
     /// # Errors
     /// [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters;
     /// [`Error::TypeDisabled`]; [`Error::InvalidKey`] unless the key has 1 to 512 bytes; those of
-    /// [`Value::encode`]; [`Error::Unreadable`] if the type belongs to [`lb`](crate::lb), has no provider here, and its
-    /// table cannot read the value; [`Error::TooManyTypes`] if its type would be the 257th; [`Error::Overloaded`] if
+    /// [`Value::encode`]; [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type, and
+    /// the table cannot read the value; [`Error::TooManyTypes`] if its type would be the 257th; [`Error::Overloaded`] if
     /// more than 16 MiB wait to be spread (12 MiB for `conntrack`).
     ///
     /// # Examples
@@ -424,9 +424,20 @@ impl Cluster {
         options: Options,
     ) -> Result<Option<SyncableState>, Error> {
         let (state_type, key, value) = self.checked(state_type.into(), key.into(), value)?;
-        let written =
-            self.driver().command(|protocol, now| protocol.broadcast(&state_type, &key, value, options, now));
-        written.transpose()
+        self.write_checked(&state_type, &key, value, options)
+    }
+
+    /// Writes a record whose type and key have passed their checks, whether or not a table can read its value.
+    pub(crate) fn write_checked(
+        &self,
+        state_type: &StateType,
+        key: &str,
+        value: Value,
+        options: Options,
+    ) -> Result<Option<SyncableState>, Error> {
+        self.driver()
+            .command(|protocol, now| protocol.broadcast(state_type, key, value, options, now))
+            .transpose()
     }
 
     /// Like [`broadcast_with`](Self::broadcast_with), with options that later versions can extend.
@@ -766,12 +777,13 @@ impl Cluster {
         Ok((state_type, key, value))
     }
 
-    /// Refuses a value that the built-in type's table could not read, unless the program has its own provider.
+    /// Refuses a value that a table attached to this node could not read. Without a table, or with a provider of its
+    /// own, the program decides on the format.
     fn check_value(&self, state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
-        if self.driver().has_provider(state_type) {
+        if !self.driver().has_table(state_type) || self.driver().has_provider(state_type) {
             return Ok(());
         }
-        value::check(state_type, key, value, |of| self.driver().has_table(of))
+        value::check(state_type, key, value)
     }
 
     fn check_key(&self, state_type: &StateType, key: &str) -> Result<(), Error> {

@@ -268,7 +268,7 @@ pub enum Error {
         /// The most bytes that may be queued.
         limit: usize,
     },
-    /// The value is unreadable for its type's table in [`lb`](crate::lb). Nothing was written.
+    /// A [table](crate::lb) that is attached to this node cannot read the value. Nothing was written.
     #[error("record {state_type}/{key:?}: no load balancer can read its value ({fault}); write {expected}")]
     #[non_exhaustive]
     Unreadable {

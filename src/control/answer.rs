@@ -177,21 +177,51 @@ async fn set(
     if wait.is_some() && options != Options::default() {
         return Err("wait cannot be combined with ttl or urgent".into());
     }
-    let record = match cluster.broadcast_with(&state_type, key.as_str(), value, options) {
-        Ok(Some(record)) => of_record(&record),
-        Ok(None) => return Err(Error::NotRunning.to_string()),
-        Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
-            return Err(format!("{error}; give one with --json"));
-        }
-        Err(error) => return Err(error.to_string()),
-    };
-    let Some(limit) = wait else { return Ok(json!({ "record": record })) };
+    let (record, warning) = write(cluster, &state_type, &key, value, options)?;
+    let mut answer = json!({ "record": of_record(&record) });
+    if let Some(warning) = warning {
+        answer["warning"] = warning.into();
+    }
+    let Some(limit) = wait else { return Ok(answer) };
     let holders = cluster.holders(&state_type, &key, limit).await.map_err(|error| {
         format!("{state_type}/{key} was written, but its replication could not be confirmed: {error}")
     })?;
-    let silent = holders.silent.clone();
+    answer["silent"] = json!(holders.silent);
     let Spread { reached, missing } = holders.into();
-    Ok(json!({ "record": record, "reached": reached, "missing": missing, "silent": silent }))
+    (answer["reached"], answer["missing"]) = (json!(reached), json!(missing));
+    Ok(answer)
+}
+
+/// Writes a record, and returns a warning with it if its table cannot read it.
+///
+/// The agent attaches tables unasked, so they must not refuse the records of scripts that use these types in their own
+/// way. Only an unreadable drain is refused: it would put a drained backend back to work.
+fn write(
+    cluster: &Cluster,
+    state_type: &StateType,
+    key: &str,
+    value: &Value,
+    options: Options,
+) -> Result<(SyncableState, Option<String>), String> {
+    let mut warning = None;
+    let written = match cluster.broadcast_with(state_type, key, value, options) {
+        Err(Error::Unreadable { fault, expected, .. }) if *state_type != StateType::DRAIN => {
+            let reader =
+                if state_type.as_str() == "backend" { "the shared list of backends" } else { "its table" };
+            warning = Some(format!(
+                "the record is stored, but {reader} cannot read it ({fault}), so balancers treat it as removed; \
+                 if it is meant for them, write {expected}"
+            ));
+            crate::Value::encode(value)
+                .and_then(|value| cluster.write_checked(state_type, key, value, options))
+        }
+        Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
+            return Err(format!("{error}; give one with --json"));
+        }
+        written => written,
+    };
+    let record = written.and_then(|record| record.ok_or(Error::NotRunning));
+    Ok((record.map_err(|error| error.to_string())?, warning))
 }
 
 /// Streams at most `limit` records; the last line says whether there are more.

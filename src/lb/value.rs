@@ -20,14 +20,7 @@ pub(crate) fn is_order_for(target: &str, key: &str) -> bool {
 }
 
 /// Refuses a record that its type's table would leave out. Types without a table take any value.
-///
-/// Programs may use the type `backend` for their own records, so it is only checked if the table is attached.
-pub(crate) fn check(
-    state_type: &StateType,
-    key: &str,
-    value: &Value,
-    has_table: impl Fn(&StateType) -> bool,
-) -> Result<(), Error> {
+pub(crate) fn check(state_type: &StateType, key: &str, value: &Value) -> Result<(), Error> {
     let (read, expected) = if *state_type == StateType::HEALTH {
         (health(value), r#"{"status":"healthy"}, "unhealthy" or "unknown", as phalanx::lb::Health has it"#)
     } else if *state_type == StateType::CIRCUIT_BREAKER {
@@ -43,7 +36,7 @@ pub(crate) fn check(
         (reads::<CounterPart>(value), r#"{"value":12}, as phalanx::lb::CounterPart has it"#)
     } else if *state_type == StateType::CONNTRACK {
         (flow(key, value), "what phalanx::lb::Conntrack writes")
-    } else if state_type.as_str() == backends::TYPE && has_table(state_type) {
+    } else if state_type.as_str() == backends::TYPE {
         let expected =
             r#"10.0.0.4:80 or {"address":"10.0.0.4:80","weight":50}, as phalanx::lb::Backend has it"#;
         (value.decode::<Backend>().map(drop), expected)
@@ -99,7 +92,7 @@ mod tests {
     use crate::lb::{conntrack::Flow, health::CheckKind};
 
     fn refusal(of: &StateType, key: &str, value: &impl serde::Serialize) -> Option<String> {
-        check(of, key, &Value::encode(value).unwrap(), |_| true).err().map(|error| error.to_string())
+        check(of, key, &Value::encode(value).unwrap()).err().map(|error| error.to_string())
     }
 
     #[test]
@@ -123,9 +116,7 @@ mod tests {
             FlowKey::tcp(([192, 0, 2, 1], 1).into(), ([192, 0, 2, 2], 2).into()),
             Claim { generation: 1, closed: false, flow: Flow::new(None) },
         );
-        assert!(check(&StateType::CONNTRACK, &key.to_key(), &claim.to_value().unwrap(), |_| true).is_ok());
-        let anything = Value::encode("up").unwrap();
-        assert!(check(&"backend".into(), "b", &anything, |_| false).is_ok(), "a type of the program's own");
+        assert!(check(&StateType::CONNTRACK, &key.to_key(), &claim.to_value().unwrap()).is_ok());
     }
 
     #[test]

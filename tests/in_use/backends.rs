@@ -155,6 +155,32 @@ async fn the_list_of_backends_is_kept_by_hand_at_any_agent() {
 }
 
 #[tokio::test]
+async fn set_stores_a_value_that_its_table_cannot_read_and_warns() {
+    let desk = Desk::new();
+    let one = desk.start("lb-1", &[]).await;
+    let two = desk.start("lb-2", &[&one]).await;
+    let listed = |agent| desk.json(agent, &["backends"])["backends"].as_array().unwrap().len();
+    desk.ok(&one, &["set", "backend", "web-1", "10.0.0.1:80"]); // also asserts that there is no warning
+    until("the entry is listed", || listed(&two) == 1).await;
+
+    for of in ["backend", "health", "circuit-breaker", "lb-limit-rule"] {
+        let Outcome { code, out, err } = desk.run(&one, &["set", of, "web-1", "up"], "");
+        assert_eq!((code, out), (Some(0), format!("{of}/web-1 = up\n")), "{err}");
+        assert!(err.starts_with("warning: the record is stored, but "), "{err}");
+        assert_eq!(err.contains("the shared list of backends cannot read it"), of == "backend", "{err}");
+        let stored = || desk.run(&two, &["get", of, "web-1", "--json"], "").out;
+        until(of, || stored().contains(r#""value":"up""#)).await;
+    }
+    until("the list leaves the entry out, as the warning says", || listed(&two) == 0).await;
+
+    let waited = desk.run(&one, &["set", "backend", "web-2", "7", "--json", "--wait", "30"], "");
+    let answer: Value = serde_json::from_str(&waited.out).unwrap();
+    assert_eq!((waited.code, &answer["reached"]), (Some(0), &json!(["lb-1", "lb-2"])), "{answer}");
+    assert!(answer["warning"].as_str().unwrap().contains("10.0.0.4:80"), "{answer}");
+    assert!(desk.fails(&one, &["set", "drain", "web-1", "{}", "--json"], 3).contains("proxy_name"));
+}
+
+#[tokio::test]
 async fn an_agent_without_a_balancer_keeps_no_drain_waiting() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;

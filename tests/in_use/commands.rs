@@ -92,7 +92,7 @@ async fn set_wait_names_the_nodes_that_did_not_answer() {
 }
 
 #[tokio::test]
-async fn a_value_that_no_load_balancer_can_read_is_refused_with_what_is_expected() {
+async fn a_value_that_the_agents_tables_cannot_read_is_answered_with_what_is_expected() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;
     for (of, bad, expected) in [
@@ -101,16 +101,16 @@ async fn a_value_that_no_load_balancer_can_read_is_refused_with_what_is_expected
         ("health", r#""down""#, r#"{"status":"healthy"}"#),
         ("health", r#"{"status": "down"}"#, "there is no status \"down\""),
         ("circuit-breaker", r#"{"state": "opened"}"#, r#"{"state":"open""#),
-        ("lb-counter", "12", r#"{"value":12}"#),
         ("lb-drain-progress", "[]", "lb::Drains"),
-        ("conntrack", "{}", "lb::Conntrack"),
     ] {
+        let is_refused = of == "drain";
         let output = desk.run(&one, &["set", of, "web-1", bad, "--json"], "");
-        assert!(output.code == Some(3) && output.err.contains(expected), "{}", output.err);
-        assert!(
-            desk.fails(&one, &["get", of, "web-1"], 1).contains("no such record"),
-            "{of}: it was written"
-        );
+        assert_eq!(output.code, Some(if is_refused { 3 } else { 0 }), "{}", output.err);
+        assert!(output.err.contains(expected), "{}", output.err);
+        assert_eq!(desk.run(&one, &["get", of, "web-1"], "").code, Some(i32::from(is_refused)), "{of}");
+    }
+    for of in ["lb-counter", "conntrack"] {
+        desk.ok(&one, &["set", of, "web-1", "12"]); // the agent has no such table
     }
     for (of, good) in [
         ("drain", r#"{"proxy_name": "web", "deadline_ms": 60000}"#),

@@ -437,6 +437,40 @@ impl StateProvider for OwnTable {
 }
 
 #[tokio::test]
+async fn an_unreadable_value_is_refused_only_while_its_table_is_attached() {
+    let cluster = started(node(&authority(), "lb-1", &[])).await;
+    let types = [
+        StateType::DRAIN,
+        StateType::HEALTH,
+        StateType::CIRCUIT_BREAKER,
+        StateType::DRAIN_PROGRESS,
+        StateType::COUNTER,
+        StateType::CONNTRACK,
+        "backend".into(),
+        "lb-limit-rule".into(),
+    ];
+    let write = |of: &StateType| cluster.broadcast(of, "web-1", "draining");
+    let is_taken = |of: &StateType| write(of).is_ok_and(|record| record.is_some());
+    for of in &types {
+        assert!(is_taken(of), "{of}");
+    }
+    let tables = (
+        phalanx::lb::Fleet::attach(&cluster).unwrap(),
+        phalanx::lb::Counters::attach(&cluster).unwrap(),
+        phalanx::lb::Conntrack::attach(&cluster).unwrap(),
+        phalanx::lb::LimitRules::attach(&cluster).unwrap(),
+    );
+    for of in &types {
+        assert!(matches!(write(of), Err(Error::Unreadable { .. })), "{of}");
+    }
+    // A program with a provider of its own has a format of its own.
+    cluster.register_provider(Arc::new(OwnTable)).unwrap();
+    assert!(is_taken(&StateType::HEALTH));
+    drop(tables);
+    until("the tables are detached", || types.iter().all(is_taken)).await;
+}
+
+#[tokio::test]
 async fn a_value_of_another_kind_is_left_out_counted_and_passed_on_untouched() {
     let authority = authority();
     let fleet = fleet(&authority, 3).await;
@@ -444,10 +478,6 @@ async fn a_value_of_another_kind_is_left_out_counted_and_passed_on_untouched() {
     let table = HealthTable::attach(&fleet[1]).unwrap();
     fleet[0].broadcast(StateType::HEALTH, "b7", &Health::unhealthy("down")).unwrap();
     until("read", || table.status("b7").opinions.len() == 1).await;
-    let odd = fleet[0].broadcast(StateType::HEALTH, "b7", &("up", 7)).unwrap_err();
-    assert!(matches!(odd, Error::Unreadable { .. }), "{odd}");
-    // A program with a table of its own has a format of its own.
-    fleet[0].register_provider(Arc::new(OwnTable)).unwrap();
     fleet[0].broadcast(StateType::HEALTH, "b7", &("up", 7)).unwrap();
     until("left out", || table.unreadable() == 1).await;
     assert!(table.status("b7").opinions.is_empty(), "what it said before, it does not say any more");

@@ -29,12 +29,14 @@ pub(crate) struct Report {
     /// The commands to run next, or what to do by hand.
     next: Vec<String>,
     fields: Map<String, Value>,
+    warning: Option<String>,
     is_no: bool,
 }
 
 impl Report {
     pub(crate) fn new(command: &'static str, done: impl Into<String>) -> Self {
-        Self { command, lines: vec![done.into()], next: Vec::new(), fields: Map::new(), is_no: false }
+        let lines = vec![done.into()];
+        Self { command, lines, next: Vec::new(), fields: Map::new(), warning: None, is_no: false }
     }
 
     pub(crate) fn line(mut self, line: impl Into<String>) -> Self {
@@ -50,6 +52,13 @@ impl Report {
     /// Adds a JSON field. Field names are stable across versions.
     pub(crate) fn field(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.fields.insert(name.to_owned(), value.into());
+        self
+    }
+
+    /// Sets a warning. It goes to standard error, so that scripts read the same output with and without it.
+    #[cfg(feature = "agent")]
+    pub(crate) fn warning(mut self, warning: Option<String>) -> Self {
+        self.warning = warning;
         self
     }
 
@@ -71,11 +80,15 @@ impl Report {
         object.insert("ok".into(), (!self.is_no).into());
         object.insert("message".into(), self.lines[0].clone().into());
         object.insert("next".into(), self.next.into());
+        object.extend(self.warning.map(|warning| ("warning".into(), warning.into())));
         object.into()
     }
 
     pub(crate) fn print(self, json: bool) -> ExitCode {
         let (command, code) = (self.command, if self.is_no { NO } else { 0 });
+        if let Some(warning) = &self.warning {
+            let _ = writeln!(io::stderr(), "warning: {warning}"); // nowhere else to report it
+        }
         let text = if json { self.into_json().to_string() } else { self.into_text() };
         match is_read(command, writeln!(stdout(), "{text}")) {
             Ok(_) => ExitCode::from(code),

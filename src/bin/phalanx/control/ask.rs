@@ -291,6 +291,7 @@ fn written(name: &str, mut end: Value) -> Report {
     let record = end["record"].take();
     let writer = record["source_node"].clone();
     let report = Report::new("set", format!("{name} = {}", value(&record["value"]))).field("record", record);
+    let report = report.warning(end["warning"].as_str().map(clean));
     let (reached, missing, silent) = (end["reached"].take(), end["missing"].take(), end["silent"].take());
     let (Some(known), Some(unknown)) = (reached.as_array(), missing.as_array()) else { return report };
     let mut report = report.line(format!("  known to {}", plural(known.len(), "node")));
