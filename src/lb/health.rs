@@ -220,12 +220,14 @@ impl fmt::Debug for HealthRule {
 pub struct HealthRules {
     /// The rule that turns reports into a verdict. Default: [`HealthRule::Majority`].
     pub rule: HealthRule,
-    /// Has no effect: verdicts are always per zone if nodes have zones.
+    /// Whether each zone checks and judges a target for itself, so that a broken path in one zone does not take the
+    /// target from the others. With `false`, the reports of all zones make one verdict. Default: `true`.
     pub per_zone: bool,
     /// The share of targets that may be unhealthy; beyond it, unhealthy ones count as healthy (Envoy's panic
     /// threshold). 1 never fails open. Default: 1.
     pub unhealthy_max: f64,
-    /// How many nodes check a target, in each zone: see [`HealthTable::should_check`]. Default: 2.
+    /// How many nodes check a target: in each zone, or in the whole cluster without `per_zone`. See
+    /// [`HealthTable::should_check`]. Default: 2.
     pub checkers: usize,
     /// Consecutive passed checks before a node reports a target healthy again. A higher value keeps a flapping target
     /// out of use for longer. Default: 1.
@@ -239,7 +241,7 @@ impl Default for HealthRules {
     fn default() -> Self {
         Self {
             rule: HealthRule::default(),
-            per_zone: false,
+            per_zone: true,
             unhealthy_max: 1.0,
             checkers: 2,
             rise: 1,
@@ -249,6 +251,11 @@ impl Default for HealthRules {
 }
 
 impl HealthRules {
+    /// Whether nodes of these two zones share their checks and their verdict.
+    fn joins(&self, zone: Option<&str>, other: Option<&str>) -> bool {
+        !self.per_zone || zone == other
+    }
+
     fn check(&self) -> Result<(), Error> {
         match self.rule {
             HealthRule::AtLeast(least) => check::count("the rule AtLeast", least)?,
@@ -285,7 +292,7 @@ impl Publishable for Turns {
 /// until others have checked, for a minute at most, so a restart does not put a dead target back in use. The report of
 /// a node that was away yields to current ones until it has checked again. With zones
 /// ([`Config::zone`](crate::Config::zone)), each zone uses its own reports, and falls back to other zones' only if it
-/// has none.
+/// has none. [`HealthRules::per_zone`] switches that off.
 ///
 /// The verdict does not depend on the order in which reports arrive.
 ///
@@ -428,7 +435,8 @@ impl HealthTable {
 
     /// Returns whether this node should check a target now. Call it before every check of every target.
     ///
-    /// In each zone, the first [`HealthRules::checkers`] nodes by rendezvous hashing that have the target check it.
+    /// The first [`HealthRules::checkers`] nodes by rendezvous hashing that have the target check it, by default in each
+    /// zone.
     /// Calling this shows that the node has the target. If higher-ranked nodes do not report within 5 to 10 s, this
     /// node takes over. Its report is withdrawn once others check in its place, or when the calls stop for three
     /// intervals and at least a minute.
@@ -479,7 +487,8 @@ impl HealthTable {
         self.report(target, health)
     }
 
-    /// The nodes that should check a target, if they have it: the first ones of each zone by rendezvous hashing.
+    /// The nodes that should check a target, if they have it: the first ones by rendezvous hashing, by default of each
+    /// zone.
     #[must_use]
     pub fn checkers(&self, target: impl AsRef<str>) -> BTreeSet<NodeId> {
         self.0.table.look(|logic| logic.checkers(target.as_ref()))

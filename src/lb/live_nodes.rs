@@ -142,16 +142,14 @@ impl Live {
 
     /// Nodes of a zone that can be given work. A suspected one may not be there to do it.
     pub(super) fn alive_in(&self, zone: Option<&str>) -> impl Iterator<Item = &NodeId> {
-        let is_alive = |peer: &LiveNode| peer.standing == Liveness::Alive;
-        let is_there = move |(_, peer): &(&NodeId, &LiveNode)| is_alive(peer) && peer.zone.as_deref() == zone;
-        self.nodes.iter().filter(is_there).map(|(node, _)| node)
+        self.alive_where(move |other| other == zone)
     }
 
-    /// The `count` nodes of a zone that are alive and have the highest ranks for `key`, the highest first.
-    pub(super) fn chosen_in(&self, zone: Option<&str>, key: &[u8], count: usize) -> Vec<&NodeId> {
-        let mut ranked: Vec<_> = self.alive_in(zone).map(|node| rank(node, key)).collect();
-        ranked.sort_unstable_by(|a, b| b.cmp(a));
-        ranked.into_iter().take(count).map(|(_, node)| node).collect()
+    /// Like `alive_in`, for all zones that fit.
+    pub(super) fn alive_where(&self, fits: impl Fn(Option<&str>) -> bool) -> impl Iterator<Item = &NodeId> {
+        let is_alive = |peer: &LiveNode| peer.standing == Liveness::Alive;
+        let is_there = move |(_, peer): &(&NodeId, &LiveNode)| is_alive(peer) && fits(peer.zone.as_deref());
+        self.nodes.iter().filter(is_there).map(|(node, _)| node)
     }
 
     /// How many nodes that take part have a higher rank for `key` than `node`.
@@ -159,6 +157,17 @@ impl Live {
         let own = rank(node, key);
         self.nodes.iter().filter(|(other, peer)| peer.is_here() && rank(other, key) > own).count()
     }
+}
+
+/// The `count` nodes with the highest ranks for `key`, the highest first.
+pub(super) fn chosen<'a>(
+    nodes: impl Iterator<Item = &'a NodeId>,
+    key: &[u8],
+    count: usize,
+) -> Vec<&'a NodeId> {
+    let mut ranked: Vec<_> = nodes.map(|node| rank(node, key)).collect();
+    ranked.sort_unstable_by(|a, b| b.cmp(a));
+    ranked.into_iter().take(count).map(|(_, node)| node).collect()
 }
 
 /// A node's rendezvous rank for a key (Thaler and Ravishankar, 1998). A join or leave moves only the keys for which
@@ -189,7 +198,7 @@ mod tests {
         let live = live(10);
         let mut first = BTreeMap::<_, usize>::new();
         for key in 0..10_000_u32 {
-            *first.entry(live.chosen_in(None, &key.to_be_bytes(), 1)[0]).or_default() += 1;
+            *first.entry(chosen(live.alive_in(None), &key.to_be_bytes(), 1)[0]).or_default() += 1;
         }
         assert_eq!(first.len(), 10);
         assert!(first.values().all(|count| (850..1_150).contains(count)), "{first:?}");
@@ -203,10 +212,11 @@ mod tests {
         after.nodes.get_mut(&gone).unwrap().standing = Liveness::Dead;
         for key in 0..1_000_u32 {
             let key = key.to_be_bytes();
-            let (old, new) = (before.chosen_in(None, &key, 1)[0], after.chosen_in(None, &key, 1)[0]);
+            let (old, new) =
+                (chosen(before.alive_in(None), &key, 1)[0], chosen(after.alive_in(None), &key, 1)[0]);
             assert!(*old == gone || old == new);
             assert_eq!(after.turn_of(new, &key), 0);
-            assert_eq!(before.turn_of(before.chosen_in(None, &key, 4)[3], &key), 3);
+            assert_eq!(before.turn_of(chosen(before.alive_in(None), &key, 4)[3], &key), 3);
         }
     }
 
@@ -215,8 +225,8 @@ mod tests {
         let mut live = live(5).stopped();
         live.nodes.insert(id(4), LiveNode::alive(Some("fra".into())));
         for key in 0..100_u32 {
-            assert_eq!(live.chosen_in(None, &key.to_be_bytes(), 2), [&live.me]);
-            assert_eq!(live.chosen_in(Some("fra"), &key.to_be_bytes(), 2), [&id(4)]);
+            assert_eq!(chosen(live.alive_in(None), &key.to_be_bytes(), 2), [&live.me]);
+            assert_eq!(chosen(live.alive_in(Some("fra")), &key.to_be_bytes(), 2), [&id(4)]);
         }
         assert!(live.nodes.values().all(LiveNode::may_live));
     }

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     NodeId, StateChange, StateType,
     lb::{
-        live_nodes::{ABSENCE, Live, Moment, Sight, rank},
+        live_nodes::{ABSENCE, Live, Moment, Sight, chosen, rank},
         observations::Observations,
         registers::{Register, TableWrite},
         table::{Changes, TableLogic},
@@ -87,12 +87,17 @@ impl HealthLogic {
         }
     }
 
-    /// The nodes that should check a target if they have it: of each zone the first ones.
+    /// The nodes that should check a target if they have it: the first ones of each zone, or of the whole cluster.
     pub(super) fn checkers(&self, target: &str) -> BTreeSet<NodeId> {
-        let live = &self.observations.live;
+        let (live, rules) = (&self.observations.live, &self.observations.rules.rules);
         let zones: BTreeSet<_> = live.nodes.values().map(|peer| peer.zone.as_deref()).collect();
-        let chosen = |zone| live.chosen_in(zone, target.as_bytes(), self.observations.rules.rules.checkers);
-        zones.into_iter().flat_map(chosen).cloned().collect()
+        let first = |zone| chosen(self.candidates(zone), target.as_bytes(), rules.checkers);
+        zones.into_iter().flat_map(first).cloned().collect()
+    }
+
+    /// The alive nodes among which the checks for a zone are shared out.
+    fn candidates(&self, zone: Option<&str>) -> impl Iterator<Item = &NodeId> {
+        self.observations.live.alive_where(move |other| self.observations.rules.rules.joins(zone, other))
     }
 
     pub(crate) fn reported(&self, target: &str) -> Option<&Health> {
@@ -237,14 +242,15 @@ impl HealthLogic {
 
     fn turn(&self, target: &str, vacant: &mut Option<Moment>, now: Moment) -> Turn {
         let live: &Live = &self.observations.live;
-        let (zone, count) = (live.my_zone(), self.observations.rules.rules.checkers);
+        let rules = &self.observations.rules.rules;
+        let (zone, count) = (live.my_zone(), rules.checkers);
         let own = self.observations.registers.own(target);
         let me = rank(&live.me, target.as_bytes());
         let stands_before = |node: &NodeId| *node != live.me && rank(node, target.as_bytes()) > me;
         let others =
             self.observations.registers.get(target).into_iter().flatten().filter(|(node, report)| {
                 let is_near = |peer: &crate::lb::live_nodes::LiveNode| {
-                    peer.zone.as_deref() == zone && is_present(report, peer)
+                    rules.joins(peer.zone.as_deref(), zone) && is_present(report, peer)
                 };
                 **node != live.me && is_known(report) && live.get(node).is_some_and(is_near)
             });
@@ -257,7 +263,7 @@ impl HealthLogic {
             *vacant = None;
             return Turn::Rest;
         }
-        let place = || live.alive_in(zone).filter(|node| stands_before(node)).count();
+        let place = || self.candidates(zone).filter(|node| stands_before(node)).count();
         if own.is_some() || place() < count {
             *vacant = None;
             return Turn::Check;
@@ -267,7 +273,7 @@ impl HealthLogic {
             return Turn::Rest;
         }
         // Stagger by rank, or all nodes would start checking at once.
-        let of = live.alive_in(zone).count().max(1);
+        let of = self.candidates(zone).count().max(1);
         let share = u32::try_from(place() * 1_000 / of).unwrap_or(1_000);
         let at = *vacant.get_or_insert(now) + PATIENCE + PATIENCE * share / 1_000;
         if now >= at { Turn::Check } else { Turn::After(at) }

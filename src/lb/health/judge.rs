@@ -170,21 +170,22 @@ impl ViewRule for Judge {
             }
         }
         // Marking a report as outdated gives it a new version, so versions cannot show that it is the older one.
+        let joins = |a: &Opinion, b: &Opinion| self.rules.joins(a.zone.as_deref(), b.zone.as_deref());
         let down = back.iter().filter(|back| back.health.status == HealthStatus::Unhealthy);
         let stronger: Vec<_> =
             present.iter().chain(down).filter(|other| !back.is_empty() && is_known(other)).cloned().collect();
         back.retain(|back| {
-            stronger.iter().all(|other| other.zone != back.zone || other.health.status == back.health.status)
+            stronger.iter().all(|other| !joins(other, back) || other.health.status == back.health.status)
         });
         // Until a returning node checks again, its "unhealthy" beats the earlier reports of nodes that are still gone.
         past.retain(|gone| {
-            let is_later = |back: &Opinion| back.zone == gone.zone && contradicts(back, gone);
+            let is_later = |back: &Opinion| joins(back, gone) && contradicts(back, gone);
             !back.iter().any(|back| back.health.status == HealthStatus::Unhealthy && is_later(back))
         });
         past.append(&mut back);
         // A target that is unreachable from another zone may be reachable from this one.
-        let mut deciding =
-            self.deciding(&present, &past, |opinion| opinion.zone.as_deref() == live.my_zone());
+        let is_near = |opinion: &&Opinion| self.rules.joins(opinion.zone.as_deref(), live.my_zone());
+        let mut deciding = self.deciding(&present, &past, is_near);
         if !deciding.iter().any(is_known) {
             deciding = self.deciding(&present, &past, |_| true);
         }

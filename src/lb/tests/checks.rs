@@ -17,7 +17,11 @@ use crate::{
 };
 
 fn checks(me: usize, rule: HealthRule, live: Arc<Live>) -> HealthLogic {
-    let mut table = HealthLogic::new(HealthRules { rule, ..HealthRules::default() }, id(me), Box::new(drop));
+    checks_with(me, HealthRules { rule, ..HealthRules::default() }, live)
+}
+
+fn checks_with(me: usize, rules: HealthRules, live: Arc<Live>) -> HealthLogic {
+    let mut table = HealthLogic::new(rules, id(me), Box::new(drop));
     table.begin_reading(true, Moment::ZERO);
     table.set_live(live, Moment::ZERO, &mut quiet());
     table
@@ -120,14 +124,16 @@ fn of_two_checkers_that_disagree_one_writes_again_at_most() {
     assert!(written <= 3, "{written} writes for 40 checks");
 }
 
-/// The fewest and most checks of a backend per zone in the second minute, with ten backends checked every 5 s.
-fn checks_of_fleet(in_zone: usize) -> (usize, usize) {
-    let nodes = 2 * in_zone;
+/// The fewest and most checks of a backend in the second minute, with two zones and ten backends checked every 5 s.
+/// With `per_zone`, each zone is counted apart.
+fn checks_of_fleet(in_zone: usize, per_zone: bool) -> (usize, usize) {
+    let (nodes, rules) = (2 * in_zone, HealthRules { per_zone, ..HealthRules::default() });
     let peer = |number| (id(number), LiveNode::alive(Some(format!("z{}", number % 2))));
     let live = |me| Live { me: id(me), nodes: (0..nodes).map(peer).collect(), sight: Sight::Whole };
     let mut tables: Vec<_> =
-        (0..nodes).map(|me| checks(me, HealthRule::Majority, Arc::new(live(me)))).collect();
-    let (mut version, mut counts) = (0, vec![0; 20]);
+        (0..nodes).map(|me| checks_with(me, rules.clone(), Arc::new(live(me)))).collect();
+    let groups = if per_zone { 2 } else { 1 };
+    let (mut version, mut counts) = (0, vec![0; 10 * groups]);
     for now in 0..120 {
         for at in (0..nodes).filter(|at| (now + at) % 5 == 0) {
             for backend in 0..10 {
@@ -135,7 +141,7 @@ fn checks_of_fleet(in_zone: usize) -> (usize, usize) {
                 if !tables[at].take_turn(&name, secs(now as u64), &mut quiet()) {
                     continue;
                 }
-                counts[backend * 2 + at % 2] += usize::from(now >= 60);
+                counts[backend * groups + at % groups] += usize::from(now >= 60);
                 tables[at].report(&name, Health::healthy(), 1, &mut quiet());
             }
             for write in tables[at].take_writes(secs(now as u64)) {
@@ -153,6 +159,11 @@ fn checks_of_fleet(in_zone: usize) -> (usize, usize) {
 #[ignore = "slow without optimisation"]
 fn fifty_balancers_check_a_backend_as_often_as_four_from_each_of_their_zones() {
     // Two of each zone, twelve times a minute.
-    assert_eq!(checks_of_fleet(2), (24, 24));
-    assert_eq!(checks_of_fleet(25), (24, 24));
+    assert_eq!(checks_of_fleet(2, true), (24, 24));
+    assert_eq!(checks_of_fleet(25, true), (24, 24));
+}
+
+#[test]
+fn without_per_zone_two_nodes_of_the_whole_cluster_check_a_backend() {
+    assert_eq!(checks_of_fleet(3, false), (24, 24));
 }

@@ -15,7 +15,7 @@ use crate::{
         counters::Counted,
         drain::{Drain, DrainState, Drained, key_of, name_of},
         health::{Health, HealthLogic, HealthRule, HealthRules, HealthStatus},
-        live_nodes::{ABSENCE, Live, LiveNode, Liveness, Moment, Sight},
+        live_nodes::{ABSENCE, Live, LiveNode, Liveness, Moment, Sight, chosen},
         observations::Observations,
         table::{Changes, TableLogic},
     },
@@ -336,6 +336,15 @@ fn a_zone_judges_for_itself_if_anybody_in_it_has_an_opinion() {
 }
 
 #[test]
+fn without_per_zone_all_zones_reach_one_verdict() {
+    use HealthStatus::{Healthy, Unhealthy};
+    let rules = HealthRules { per_zone: false, ..HealthRules::default() };
+    let judged = |said: &[_]| found(rules.clone(), said, zoned(0, 6));
+    assert_eq!(judged(&[(3, Healthy), (1, Unhealthy), (4, Unhealthy)]), Unhealthy);
+    assert_eq!(judged(&[(3, Unhealthy), (1, Healthy), (2, Healthy)]), Healthy);
+}
+
+#[test]
 fn beyond_its_share_of_unhealthy_targets_a_table_fails_open_and_says_so() {
     let rules = HealthRules { unhealthy_max: 0.5, ..HealthRules::default() };
     let mut table = HealthLogic::new(rules, id(0), Box::new(drop));
@@ -377,7 +386,8 @@ fn target_of(places: &[usize], nodes: usize) -> String {
     let live = live(0, nodes);
     let wanted: Vec<_> = places.iter().map(|node| id(*node)).collect();
     let names = (0..).map(|number| format!("b{number}"));
-    let is_it = |name: &String| live.chosen_in(None, name.as_bytes(), places.len()).into_iter().eq(&wanted);
+    let is_it =
+        |name: &String| chosen(live.alive_in(None), name.as_bytes(), places.len()).into_iter().eq(&wanted);
     names.into_iter().find(is_it).unwrap()
 }
 
