@@ -79,15 +79,15 @@ impl Cluster {
     ///
     /// Returns `None` if `enabled` is false or the node is already starting or running. A stopped node can be started
     /// again: it keeps its subscriptions, providers and tags, and fetches the state from its peers. Dropping the future
-    /// cancels the start.
+    /// cancels the start, and frees the port at once.
     ///
     /// # Errors
     /// [`Error::NoRuntime`] outside a tokio runtime with I/O and timers; [`Error::Bind`]; [`Error::Identity`] if the
     /// certificate is not currently valid; [`Error::DuplicateNodeId`] if a seed knows a live process with this id;
     /// [`Error::NoThread`]; [`Error::StoppedWhileStarting`]. After any error the node is stopped.
     ///
-    /// tokio reveals that a runtime lacks I/O or timers only by a panic, which is caught and hidden from panic hooks.
-    /// With `panic = "abort"`, such a runtime ends the process.
+    /// tokio reveals that a runtime lacks I/O or timers only by a panic. `start` catches it, but the program's panic
+    /// hook sees it first. With a hook that exits, or with `panic = "abort"`, such a runtime ends the process.
     pub async fn start(&self) -> Result<Option<Started>, Error> {
         self.driver().start().await
     }

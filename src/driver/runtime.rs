@@ -1,28 +1,24 @@
 //! Checks that the caller's tokio runtime has I/O and timers. tokio only reveals their absence by panicking
-//! (tokio-rs/tokio#8361), and the application's panic hook may exit, so that panic is hidden from the hook.
+//! (tokio-rs/tokio#8361). The panic is caught, but the program's panic hook sees it: hiding it would mean replacing the
+//! hook, which belongs to the whole process.
 
-use std::{
-    panic::{self, AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex},
-    thread,
-    time::Duration,
-};
+use std::{panic::catch_unwind, time::Duration};
 
 use tokio::runtime::Handle;
 
-use crate::{Error, driver::core_clock, sync::lock};
+use crate::{Error, driver::core_clock};
 
 /// The current runtime, if a node can run on it.
 pub(super) fn current() -> Result<Handle, Error> {
     let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
-    let is_able = quietly(|| {
+    let probed = catch_unwind(|| {
         drop(tokio::time::sleep(Duration::ZERO));
         // The in-memory network needs no sockets.
         if core_clock::paused().is_none() {
             drop(socket()); // a failure is reported when the node binds
         }
     });
-    if is_able { Ok(runtime) } else { Err(Error::NoRuntime) }
+    probed.map(|()| runtime).map_err(|_| Error::NoRuntime)
 }
 
 #[cfg(unix)]
@@ -35,29 +31,6 @@ fn socket() -> std::io::Result<tokio::net::UdpSocket> {
     let socket = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0))?;
     socket.set_nonblocking(true)?;
     tokio::net::UdpSocket::from_std(socket)
-}
-
-/// Whether `ask` returns without a panic. Only other threads' panics reach the application's hook meanwhile.
-fn quietly(ask: impl FnOnce()) -> bool {
-    static TURN: Mutex<()> = Mutex::new(()); // concurrent calls would restore each other's hook
-
-    if thread::panicking() {
-        return true; // no hook can be changed now
-    }
-    let _guard = lock(&TURN);
-    let hook = Arc::new(panic::take_hook());
-    let (of_the_program, me) = (Arc::clone(&hook), thread::current().id());
-    panic::set_hook(Box::new(move |panic| {
-        if thread::current().id() != me {
-            of_the_program(panic);
-        }
-    }));
-    let returned = catch_unwind(AssertUnwindSafe(ask)).is_ok();
-    drop(panic::take_hook());
-    if let Some(hook) = Arc::into_inner(hook) {
-        panic::set_hook(hook);
-    }
-    returned
 }
 
 #[cfg(test)]

@@ -6,21 +6,24 @@ use std::{
     net::SocketAddr,
     pin::Pin,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, RwLock,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
-    task::{Context, Poll, ready},
+    task::{Context, Poll, Wake, Waker, ready},
     time::Duration,
 };
 
-use arc_swap::ArcSwapOption;
 use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit, UdpSocketState},
 };
 use tokio::io::Interest;
 
-use crate::{Error, error::OneLine, sync::lock};
+use crate::{
+    Error,
+    error::OneLine,
+    sync::{lock, read, write},
+};
 
 /// A burst of handshakes or of delegations must fit; the system may cap it lower (`net.core.rmem_max`).
 const SOCKET_BUFFER: usize = 4 << 20;
@@ -42,7 +45,9 @@ const OFFLOAD_FROM: usize = 8 * 1024;
 /// The node's UDP socket. Unlike quinn's own, it can be closed before connections have drained, and a receive error
 /// neither ends the endpoint nor causes a busy loop.
 pub(crate) struct ClosableSocket {
-    live: ArcSwapOption<Live>,
+    /// Only borrowed for one system call, and never shared: another owner would keep the port in use after `close`.
+    live: RwLock<Option<Live>>,
+    writers: Arc<Writers>,
     address: SocketAddr,
     /// After an error, when to try again.
     pause: Mutex<Option<Pin<Box<tokio::time::Sleep>>>>,
@@ -86,9 +91,9 @@ impl ClosableSocket {
             let state = UdpSocketState::new((&socket).into())?;
             let address = socket.local_addr()?;
             let io = tokio::net::UdpSocket::from_std(socket)?;
-            let live = ArcSwapOption::from_pointee(Live { io, state });
-            let (bulk, full_batches) = Default::default();
-            Ok(Self { live, address, pause: Mutex::default(), errors: 0.into(), bulk, full_batches })
+            let live = RwLock::new(Some(Live { io, state }));
+            let (writers, pause, errors, bulk, full_batches) = Default::default();
+            Ok(Self { live, writers, address, pause, errors, bulk, full_batches })
         };
         bind().map(Arc::new).map_err(|source| {
             let remedy = match source.kind() {
@@ -103,7 +108,8 @@ impl ClosableSocket {
 
     /// Frees the port at once. Later packets from quinn are dropped.
     pub(crate) fn close(&self) {
-        self.live.store(None);
+        *write(&self.live) = None;
+        self.writers.wake_by_ref();
     }
 
     /// Turns segmentation offload on for a large frame, with a margin for packet headers.
@@ -127,11 +133,11 @@ impl fmt::Debug for ClosableSocket {
 
 impl AsyncUdpSocket for ClosableSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Poller { socket: self, waiting: None })
+        Box::pin(Poller(self))
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let Some(live) = &*self.live.load() else { return Ok(()) };
+        let Some(live) = &*read(&self.live) else { return Ok(()) };
         let spend = |bulk: usize| (bulk > 0).then(|| bulk.saturating_sub(transmit.contents.len()));
         let _ = self.bulk.fetch_update(Relaxed, Relaxed, spend); // usually there is none
         live.io.try_io(Interest::WRITABLE, || live.state.send((&live.io).into(), transmit))
@@ -148,11 +154,12 @@ impl AsyncUdpSocket for ClosableSocket {
             ready!(sleep.as_mut().poll(cx));
             *pause = None;
         }
-        let Some(live) = self.live.load_full() else { return Poll::Pending };
         let full_batches = self.full_batches.swap(0, Relaxed);
         let used = bufs.len().min(RECEIVED_AT_ONCE << (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX));
         let (bufs, meta) = (&mut bufs[..used], &mut meta[..used]);
         loop {
+            let open = read(&self.live);
+            let Some(live) = &*open else { return Poll::Pending };
             if let Err(error) = ready!(live.io.poll_recv_ready(cx)) {
                 return Poll::Ready(Err(error));
             }
@@ -163,6 +170,7 @@ impl AsyncUdpSocket for ClosableSocket {
                 taken = Some(count);
                 if ALL_AT_ONCE && count < bufs.len() { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
             });
+            drop(open); // a log subscriber may stop the node
             if let Some(count) = taken {
                 if count == used {
                     self.full_batches.store(full_batches.saturating_add(1), Relaxed);
@@ -195,49 +203,59 @@ impl AsyncUdpSocket for ClosableSocket {
         if self.bulk.load(Relaxed) == 0 {
             return 1;
         }
-        self.live.load().as_ref().map_or(1, |live| live.state.max_gso_segments())
+        read(&self.live).as_ref().map_or(1, |live| live.state.max_gso_segments())
     }
 
     fn max_receive_segments(&self) -> usize {
-        self.live.load().as_ref().map_or(1, |live| live.state.gro_segments())
+        read(&self.live).as_ref().map_or(1, |live| live.state.gro_segments())
     }
 
     fn may_fragment(&self) -> bool {
-        self.live.load().as_ref().is_none_or(|live| live.state.may_fragment())
+        read(&self.live).as_ref().is_none_or(|live| live.state.may_fragment())
     }
 }
 
-/// Waits until the socket takes another packet. Holds the socket only while it waits.
-struct Poller {
-    socket: Arc<ClosableSocket>,
-    waiting: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
-}
+/// The tasks that wait until the socket takes another packet, one for each connection at most. tokio remembers a single
+/// waker for a socket, so this one wakes them all.
+#[derive(Default)]
+struct Writers(Mutex<Vec<Waker>>);
 
-impl fmt::Debug for Poller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Poller")
+impl Writers {
+    fn add(&self, waker: &Waker) {
+        let mut waiting = lock(&self.0);
+        if !waiting.iter().any(|other| other.will_wake(waker)) {
+            waiting.push(waker.clone());
+        }
     }
 }
+
+impl Wake for Writers {
+    fn wake(self: Arc<Self>) {
+        let waiting = std::mem::take(&mut *lock(&self.0));
+        waiting.into_iter().for_each(Waker::wake);
+    }
+}
+
+/// Waits until the socket takes another packet, or is closed.
+#[derive(Debug)]
+struct Poller(Arc<ClosableSocket>);
 
 impl UdpPoller for Poller {
-    fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Some(live) = self.socket.live.load_full() else {
-            self.waiting = None; // it holds the socket
-            return Poll::Ready(Ok(()));
-        };
+    fn poll_writable(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let Some(live) = &*read(&self.0.live) else { return Poll::Ready(Ok(())) };
         // Fast path, which registers no waker.
-        if self.waiting.is_none() && live.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
+        if live.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
             return Poll::Ready(Ok(()));
         }
-        let waiting = self.waiting.get_or_insert_with(|| Box::pin(async move { live.io.writable().await }));
-        let result = ready!(waiting.as_mut().poll(cx));
-        self.waiting = None;
-        Poll::Ready(result)
+        self.0.writers.add(cx.waker());
+        live.io.poll_send_ready(&mut Context::from_waker(&Arc::clone(&self.0.writers).into()))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+
     use super::*;
 
     #[tokio::test]
@@ -247,8 +265,25 @@ mod tests {
         let mut poller = Arc::clone(&socket).create_io_poller();
         assert!(poller.as_mut().poll_writable(&mut cx).is_pending(), "the system was not asked yet");
         socket.close();
-        assert!(poller.as_mut().poll_writable(&mut cx).is_ready());
         std::net::UdpSocket::bind(address).unwrap();
+        assert!(poller.as_mut().poll_writable(&mut cx).is_ready());
+    }
+
+    #[tokio::test]
+    async fn every_waiting_writer_is_woken_when_the_socket_takes_packets_or_is_closed() {
+        for is_closed in [false, true] {
+            let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+            let mut writers = FuturesUnordered::new(); // polls only the futures that were woken
+            for _ in 0..3 {
+                let mut poller = Arc::clone(&socket).create_io_poller();
+                writers.push(std::future::poll_fn(move |cx| poller.as_mut().poll_writable(cx)));
+            }
+            assert!(writers.next().now_or_never().is_none(), "the system was not asked yet");
+            if is_closed {
+                socket.close();
+            }
+            assert_eq!(tokio::time::timeout(Duration::from_secs(30), writers.count()).await, Ok(3));
+        }
     }
 
     #[cfg(target_os = "linux")]
@@ -275,14 +310,15 @@ mod tests {
     #[tokio::test]
     async fn segmentation_offload_is_on_only_until_large_frames_are_sent() {
         let socket = ClosableSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let live = socket.live.load_full().unwrap();
+        let segments = read(&socket.live).as_ref().unwrap().state.max_gso_segments();
+        let mut poller = Arc::clone(&socket).create_io_poller();
         socket.expect_frame(OFFLOAD_FROM - 1);
         assert_eq!(socket.max_transmit_segments(), 1);
         socket.expect_frame(OFFLOAD_FROM);
-        assert_eq!(socket.max_transmit_segments(), live.state.max_gso_segments());
+        assert_eq!(socket.max_transmit_segments(), segments);
         let (destination, contents) = (socket.address, &[0; OFFLOAD_FROM / 8]);
         for _ in 0..9 {
-            live.io.writable().await.unwrap();
+            std::future::poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.unwrap();
             let packet = Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None };
             socket.try_send(&packet).unwrap();
         }

@@ -3,6 +3,7 @@
 use std::{
     env, fs,
     io::{BufRead, BufReader, Write},
+    net::UdpSocket,
     path::{Path, PathBuf},
     process::{ChildStdout, Command, Stdio, exit},
     sync::{
@@ -34,12 +35,21 @@ fn process(role: &str, dir: &Path) -> Command {
     command
 }
 
+/// Runs a process in a role to its end.
+#[track_caller]
+fn succeeds(role: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let output = process(role, dir.path()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
 #[test]
 fn harness_a_process_in_its_role() {
     match env::var(ROLE).as_deref() {
         Ok("daemon") => daemon(),
         Ok("generation") => generation(),
         Ok("fragile") => fragile(),
+        Ok("impatient") => impatient(),
         Ok("lives") => lives(),
         Ok(role) => panic!("{role} is no role"),
         Err(_) => {} // run with all the others
@@ -317,11 +327,14 @@ async fn a_node_that_the_next_process_does_not_take_over_goes_on() {
     assert!(new.get(&"orders".into(), "kept").is_some() && !old.is_running());
 }
 
-/// A program that ends with its first panic, wherever that is.
+/// A program that counts panics, and ends with one that it does not expect.
 fn fragile() {
+    static EXPECTED: AtomicUsize = AtomicUsize::new(0);
     std::panic::set_hook(Box::new(|panic| {
-        eprintln!("ends the process: {panic}");
-        exit(101);
+        if EXPECTED.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_err() {
+            eprintln!("ends the process: {panic}");
+            exit(101);
+        }
     }));
     let runtime = |build: fn(&mut Builder) -> &mut Builder, threads: bool| {
         let mut builder = if threads { Builder::new_multi_thread() } else { Builder::new_current_thread() };
@@ -335,10 +348,16 @@ fn fragile() {
         for lacking in [|of: &mut Builder| of, Builder::enable_io, Builder::enable_time]
             as [fn(&mut Builder) -> &mut Builder; 3]
         {
+            EXPECTED.store(2, SeqCst);
             let error = runtime(lacking, threads).block_on(cluster.start()).unwrap_err();
             assert!(matches!(error, Error::NoRuntime), "{error}");
             let error = runtime(lacking, threads).block_on(cluster.take_over("upgrade")).unwrap_err();
             assert!(matches!(error, Error::NoRuntime), "{error}");
+            assert_eq!(
+                EXPECTED.swap(0, SeqCst),
+                0,
+                "the program's hook stays in place, and sees tokio's panics"
+            );
         }
         // One that ends under a node that runs, and while another starts.
         let first = runtime(Builder::enable_all, threads);
@@ -363,10 +382,45 @@ fn fragile() {
 }
 
 #[test]
-fn no_library_call_panics_whatever_runtime_it_is_made_on() {
-    let dir = tempfile::tempdir().unwrap();
-    let output = process("fragile", dir.path()).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+fn the_panic_hook_stays_in_place_and_sees_only_a_runtime_without_timers_or_sockets() {
+    succeeds("fragile");
+}
+
+/// Drops `start` at ever later moments, and starts again on the same port. It has a process of its own, because a child
+/// that another test forks would share the socket for a moment.
+fn impatient() {
+    for mut builder in [Builder::new_current_thread(), Builder::new_multi_thread()] {
+        builder.enable_all().build().unwrap().block_on(async {
+            let silent = UdpSocket::bind("127.0.0.1:0").unwrap(); // a seed that keeps every start pending
+            // No other test binds this address, so none takes the port while it is free.
+            let host = if cfg!(target_os = "linux") { "127.0.78.1:0" } else { "127.0.0.1:0" };
+            let address = UdpSocket::bind(host).unwrap().local_addr().unwrap();
+            let mut config = node(&authority(), "lb", &[]);
+            config.seeds = vec![silent.local_addr().unwrap().to_string()];
+            (config.bind_address, config.bind_port) = (address.ip(), address.port());
+            let cluster = Cluster::new(config).unwrap();
+            for turns in (0..40).cycle().take(400) {
+                let waited = async {
+                    for _ in 0..turns {
+                        tokio::task::yield_now().await;
+                    }
+                };
+                tokio::select! {
+                    biased;
+                    started = cluster.start() => panic!("after {turns} turns: {started:?}"),
+                    () = waited => {}
+                }
+                assert!(!cluster.is_running());
+                UdpSocket::bind(address).unwrap_or_else(|error| panic!("after {turns} turns: {error}"));
+            }
+        });
+    }
+    exit(0);
+}
+
+#[test]
+fn a_dropped_start_frees_its_port_at_once() {
+    succeeds("impatient");
 }
 
 /// Starts and stops one node again and again, with everything that has a thread.
@@ -400,9 +454,7 @@ fn lives() {
 #[test]
 #[cfg(target_os = "linux")]
 fn sixty_restarts_leak_no_thread_or_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let output = process("lives", dir.path()).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    succeeds("lives");
 }
 
 /// One version of a program after another: takes the node over, writes until the next has it, and says how much.
