@@ -2,8 +2,8 @@
 //!
 //! `CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo bench --profile dev --features sim,fuzzing,bench --bench instructions` fails if
 //! a path exceeds `benches/instructions.csv` by over 5 %; `-- --accept` updates that file. With another compiler than
-//! the file names, the counts are only shown. This profile builds a minute faster than a release, and only the change
-//! matters. `-- flat <path>` prints a flat profile of one path.
+//! the file names, the counts are only shown, and CI fails. This profile builds a minute faster than a release, and only
+//! the change matters. `-- flat <path>` prints a flat profile of one path.
 
 use std::{
     collections::BTreeMap,
@@ -127,7 +127,10 @@ fn compare(accept: bool) -> Result<bool, Box<dyn Error>> {
         return Ok(true);
     }
     if !is_same {
-        println!("counted with {compiler}, the known numbers with another: not compared");
+        println!(
+            "SKIPPED: the known counts are not those of {compiler}; run `-- --accept` on an unchanged tree"
+        );
+        return Ok(std::env::var_os("PHALANX_REQUIRE_ALL").is_none());
     }
     Ok(all_well)
 }

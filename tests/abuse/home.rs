@@ -5,7 +5,7 @@ use std::{net::UdpSocket, process::Command, time::Duration};
 use phalanx::{Authority, Cluster, Error, Identity, Value};
 
 use crate::{
-    common::{authority, id, node, started, still_serves, text, until},
+    common::{authority, id, node, skip::skip, started, still_serves, text, until},
     mint::{Mint, server},
     process::Victim,
     world::name,
@@ -86,7 +86,7 @@ async fn c11_a_seed_with_this_nodes_own_port_on_another_host_is_asked() {
 #[tokio::test]
 async fn c11_seeds_of_both_families_lead_to_a_node_that_listens_on_both() {
     if UdpSocket::bind("[::1]:0").is_err() {
-        return; // a machine without IPv6
+        return skip("this host has no IPv6");
     }
     let authority = authority();
     let mut config = node(&authority, "both", &[]);

@@ -1,7 +1,7 @@
 //! Real balancers obey the fleet under load. Behaviour is asserted; times are printed.
 //!
 //! The variables `HAPROXY`, `ENVOY`, `NGINX`, `TRAEFIK`, `CADDY` and `PINGORA` (the binary of `examples/pingora`) give
-//! the paths of programs that are not on the `PATH`. A missing program is reported and skipped.
+//! the paths of programs that are not on the `PATH`. A missing program is skipped, or fails the test in CI.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]

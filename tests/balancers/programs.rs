@@ -11,6 +11,7 @@ use std::{
 
 use crate::{
     agents::{Desk, reserved_port},
+    common::skip::skip,
     http::Backend,
     wait::until,
 };
@@ -37,8 +38,7 @@ pub(crate) fn find(program: &str) -> Option<PathBuf> {
     let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/usr/local/sbin".into()]);
     let found = given.or_else(|| dirs.map(|dir| dir.join(program)).find(|path| path.is_file()));
     if found.is_none() {
-        // Not `eprintln!`, which the harness hides when a test passes.
-        let _ = writeln!(io::stderr(), "balancers: {program} is not tested; set {variable} to its binary");
+        skip(&format!("{program} is not installed; or set {variable} to its binary"));
     }
     found
 }

@@ -19,7 +19,7 @@ use serde_json::json;
 
 use crate::{
     agents::{Agent, Desk, LIMIT, Outcome, outcome},
-    common::{id, until},
+    common::{id, skip::skip, until},
 };
 
 #[tokio::test]
@@ -416,8 +416,7 @@ async fn a_foreign_user_is_turned_away_at_both_ends() {
         command
     };
     if !as_nobody("true", &[]).status().is_ok_and(|status| status.success()) {
-        println!("left out: only root can become somebody else (setpriv)");
-        return;
+        return skip("only root can run a command as another user, with setpriv");
     }
     // The build directory may be unreadable for other users.
     let open = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
@@ -507,8 +506,7 @@ async fn top_follows_backend_events_and_restores_the_terminal() {
         .env_remove("NO_COLOR");
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     let Ok(mut script) = command.spawn() else {
-        println!("left out: there is no `script` to make a terminal");
-        return;
+        return skip("script, which provides a terminal, is not installed");
     };
     let mut out = script.stdout.take().unwrap();
     let (mut output, mut part) = (String::new(), [0; 4_096]);

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::{
     agents::reserved_port,
-    common::{authority, id, until},
+    common::{authority, id, skip::skip, until},
 };
 
 /// Timeout for the agent's own timers, which take seconds.
@@ -218,8 +218,7 @@ async fn one_host_cannot_keep_another_from_the_numbers() {
         Ok(stream)
     };
     let Ok(slow) = (0..300).map(slow).collect::<std::io::Result<Vec<_>>>() else {
-        println!("left out: this system has one address for itself");
-        return;
+        return skip("this host cannot connect from 127.0.0.2");
     };
     assert_eq!(status(&get(site, "/metrics")), "200");
     let mut first = &slow[0];
@@ -247,7 +246,7 @@ async fn a_stalled_stream_is_disconnected() {
             .count()
     };
     if !Path::new("/proc/net/tcp").exists() {
-        return; // only /proc shows whether the agent has closed its end
+        return skip("only /proc/net/tcp shows whether the agent has closed its end");
     }
     until("it is connected", || ports() == 1).await;
     let key = "\u{1}".repeat(500); // long once it is written down

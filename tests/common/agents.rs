@@ -17,7 +17,7 @@ use phalanx::Authority;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{id, until};
+use crate::common::{id, skip::REQUIRE_ALL, until};
 
 /// The time limit of blocking calls.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
@@ -75,7 +75,7 @@ impl Desk {
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
         command.args(arguments).current_dir(self.dir.path());
-        for variable in ["PHALANX_SOCKET", "NOTIFY_SOCKET", "XDG_RUNTIME_DIR"] {
+        for variable in ["PHALANX_SOCKET", "NOTIFY_SOCKET", "XDG_RUNTIME_DIR", REQUIRE_ALL] {
             command.env_remove(variable);
         }
         command

@@ -4,6 +4,8 @@
 #![allow(dead_code, reason = "not every test binary uses all of it")]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
 
+pub(crate) mod skip;
+
 use std::{
     net::Ipv4Addr,
     sync::{Arc, Mutex},

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::{
     agents::{Desk, outcome},
-    common::{Log, config, fleet_of, id, node, started, text, until},
+    common::{Log, config, fleet_of, id, node, skip::skip, started, text, until},
     openssl::{AUTHORITY, OpenSsl},
 };
 
@@ -250,7 +250,7 @@ fn a_key_on_a_read_only_mount_gets_a_remedy_that_works_there() {
     shell.args(["-m", "sh", "-ec", script, env!("CARGO_BIN_EXE_phalanx")]).current_dir(desk.dir.path());
     let told = outcome(&shell.output().unwrap());
     if told.err.contains("unshare") || told.err.contains("mount:") {
-        return println!("skipped: this user may not mount anything: {}", told.err);
+        return skip(&format!("this user may not mount anything: {}", told.err.trim()));
     }
     assert!(
         told.out.contains("defaultMode: 0400") && told.out.contains("fsGroup"),

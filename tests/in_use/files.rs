@@ -138,6 +138,13 @@ async fn a_revoked_node_stays_out_however_the_lists_were_joined() {
     }
 }
 
+/// Diagnoses a file, without the warning that CI's own variable is not a setting.
+fn diagnose(path: &Path) -> Diagnosis {
+    let mut found = Diagnosis::of_file(path);
+    found.warnings.retain(|warning| !warning.starts_with(crate::common::skip::REQUIRE_ALL));
+    found
+}
+
 #[tokio::test]
 async fn seeds_are_found_in_a_file_with_a_byte_order_mark_and_beside_a_line_that_is_none() {
     let files = Files::new();
@@ -150,7 +157,7 @@ async fn seeds_are_found_in_a_file_with_a_byte_order_mark_and_beside_a_line_that
         second.stop().await.unwrap();
         until("it has left", || first.cluster_size() == 1).await;
     }
-    let warnings = Diagnosis::of_file(files.path("lb-2.toml")).warnings;
+    let warnings = diagnose(&files.path("lb-2.toml")).warnings;
     assert!(
         warnings.len() == 1 && warnings[0].contains("seeds.txt line 1, \"127.0.0.1:1796l\""),
         "{warnings:?}"
@@ -225,7 +232,7 @@ fn each_file_is_taken_as_it_was_meant_or_its_fault_is_named() {
     ] {
         let path = files.path("tried.toml");
         fs::write(&path, &text).unwrap();
-        let found = Diagnosis::of_file(&path);
+        let found = diagnose(&path);
         let (faults, warnings) =
             (found.faults.iter().map(ToString::to_string).collect::<Vec<_>>(), found.warnings);
         let is_right = match right {

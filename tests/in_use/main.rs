@@ -22,4 +22,5 @@ mod released;
 mod restarts;
 #[path = "../common/rolling.rs"]
 mod rolling;
+mod skipping;
 mod trust;

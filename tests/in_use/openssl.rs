@@ -5,6 +5,8 @@ use std::{fs, path::PathBuf, process::Command};
 use phalanx::Identity;
 use tempfile::TempDir;
 
+use crate::common::skip::require;
+
 /// The extensions of a CA certificate.
 pub(crate) const AUTHORITY: &str =
     "basicConstraints=critical,CA:TRUE\nkeyUsage=critical,keyCertSign,cRLSign\nsubjectKeyIdentifier=hash\n";
@@ -17,11 +19,7 @@ pub(crate) struct OpenSsl(TempDir);
 impl OpenSsl {
     /// `None` where it is not installed.
     pub(crate) fn new() -> Option<Self> {
-        if Command::new("openssl").arg("version").output().is_err() {
-            eprintln!("skipped: openssl is not installed");
-            return None;
-        }
-        Some(Self(tempfile::tempdir().unwrap()))
+        require("openssl", "version").then(|| Self(tempfile::tempdir().unwrap()))
     }
 
     pub(crate) fn path(&self, file: &str) -> PathBuf {

@@ -1,4 +1,5 @@
-//! This build next to the release 0.1.0, whose program `RELEASED_PHALANX` names. Without it these tests are skipped.
+//! This build next to a release, whose program `RELEASED_PHALANX` names. `.ci/run released` builds each release from the
+//! repository's history, and runs these tests against it.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -11,7 +12,10 @@ use serde_json::{Value, json};
 
 use crate::{
     agents::{Agent, Desk, outcome},
-    common::until,
+    common::{
+        skip::{REQUIRE_ALL, skip},
+        until,
+    },
 };
 
 const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
@@ -19,7 +23,7 @@ const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
 /// The released program and this one.
 fn programs() -> Option<[OsString; 2]> {
     let Some(released) = std::env::var_os("RELEASED_PHALANX") else {
-        eprintln!("skipped: RELEASED_PHALANX does not name the program of 0.1.0");
+        skip("RELEASED_PHALANX does not name a released program; `.ci/run released` builds them");
         return None;
     };
     Some([fs::canonicalize(released).unwrap().into(), env!("CARGO_BIN_EXE_phalanx").into()])
@@ -28,7 +32,7 @@ fn programs() -> Option<[OsString; 2]> {
 fn command(desk: &Desk, program: &OsStr, line: &str) -> Command {
     let mut command = Command::new(program);
     command.args(line.split(' ')).current_dir(desk.dir.path());
-    command.env("PHALANX_SOCKET", "lb-1.sock").env_remove("NOTIFY_SOCKET");
+    command.env("PHALANX_SOCKET", "lb-1.sock").env_remove("NOTIFY_SOCKET").env_remove(REQUIRE_ALL);
     command
 }
 
@@ -38,6 +42,12 @@ fn run(desk: &Desk, program: &OsStr, line: &str, code: i32) -> String {
     let ran = outcome(&command(desk, program, line).output().unwrap());
     assert_eq!(ran.code, Some(code), "{} {line}\n{}{}", program.display(), ran.out, ran.err);
     ran.out + &ran.err
+}
+
+/// Whether a program has the command of this line.
+fn knows(desk: &Desk, program: &OsStr, line: &str) -> bool {
+    let name = line.split(' ').next().unwrap();
+    command(desk, program, &format!("{name} --help")).output().unwrap().status.success()
 }
 
 /// Starts an agent without seeds, at the address of its previous process if there was one.
@@ -148,6 +158,7 @@ async fn each_command_works_with_the_agent_of_the_other_version() {
             shows(line, words);
             shows(&format!("{line} --json"), words);
         }
+        shows("set backend web-1 10.0.0.1:80", "10.0.0.1:80");
         shows("remove routes lease", "removed");
         let mut watch = command(&desk, client, "watch routes").stdout(Stdio::piped()).spawn().unwrap();
         let first = BufReader::new(watch.stdout.take().unwrap()).lines().next();
@@ -161,22 +172,59 @@ async fn each_command_works_with_the_agent_of_the_other_version() {
 
 #[tokio::test]
 #[ignore = "needs the released program"]
-async fn a_command_that_the_released_agent_lacks_says_so() {
+async fn a_command_that_came_later_works_with_the_other_version_or_says_that_the_agent_is_older() {
+    let Some([old, new]) = programs() else { return };
+    for (client, server) in [(&new, &old), (&old, &new)] {
+        let desk = Desk::new();
+        let _agent = start(&desk, server, "lb-1", None).await;
+        for (line, words) in [
+            ("backends add web-1 10.0.0.1:80 --pool web", "web-1"),
+            ("weight web-1 50", "50"),
+            ("drain web-1 --why update --wait 20", "web-1"),
+            ("backends show web-1", "update"),
+            ("undrain web-1", "takes requests again"),
+            ("disable web-1", "disabled"),
+            ("enable web-1", "web-1"),
+            ("backends", "10.0.0.1:80"),
+            ("events", "web-1"),
+            ("backends remove web-1", "removed"),
+            ("limits set logins login/* 5/min", "logins"),
+            ("limits", "login/*"),
+            ("limits remove logins", "logins"),
+        ] {
+            if !knows(&desk, server, line) {
+                assert!(run(&desk, client, line, 3).contains("the agent is older"), "{line}");
+            } else if knows(&desk, client, line) {
+                let text = run(&desk, client, line, 0);
+                assert!(text.contains(words), "{line}: {text}");
+            }
+        }
+        if !knows(&desk, server, "backends") {
+            assert!(run(&desk, client, "watch --backends", 3).contains("the agent is older"));
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the released program"]
+async fn orders_outlast_an_upgrade_and_reach_the_other_version() {
     let Some([old, new]) = programs() else { return };
     let desk = Desk::new();
-    let _agent = start(&desk, &old, "lb-1", None).await;
-    for line in [
-        "events",
-        "backends",
-        "watch --backends",
-        "drain a",
-        "undrain a",
-        "enable a",
-        "disable a",
-        "weight a 1",
-    ] {
-        assert!(run(&desk, &new, line, 3).contains("the agent is older"), "{line}");
-    }
+    let mut agent = start(&desk, &old, "lb-1", None).await;
+    // Every release can give orders as plain records.
+    run(&desk, &old, r#"set backend web-1 {"address":"10.0.0.1:80","weight":50} --json"#, 0);
+    run(&desk, &old, r#"set drain web-1 {"proxy_name":"web","who":"alice","why":"update"} --json"#, 0);
+    let obeys = |agent: &Agent| {
+        let backend = desk.json(agent, &["backends"])["backends"][0].take();
+        backend["entry"]["weight"] == 50 && backend["why"].as_str().is_some_and(|why| why.contains("update"))
+    };
+    let mut peer = start(&desk, &new, "lb-2", None).await;
+    desk.ok(&peer, &["join", &agent.address]);
+    until("the new version obeys the orders of the old", || obeys(&peer)).await;
+    peer.signal("TERM");
+    assert_eq!(peer.ended().await, Some(0));
+    replace(&desk, &mut agent, &new).await;
+    until("the orders are read from the old state file", || obeys(&agent)).await;
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! Covers several data centres, NAT, hosts that change address, and rollouts.
 //!
 //! `cargo test --test netns -- --include-ignored`, on Linux and as root, with `ip` (iproute2) and, for address
-//! translation, `nft` (nftables); without them each test says what is missing, and is skipped. Every host is removed at
+//! translation, `nft` (nftables); without them each test says what is missing, and is skipped, or fails in CI. Every host is removed at
 //! the end, also after a panic, and those of runs that were killed are removed by the next one. Nothing outside of the
 //! namespaces is touched.
 //!
@@ -23,6 +23,8 @@ mod net;
 mod node;
 mod relay;
 mod rolling;
+#[path = "../common/skip.rs"]
+mod skip;
 #[expect(dead_code, reason = "only the tests of the soak's checkers run here")]
 #[path = "../../examples/soak/checks/mod.rs"]
 mod soak;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::{
     net::{Host, Net, tell},
     node::{Fleet, Node, agree, assert_nobody_died, looks, until},
+    skip::skip,
 };
 
 const OUTSIDE: &str = "10.9.1";
@@ -135,7 +136,7 @@ async fn an_idle_connection_keeps_its_nat_entry() {
             .then(|| flows.lines().filter(|line| line.contains("dport=7946")).collect::<String>())
     };
     if flow().is_none() {
-        return tell("the kernel does not show what it remembers of flows (/proc/net/nf_conntrack)");
+        return skip("the kernel does not show what it remembers of flows (/proc/net/nf_conntrack)");
     }
     until(&mut nodes, "the flow is kept for longer", |_| flow().unwrap().contains("[ASSURED]")).await;
     tell(&format!("a translation remembers a silent connection: {}", flow().unwrap()));

@@ -8,6 +8,8 @@ use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
 };
 
+use crate::skip::{require, skip};
+
 /// The prefix of namespace names, followed by the process id.
 const NAME: &str = "phalanx-test-";
 
@@ -74,13 +76,7 @@ impl Net {
     /// `None`, and said why, if this machine has not what it takes.
     pub(crate) fn new(tools: &[&str]) -> Option<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let missing =
-            |tool: &&&str| !run(Command::new(tool).arg("-V")).is_some_and(|run| run.status.success());
-        let missing: Vec<_> = tools.iter().filter(missing).copied().collect();
-        let test = std::thread::current().name().unwrap_or_default().to_owned();
-        if !missing.is_empty() {
-            let missing = missing.join(" and ");
-            tell(&format!("{test}: skipped, there is no {missing}: apt-get install iproute2 nftables"));
+        if !tools.iter().all(|tool| require(tool, "-V")) {
             return None;
         }
         remove_leftovers();
@@ -90,7 +86,7 @@ impl Net {
         let made = run(Command::new("ip").args(["netns", "add", &probe])).expect("ip was there a moment ago");
         if !made.status.success() {
             let fault = String::from_utf8_lossy(&made.stderr).trim().to_owned();
-            tell(&format!("{test}: skipped, network namespaces need root: {fault}"));
+            skip(&format!("network namespaces need root: {fault}"));
             return None;
         }
         net.hosts.push(Host::new(probe));

@@ -15,6 +15,9 @@ mod rotate;
 #[allow(dead_code, reason = "it is the library's, which uses all of it")]
 #[path = "../../shown.rs"]
 mod shown;
+#[cfg(test)]
+#[path = "../../../tests/common/skip.rs"]
+mod skip;
 #[path = "../../control/utc.rs"]
 mod utc;
 

@@ -7,8 +7,7 @@ use super::*;
 fn the_openssl_commands_of_the_readme_make_identities_that_trust_one_another() {
     use std::process::Command;
 
-    if Command::new("openssl").arg("version").output().is_err() {
-        eprintln!("skipped: no openssl here");
+    if !skip::require("openssl", "version") {
         return;
     }
     let readme = include_str!("../../../certs/README.md");

@@ -13,6 +13,8 @@ mod paths;
 mod requests;
 mod revocation;
 mod rotation;
+#[path = "../../../tests/common/skip.rs"]
+mod skip;
 
 use std::{
     fs,

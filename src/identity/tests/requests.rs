@@ -85,6 +85,9 @@ fn a_changed_or_cut_request_is_refused_and_never_panics() {
 fn a_weak_key_is_refused_though_it_proves_itself() {
     use std::process::Command;
 
+    if !skip::require("openssl", "version") {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     for (arguments, says) in [
         ("-newkey rsa:1024", "its key is RSA of 1024 bits"),
@@ -96,11 +99,8 @@ fn a_weak_key_is_refused_though_it_proves_itself() {
             .args(arguments.split(' '))
             .arg("-out")
             .arg(&csr)
-            .output();
-        let Ok(output) = output else {
-            eprintln!("skipped: no openssl here");
-            return;
-        };
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let error = authority().sign_csr_file(&csr, &id("a"), Validity::days(1)).unwrap_err().to_string();
         assert!(error.contains(says) && error.contains("weak.csr"), "{error}");

@@ -98,7 +98,9 @@ mod tests {
     #[test]
     fn connections_are_counted_by_where_they_lead() {
         for host in ["127.0.0.1:0", "[::1]:0"] {
-            let Ok(listener) = TcpListener::bind(host) else { continue }; // a host without IPv6
+            let Ok(listener) = TcpListener::bind(host) else {
+                return crate::skip::skip(&format!("this host cannot bind {host}"));
+            };
             let address = listener.local_addr().unwrap();
             let of = |process| open(process).unwrap().get(&address).copied().unwrap_or_default();
             let count = || of(None);
