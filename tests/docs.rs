@@ -1,6 +1,9 @@
-//! Tests the manual: its links, its table of contents, its length, and the wire notation of the specification.
+//! Tests the manual: its links, its table of contents, each guide's length, and the wire notation of the specification.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
+
+#[path = "common/skip.rs"]
+mod skip;
 
 use std::{
     collections::BTreeSet,
@@ -8,6 +11,11 @@ use std::{
     path::{Component, Path, PathBuf},
     process::Command,
 };
+
+/// The most words of prose in one guide.
+const GUIDE_WORDS_MAX: usize = 1_800;
+/// Pages and folders under `docs` that are not guides: the generated pages, and the specification.
+const NOT_GUIDES: [&str; 4] = ["experiments", "metrics.md", "protocol", "protocol.md"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -36,6 +44,11 @@ fn prose(page: &str) -> String {
         !is_fence && !is_code
     });
     lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Counts the words outside code blocks. The marks of headings, lists and tables are not words.
+fn words(page: &str) -> usize {
+    prose(page).split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count()
 }
 
 /// Extracts the targets of Markdown links.
@@ -105,25 +118,33 @@ fn the_book_has_every_page() {
 }
 
 #[test]
-fn the_manual_stays_under_25_000_words() {
-    let mut manual = pages(&root().join("docs"));
-    manual.retain(|page| !page.starts_with(root().join("docs/experiments")));
-    manual.push(root().join("README.md"));
-    let words: usize =
-        manual.iter().map(|page| fs::read_to_string(page).unwrap().split_whitespace().count()).sum();
-    assert!(
-        words < 25_000,
-        "{words} words: state each fact once, and leave details to the API documentation"
-    );
+fn no_guide_has_more_than_1_800_words_of_prose() {
+    let docs = root().join("docs");
+    let mut guides = pages(&docs);
+    guides.retain(|page| !NOT_GUIDES.iter().any(|other| page.starts_with(docs.join(other))));
+    guides.push(root().join("README.md"));
+    for guide in guides {
+        let words = words(&fs::read_to_string(&guide).unwrap());
+        assert!(
+            words <= GUIDE_WORDS_MAX,
+            "{} has {words} words of prose: move a topic to a page of its own, or drop a fact, never a noun or a reason",
+            guide.display()
+        );
+    }
+}
+
+#[test]
+fn code_and_markup_do_not_count_as_prose() {
+    assert_eq!(words("# One two\n\n```sh\nnot counted\n```\n\n| three | four |\n|---|---|\n- five"), 5);
 }
 
 #[test]
 fn the_specified_notation_decodes_the_golden_bytes() {
-    let decoder = root().join("docs/protocol/decode.py");
-    let Ok(output) = Command::new("python3").arg(decoder).arg("--golden").output() else {
-        eprintln!("skipped: python3 is not installed");
+    if !skip::require("python3", "--version") {
         return;
-    };
+    }
+    let decoder = root().join("docs/protocol/decode.py");
+    let output = Command::new("python3").arg(decoder).arg("--golden").output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let listing = String::from_utf8(output.stdout).unwrap();
     for line in fs::read_to_string(root().join("src/wire/golden.txt")).unwrap().lines() {
