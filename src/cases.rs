@@ -1,8 +1,8 @@
-//! Sizes exhaustive tests: `cargo test` runs a sample of cases, and `--include-ignored` (as in `.ci/run`) runs all.
+//! Sizes exhaustive tests: `cargo test` runs a sample of cases, and all with `PHALANX_ALL_CASES=1`, as in `.ci/run`.
 
 /// Whether every case is asked for.
 pub(crate) fn all() -> bool {
-    std::env::args().any(|argument| argument == "--include-ignored")
+    std::env::var_os("PHALANX_ALL_CASES").is_some()
 }
 
 /// Configures a property test of `count` cases, or an eighth in a plain run. `PROPTEST_CASES` overrides it.

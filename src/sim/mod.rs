@@ -313,7 +313,7 @@ impl World {
     }
 }
 
-/// Runs `test` for the first sim seed of `band`, or for each with `-- --include-ignored`. `PHALANX_SIM_SEED=7` and
+/// Runs `test` for the first sim seed of `band`, or for each with `PHALANX_ALL_CASES=1`. `PHALANX_SIM_SEED=7` and
 /// `PHALANX_SIM_SEEDS=0..200` override the band.
 pub(crate) fn seeds(band: Range<u64>, test: impl Fn(&mut World)) {
     let band = if cases::all() { band } else { band.start..band.end.min(band.start + 1) };
@@ -333,12 +333,12 @@ fn report(world: &World) {
     let at = Duration::from_micros(world.now);
     eprintln!(
         "sim seed {} failed at {at:?} of virtual time; the last lines:\n{}\nfaults: {:?}\n\
-         replay: PHALANX_SIM_SEED={} cargo test --lib {name}{}",
+         replay: PHALANX_SIM_SEED={}{} cargo test --lib {name} -- --include-ignored",
         world.seed,
         world.trace.tail(),
         world.faults,
         world.seed,
-        if cases::all() { " -- --include-ignored" } else { "" },
+        if cases::all() { " PHALANX_ALL_CASES=1" } else { "" },
     );
 }
 
