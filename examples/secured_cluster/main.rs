@@ -2,6 +2,7 @@
 //! goodbye, and two intruders who stay outside. Narrates what it sees and exits 0 only if it saw all of it.
 //!
 //! ```sh
+//! cargo demo                                      # builds sooner, with little optimisation
 //! cargo run --release --example secured_cluster
 //! ```
 //!
