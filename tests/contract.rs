@@ -349,3 +349,18 @@ fn events_and_errors_are_read_without_naming_a_variant() {
     let busy = Error::Direct { node_id: info.node_id, channel: "jobs".into(), fault: DirectFault::Busy };
     assert_eq!([busy.kind(), Error::Overloaded { waiting: 2, limit: 1 }.kind()], [ErrorKind::Overloaded; 2]);
 }
+
+#[test]
+fn the_tables_of_0_1_0_can_be_used_in_catch_unwind() {
+    use phalanx::lb::{CircuitBreakers, Conntrack, Counters, Drains, HealthTable};
+
+    fn passes<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>(table: &T) -> bool {
+        std::panic::catch_unwind(|| _ = std::hint::black_box(table)).is_ok()
+    }
+    let cluster = phalanx::Cluster::new(phalanx::Config::default()).unwrap();
+    assert!(passes(&CircuitBreakers::attach(&cluster).unwrap()));
+    assert!(passes(&Conntrack::attach(&cluster).unwrap()));
+    assert!(passes(&Counters::attach(&cluster).unwrap()));
+    assert!(passes(&Drains::attach(&cluster).unwrap()));
+    assert!(passes(&HealthTable::attach(&cluster).unwrap()));
+}

@@ -47,6 +47,16 @@ pub use self::{
     table::{Change, ChangeStream},
 };
 
+/// The tables are unwind safe, which the compiler cannot derive through their callbacks: every panic of user code is
+/// caught where it is called, and leaves the table consistent.
+macro_rules! unwind_safe {
+    ($($table:ty),*) => {$(
+        impl std::panic::UnwindSafe for $table {}
+        impl std::panic::RefUnwindSafe for $table {}
+    )*};
+}
+unwind_safe!(CircuitBreakers, Conntrack, Counters, Drains, HealthTable);
+
 /// Wall clock times as milliseconds since 1970.
 mod unix_ms {
     use std::time::{Duration, SystemTime};
