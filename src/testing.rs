@@ -144,6 +144,16 @@ impl TestCluster {
         *lock(&self.parts) = parts;
     }
 
+    /// Delays the packets between zones, which are given by node index, by `one_way`. Other packets take a millisecond. Nodes
+    /// that are not listed form one more zone. Replaces the delays of an earlier call, and leaves [`Config::zone`] alone.
+    pub fn delay(&self, zones: &[&[usize]], one_way: Duration) {
+        let zone = |node: usize| zones.iter().position(|zone| zone.contains(&node));
+        let count = zones.iter().copied().flatten().map(|node| node + 1).fold(self.nodes.len(), usize::max);
+        let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
+        let apart = pairs.filter(|(from, to)| zone(*from) != zone(*to));
+        self.network.set_latencies(apart.map(|(from, to)| ((address(from), address(to)), one_way)).collect());
+    }
+
     /// Sets the packet loss, in percent.
     pub fn lose(&self, percent: u8) {
         self.network.set_loss(f64::from(percent.min(100)) / 100.0);

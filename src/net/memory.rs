@@ -42,6 +42,8 @@ struct State {
     sockets: BTreeMap<SocketAddr, Arc<Mutex<Inbox>>>,
     /// Addresses of different groups do not reach one another.
     groups: BTreeMap<SocketAddr, u8>,
+    /// The latency between pairs of addresses, where it is not the weather's.
+    latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>,
     weather: Weather,
     sent: u64,
     lost: u64,
@@ -78,6 +80,7 @@ impl Network {
             rng: fastrand::Rng::with_seed(seed),
             sockets: BTreeMap::new(),
             groups: BTreeMap::new(),
+            latencies: BTreeMap::new(),
             weather,
             sent: 0,
             lost: 0,
@@ -97,6 +100,11 @@ impl Network {
     #[cfg(feature = "testing")]
     pub(crate) fn set_loss(&self, loss: f64) {
         lock(&self.0).weather.loss = loss;
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn set_latencies(&self, latencies: BTreeMap<(SocketAddr, SocketAddr), Duration>) {
+        lock(&self.0).latencies = latencies;
     }
 
     #[cfg(test)]
@@ -127,8 +135,9 @@ impl Network {
         }
         let copies = 1 + u32::from(state.rng.f64() < weather.duplication);
         let Some(inbox) = state.sockets.get(&to) else { return };
+        let latency = state.latencies.get(&(from, to)).copied().unwrap_or(weather.latency);
         for copy in 0..copies {
-            let due = clock::monotonic() + weather.latency + weather.jitter.mul_f64(state.rng.f64());
+            let due = clock::monotonic() + latency + weather.jitter.mul_f64(state.rng.f64());
             let mut inbox = lock(inbox);
             inbox.packets.push(Reverse((due, state.sent * 2 + u64::from(copy), from, bytes.to_vec())));
             if let Some(waker) = inbox.waker.take() {
