@@ -172,6 +172,12 @@ pub enum Error {
         /// The type.
         state_type: String,
     },
+    /// No keeper could be asked about a key's rate limit. Nothing was changed.
+    #[error("the key has no keeper: {reason}")]
+    NoKeeper {
+        /// The cause, and the remedy.
+        reason: &'static str,
+    },
     /// The thread of a table or message handler could not be spawned.
     #[error(
         "no thread for a table or a handler of messages: {source}; raise the limit of threads, or drop some"

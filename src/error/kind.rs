@@ -76,7 +76,7 @@ impl Error {
             | Self::SocketTaken { .. }
             | Self::NotForgettable { .. } => ErrorKind::Conflict,
             Self::Refused { .. } => ErrorKind::Refused,
-            Self::Unreachable { .. } => ErrorKind::Unreachable,
+            Self::Unreachable { .. } | Self::NoKeeper { .. } => ErrorKind::Unreachable,
             Self::Timeout { .. } => ErrorKind::TimedOut,
             Self::Overloaded { .. } => ErrorKind::Overloaded,
             Self::Direct { fault, .. } => fault.kind(),

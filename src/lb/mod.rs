@@ -19,7 +19,7 @@ pub(crate) mod drain;
 mod failures;
 pub(crate) mod fleet;
 pub(crate) mod health;
-mod limits;
+pub(crate) mod limits;
 mod list;
 pub(crate) mod live_nodes;
 pub(crate) mod observations;
@@ -46,8 +46,8 @@ pub use self::{
         Opinion, service_target,
     },
     limits::{
-        Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, Limited, Limits,
-        Rate,
+        Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, Limited,
+        Limits, Rate, Usage,
     },
     live_nodes::ONLOOKER,
     steering::{Evidence, FloorRules, Hold, HoldCause, IpNetwork, MinReady, PoolMargin, PoolMember},

@@ -9,6 +9,7 @@ mod absence;
 mod evidence;
 mod fleets;
 mod floor;
+mod limits;
 mod lists;
 mod mixed;
 mod restarts;

@@ -60,6 +60,7 @@ pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
             *sum = sum.saturating_add(denied);
             nodes.push(record.source_node.clone());
             nodes.sort();
+            nodes.dedup(); // a node's keeper and its escrow may both list a key
         }
     });
     let mut all: Vec<_> = all

@@ -1,47 +1,59 @@
-//! Rate and concurrency limits for the whole fleet. [`escrow`] has the protocol, and [`service`] runs it.
+//! Rate and concurrency limits for the whole fleet. [`keeper`] and [`escrow`] have the protocols, and [`service`] runs them.
 
+mod charge;
 mod escrow;
+pub(crate) mod keeper;
 mod limited;
 mod rate;
 mod registrar;
 pub(super) mod rules;
 mod service;
+mod terms;
 #[cfg(test)]
 #[cfg(feature = "testing")]
 mod tests;
 
 use std::{
-    borrow::Cow,
     fmt,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use siphasher::sip128::SipHasher13;
 use tokio::time::timeout;
 
+use self::{
+    charge::shortened,
+    keeper::{
+        ledger::{Pending, UNDECIDED},
+        message::BucketName,
+        posts,
+    },
+    rate::Allowance,
+    service::{LimitService, LimitState},
+};
 pub use self::{
+    charge::{Charge, Usage},
     escrow::buckets::LimitStats,
     limited::Limited,
     rate::{Concurrency, Decision, LimitMode, Rate},
     rules::{LimitRule, LimitRules},
 };
-use self::{
-    escrow::message::KEY_LEN_MAX,
-    rate::Allowance,
-    service::{LimitService, LimitState},
-};
-use crate::{Cluster, Error};
+use crate::{Cluster, Error, NodeId};
 
-/// Rate and concurrency limits that hold over all nodes together, decided from memory.
+/// The longest wait for a keeper. Two nodes that do not answer are given up within it.
+const KEEPER_WITHIN: Duration = Duration::from_secs(2);
+
+/// Rate and concurrency limits that hold over all nodes together.
 ///
-/// Each of the n nodes that attach `Limits` owns 1/n of every limit; other members own nothing. A key that leaves a quarter
-/// of that share, and one request, unused causes no traffic. For a key that runs lower, the node borrows from its peers.
+/// Each key has a *keeper* among the nodes that attach `Limits`. The keeper has the key's bucket, and copies it to a *deputy*.
+/// A request that [may wait](Self::check_within) for a round trip is decided as one central bucket would decide it. A request
+/// that [may not](Self::check) is decided from memory, and reported to the keeper afterwards. A restart, a join or a leave
+/// neither refills nor charges a bucket.
 ///
 /// A key and a limit together name a bucket. One key can thus have 10 a second and 100 a minute, and a changed limit
-/// starts with a full bucket.
+/// starts with a full bucket unless the charge [keeps its use](Charge::keeping_use).
 ///
-/// A cheap handle; the node gives up its share when the last clone and the last lease are dropped.
+/// A cheap handle; the node gives up its posts when the last clone and the last lease are dropped.
 ///
 /// # Examples
 /// ```
@@ -61,25 +73,26 @@ use crate::{Cluster, Error};
 /// ```
 ///
 /// # Bounds
-/// In any time t the fleet allows at most `burst + rate × t`, or `max` open leases, whatever messages are lost or late.
+/// One central bucket allows at most `burst + rate × t` in any time t. The fleet differs from it as follows.
 ///
 /// | | [fair](LimitMode::Fair), the default | [strict](LimitMode::Strict) |
 /// |---|---|---|
-/// | A partition | once the others are declared dead, the bound holds for each side | the bound holds for all sides together |
-/// | A dead node's share and leases | are free once it is declared dead | are free once it restarts or is [forgotten](Cluster::forget) |
-/// | A node that starts | has its share at once, and is a side of its own until it has met its peers | borrows until two seconds after it is synced: see [`wait_ready`](Self::wait_ready) |
-/// | A share of less than four requests, or one lease | each node may be one request ahead, so a first request passes | is never exceeded, so a first request may need [`check_within`](Self::check_within) |
-/// | Over 1.5 million keys in use at a node | the least used keys are forgotten | new keys are denied |
+/// | Requests that wait for the keeper | at most a quarter of the burst, and of a second's refill, passes without asking | exact |
+/// | The answer does not come in time | decided as if it had not waited | denied; its token serves a retry at this node |
+/// | Requests that do not wait | each node may allow what it last heard was left; the bucket then repays the debt | each of n nodes has 1/n of the limit, and borrows more; a share of less than one request denies a first request |
+/// | A partition | each side allows the limit | the keeper and the deputy each have half of it |
+/// | The keeper or the deputy is dead | no change | half of the limit, until the node returns, is [forgotten](Cluster::forget) or is replaced |
+/// | Both are lost at once | the bucket continues from what other nodes last heard | denied until then; afterwards like fair |
+/// | Over 1.5 million keys of one limit at a node | the least used keys are forgotten | new keys are denied |
 ///
-/// Buckets and loans are not stored. A share that changes its owner, as in a restart, may therefore add its part of the
-/// burst, and of the rate for the term of a loan (1 to 10 s), once. Strict rates whose burst is at most a second's worth
-/// add nothing. Strict leases add that share only if its new owner cannot reach the nodes that have them open.
+/// Requests of the last two round trips before a keeper is lost or changes may be allowed a second time. If some strict
+/// requests of one key wait and others do not, those that do not may be ahead by their node's share, which is repaid.
 ///
-/// Two cases are outside the strict bound. A node that starts behind a partition and finds no peer that knows the others is
-/// a fleet of its own. And the share of a node that leaves just as a partition begins can be used twice if nodes then join.
+/// A node that starts alone behind a partition is a fleet of its own, and so is a side that grows to the size of the whole.
 ///
-/// A node borrows for 16,384 keys at a time, or 131,072 / n in a fleet of over 8. Further keys are held to its own share.
-/// A fast limit is used in full if its burst has room for about six requests for each node.
+/// Leases have no keeper. Each node owns 1/n of a concurrency limit and borrows more, for 16,384 keys at a time, or
+/// 131,072 / n in a fleet of over 8. A fair lease that does not wait may be one ahead at each node. A dead node's fair leases
+/// end when it is declared dead, and its strict ones when it returns, is forgotten or is replaced.
 #[derive(Clone)]
 pub struct Limits(Arc<LimitService>);
 
@@ -90,7 +103,7 @@ impl fmt::Debug for Limits {
 }
 
 impl Limits {
-    /// Makes this node an owner of a share of every limit.
+    /// Makes this node a keeper of its part of the keys.
     ///
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
@@ -98,17 +111,18 @@ impl Limits {
         Ok(Self(Arc::new(LimitService::attach(cluster.driver())?)))
     }
 
-    /// Decides one request. A sudden burst beyond this node's share is denied until the peers have answered.
+    /// Decides one request from memory. [`check_within`](Self::check_within) is exact where this is not.
     pub fn check(&self, key: impl AsRef<str>, rate: Rate) -> Decision {
-        self.decide(key.as_ref(), rate.0, 1)
+        self.check_cost(key, rate, 1)
     }
 
     /// Decides a request that takes `cost` tokens. A cost of 0 is always allowed, and shows how many remain.
     pub fn check_cost(&self, key: impl AsRef<str>, rate: Rate, cost: u64) -> Decision {
-        self.decide(key.as_ref(), rate.0, cost)
+        self.check_now(key.as_ref(), rate.0, false, cost)
     }
 
-    /// Decides a request, and waits up to `wait` for tokens that peers may have. It does not wait for the bucket to refill.
+    /// Decides a request, and waits up to `wait`, or 2 s, for the key's keeper. It does not wait for the bucket to refill.
+    /// [`usual_wait`](Self::usual_wait) is long enough.
     ///
     /// # Panics
     /// Outside a tokio runtime with timers.
@@ -119,13 +133,74 @@ impl Limits {
         cost: u64,
         wait: Duration,
     ) -> Decision {
-        self.decide_within(key.as_ref(), rate.0, cost, wait).await
+        let (key, begun) = (key.as_ref(), self.state().now());
+        let pending = self.begin(key, rate.0, false, cost, wait);
+        self.finish(pending, (key, rate.0, false), cost, begun.saturating_add(wait)).await
     }
 
-    /// Puts back the tokens of a request that was allowed but not served, as far as they fit in this node's share.
+    /// Decides a request that must pass several limits, and waits up to `wait` for their keepers, all at the same time.
+    ///
+    /// Returns a decision for each charge. If any is a denial, the request is charged to none. Its tokens may have been
+    /// missing from the other buckets for one round trip.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime with timers.
+    pub async fn check_all(&self, charges: &[Charge], wait: Duration) -> Vec<Decision> {
+        let (state, now) = (self.state(), self.state().now());
+        let preview = |charge: &Charge| state.ledger.preview(&charge.name(), charge.cost, now);
+        let mut decisions: Vec<_> = charges.iter().map(preview).collect();
+        if !decisions.iter().all(Decision::is_allowed) {
+            for (charge, denial) in charges.iter().zip(&decisions).filter(|(_, of)| !of.is_allowed()) {
+                _ = state.ledger.count(&shortened(&charge.key), &charge.name(), charge.cost, *denial, now);
+            }
+            return decisions;
+        }
+        let begin = |of: &Charge| self.begin(&of.key, of.rate.0, of.keeps_use, of.cost, wait);
+        let pending: Vec<_> = charges.iter().map(begin).collect();
+        for ((of, pending), decision) in charges.iter().zip(pending).zip(&mut decisions) {
+            *decision = self
+                .finish(pending, (&of.key, of.rate.0, of.keeps_use), of.cost, now.saturating_add(wait))
+                .await;
+        }
+        if !decisions.iter().all(Decision::is_allowed) {
+            let allowed = charges.iter().zip(&decisions).filter(|(_, decision)| decision.is_allowed());
+            allowed.for_each(|(charge, _)| self.refund(&charge.key, charge.rate, charge.cost));
+        }
+        decisions
+    }
+
+    /// A wait in which the farthest keeper can answer: two round trips and 15 ms, and a second at most.
+    #[must_use]
+    pub fn usual_wait(&self) -> Duration {
+        let round_trip = Duration::from_micros(self.state().round_trip.load(Relaxed));
+        (2 * round_trip + Duration::from_millis(15)).min(Duration::from_secs(1))
+    }
+
+    /// Puts back the tokens of a request that was allowed but not served.
+    #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
     pub fn refund(&self, key: impl AsRef<str>, rate: Rate, cost: u64) {
-        let state = self.state();
-        state.buckets.refund(self.fingerprint(key.as_ref(), rate.0), rate.0, cost, state.now());
+        let (state, key) = (self.state(), key.as_ref());
+        state.ledger.draw(&BucketName::new(key, rate.0, false), -(cost as f64), state.now());
+        if self.needs_escrow(rate.0, Duration::ZERO) {
+            state.buckets.refund(self.fingerprint(key, rate.0), rate.0, cost, state.now());
+        }
+    }
+
+    /// Asks the keeper of a charge's bucket for its state. Any member can ask, with or without `Limits`.
+    ///
+    /// # Errors
+    /// [`Error::NoKeeper`]; [`Error::Direct`] if the keeper does not answer within 5 s.
+    pub async fn usage(cluster: &Cluster, charge: &Charge) -> Result<Usage, Error> {
+        charge::inspect(cluster, charge, false).await
+    }
+
+    /// Refills a charge's bucket at all nodes, and returns its state before. Strict requests that do not wait get back nothing
+    /// of the shares that they have used.
+    ///
+    /// # Errors
+    /// The errors of [`usage`](Self::usage).
+    pub async fn reset(cluster: &Cluster, charge: &Charge) -> Result<Usage, Error> {
+        charge::inspect(cluster, charge, true).await
     }
 
     /// Opens a lease, unless too many are open or this node's share is in use.
@@ -150,7 +225,8 @@ impl Limits {
         self.decide_within(key, limit.0, 1, wait).await.is_allowed().then(|| self.lease(key, limit))
     }
 
-    /// Whether this node has its share of strict limits. Until then, and once it stops, it allows only what it can borrow.
+    /// Whether this node has its posts, and its share of strict limits. Until then, and once it stops, strict leases and
+    /// strict requests that do not wait get only what it can borrow.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         *self.state().is_ready.borrow()
@@ -167,7 +243,16 @@ impl Limits {
     /// The counts of this node.
     #[must_use]
     pub fn stats(&self) -> LimitStats {
-        LimitStats { messages: self.state().messages.load(Relaxed), ..self.state().buckets.stats() }
+        let (escrow, ledger) = (self.state().buckets.stats(), self.state().ledger.counts());
+        LimitStats {
+            allowed: escrow.allowed + ledger.allowed,
+            denied: escrow.denied + ledger.denied,
+            cold_keys: ledger.keys.saturating_sub(ledger.limited),
+            hot_keys: escrow.hot_keys + ledger.limited,
+            overflows: escrow.overflows + ledger.overflows,
+            messages: self.state().messages.load(Relaxed),
+            nodes: escrow.nodes,
+        }
     }
 
     /// The keys that the fleet has denied in the last five seconds, the most denied first: up to 100, out of each node's
@@ -179,6 +264,82 @@ impl Limits {
 
     fn state(&self) -> &LimitState {
         &self.0.state
+    }
+
+    #[inline]
+    fn needs_escrow(&self, limit: Allowance, wait: Duration) -> bool {
+        (limit.mode == LimitMode::Strict && wait.is_zero()) || self.state().has_old_peers.load(Relaxed)
+    }
+
+    fn check_now(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
+        let (state, name) = (self.state(), BucketName::new(key, limit, keeps_use));
+        if !self.needs_escrow(limit, Duration::ZERO) {
+            return state.ledger.decide(&shortened(key), &name, cost, state.now());
+        }
+        self.denial_by_view(key, &name, cost)
+            .unwrap_or_else(|| self.report(&name, cost, self.decide(key, limit, cost)))
+    }
+
+    /// Starts a request that may wait. Returns `None` if the escrow is to decide it.
+    fn begin(
+        &self,
+        key: &str,
+        limit: Allowance,
+        keeps_use: bool,
+        cost: u64,
+        wait: Duration,
+    ) -> Option<Pending> {
+        if wait.is_zero() {
+            return Some(Pending::Decided(self.check_now(key, limit, keeps_use, cost)));
+        }
+        let (state, name) = (self.state(), BucketName::new(key, limit, keeps_use));
+        if self.needs_escrow(limit, wait) {
+            return self.denial_by_view(key, &name, cost).map(Pending::Decided);
+        }
+        Some(state.ledger.request(&shortened(key), &name, cost, wait, state.now()))
+    }
+
+    async fn finish(
+        &self,
+        pending: Option<Pending>,
+        (key, limit, keeps_use): (&str, Allowance, bool),
+        cost: u64,
+        end: Duration,
+    ) -> Decision {
+        let state = self.state();
+        let (name, left) = (|| BucketName::new(key, limit, keeps_use), || end.saturating_sub(state.now()));
+        let mut answer = match pending {
+            Some(Pending::Decided(decision)) => return decision,
+            Some(Pending::Asked(answer)) => answer,
+            None => return self.report(&name(), cost, self.decide_within(key, limit, cost, left()).await),
+        };
+        let in_time = timeout(left().min(KEEPER_WITHIN), &mut answer).await.ok().and_then(Result::ok);
+        answer.close(); // an answer after this is refunded
+        let (key, now) = (shortened(key), state.now());
+        match in_time.or_else(|| answer.try_recv().ok()) {
+            Some(decision) => state.ledger.count(&key, &name(), cost, decision, now),
+            None if limit.mode == LimitMode::Strict && cost > 0 => {
+                state.ledger.count(&key, &name(), cost, UNDECIDED, now)
+            }
+            None => state.ledger.decide(&key, &name(), cost, now),
+        }
+    }
+
+    fn denial_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
+        let (ledger, now) = (&self.state().ledger, self.state().now());
+        let denial = Some(ledger.preview(name, cost, now)).filter(|decision| !decision.is_allowed())?;
+        Some(ledger.count(&shortened(key), name, cost, denial, now))
+    }
+
+    /// Reports a request that the escrow has allowed to its keeper, which knows better how many tokens remain.
+    #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
+    fn report(&self, name: &BucketName, cost: u64, decision: Decision) -> Decision {
+        if !decision.is_allowed() {
+            return decision;
+        }
+        let (ledger, now) = (&self.state().ledger, self.state().now());
+        ledger.draw(name, cost as f64, now);
+        ledger.preview(name, 0, now)
     }
 
     fn decide(&self, key: &str, limit: Allowance, cost: u64) -> Decision {
@@ -215,12 +376,24 @@ impl Limits {
     }
 }
 
-/// Replaces the end of a long key with its hash, since clients choose keys.
-fn shortened(key: &str) -> Cow<'_, str> {
-    if key.len() <= KEY_LEN_MAX {
-        return key.into();
+impl Cluster {
+    /// The alive node that owns a key, by rendezvous hashing over 1,024 slots; `None` while this node does not run. A join or
+    /// a leave moves only that node's keys. If all nodes have [`Limits`], the owner is the key's keeper.
+    ///
+    /// This is advice and no lock: while views of the membership differ, as in a partition, nodes name different owners.
+    ///
+    /// # Examples
+    /// ```
+    /// # fn example(cluster: &phalanx::Cluster) {
+    /// if cluster.owner("/images/logo.png") == Some(cluster.node_id()) {
+    ///     println!("this node caches it");
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn owner(&self, key: impl AsRef<str>) -> Option<NodeId> {
+        posts::owner(self.alive_nodes(), key.as_ref())
     }
-    format!("{key:.100}…{:032x}", SipHasher13::new().hash(key.as_bytes()).as_u128()).into()
 }
 
 /// Withdraws a waiting request if its future is dropped.

@@ -22,10 +22,10 @@ pub(super) const PERIOD_MAX: Duration = Duration::from_millis(366 * DAY);
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum LimitMode {
-    /// The live nodes divide the limit, so each side of a partition allows all of it.
+    /// A request that cannot ask in time is allowed and repaid later, and each side of a partition allows the whole limit.
     #[default]
     Fair,
-    /// A silent node keeps its share, so all sides of a partition together stay within the limit.
+    /// A request that cannot be shown to fit is denied, and all sides of a partition together stay within the limit.
     Strict,
 }
 
@@ -45,10 +45,10 @@ impl fmt::Display for LimitMode {
 pub enum Decision {
     /// The request is within the limit, and was counted.
     Allowed {
-        /// This node's estimate of the tokens that the fleet has left.
+        /// The tokens that the fleet has left: exact if the key's keeper was asked, and otherwise as far as this node knows.
         remaining: u64,
     },
-    /// The request is over the limit or over this node's present share, and was not counted.
+    /// The request is over the limit, or is strict and cannot be shown to fit. It was not counted.
     Denied {
         /// The estimated wait until it would be allowed; 366 days if it costs more than the burst.
         retry_after: Duration,
@@ -153,6 +153,14 @@ impl Rate {
     #[must_use]
     pub const fn mode(&self) -> LimitMode {
         self.0.mode
+    }
+
+    /// The time in which a bucket with `remaining` tokens fills, as `X-RateLimit-Reset` states it; 366 days at most.
+    #[must_use]
+    pub fn time_to_fill(&self, remaining: u64) -> Duration {
+        let lacking = u128::from(self.0.burst.saturating_sub(remaining));
+        let millis = (lacking * u128::from(self.0.period_ms)).div_ceil(self.0.count.max(1).into());
+        Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).min(PERIOD_MAX)
     }
 
     const fn per(count: u64, period_ms: u64) -> Self {

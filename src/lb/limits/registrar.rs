@@ -1,12 +1,18 @@
 //! Keeps this node's seat in the store, and reads the other nodes' seats against the membership.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
-use super::escrow::{
-    message::PartyId,
-    seats::{Roster, Seat},
+use super::{
+    escrow::{
+        message::PartyId,
+        seats::{Roster, Seat},
+    },
+    keeper::posts::{Candidacy, Candidate, Candidates, RunId},
 };
 use crate::{
     Error, NodeId, NodeStatus, Options, StateType, Value,
@@ -31,6 +37,15 @@ struct Record {
     /// The node's epoch, so that the seat ends with its process even if the next one has no `Limits`.
     epoch: u64,
     seat: Seat,
+    #[serde(default)]
+    candidacy: Option<Candidacy>,
+}
+
+impl Record {
+    /// A handle that is stopped and started again keeps its party, and has a new epoch.
+    const fn run(&self) -> RunId {
+        self.seat.party ^ self.epoch
+    }
 }
 
 #[derive(Default)]
@@ -39,6 +54,11 @@ pub(super) struct Registrar {
     nodes: BTreeMap<PartyId, NodeId>,
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
     own: Option<(u64, Option<Record>)>,
+    candidates: Candidates,
+    /// The silent nodes whose place another has taken. They stay replaced if the fleet shrinks later.
+    replaced: BTreeSet<RunId>,
+    has_old_seats: bool,
+    is_remote: bool,
     due: Option<Moment>,
     has_warned: bool,
 }
@@ -46,6 +66,25 @@ pub(super) struct Registrar {
 impl Registrar {
     pub(super) fn node_of(&self, party: PartyId) -> Option<&NodeId> {
         self.nodes.get(&party)
+    }
+
+    pub(super) const fn candidates(&self) -> &Candidates {
+        &self.candidates
+    }
+
+    /// Whether a live node shares the limits and knows no keepers.
+    pub(super) const fn has_old_seats(&self) -> bool {
+        self.has_old_seats
+    }
+
+    /// The run of this node while it runs.
+    pub(super) fn run(&self, party: PartyId) -> Option<RunId> {
+        self.own.map(|(epoch, _)| party ^ epoch)
+    }
+
+    /// This node's candidacy, as the last reading found it.
+    pub(super) fn candidacy(&self, is_seeded: bool) -> Candidacy {
+        Candidacy { is_seeded, is_remote: self.is_remote, nodes: self.roster.live.len() + 1 }
     }
 
     pub(super) const fn next_timeout(&self) -> Option<Moment> {
@@ -62,9 +101,9 @@ impl Registrar {
     }
 
     /// Writes the seat, unless the store has it.
-    pub(super) fn publish(&mut self, driver: &Driver, seat: Seat, now: Moment) {
+    pub(super) fn publish(&mut self, driver: &Driver, seat: Seat, candidacy: Candidacy, now: Moment) {
         let Some((epoch, stored)) = self.own else { return };
-        let record = Record { epoch, seat };
+        let record = Record { epoch, seat, candidacy: Some(candidacy) };
         if stored == Some(record) && self.due.is_some_and(|due| now < due) {
             return;
         }
@@ -92,22 +131,47 @@ impl Registrar {
         }
         self.roster = Roster { is_synced: core.is_synced(), ..Roster::default() };
         self.nodes.clear();
-        let balancers = core.presences(has_tables);
+        (self.candidates, self.has_old_seats, self.is_remote) = Default::default();
+        let (balancers, mut silent) = (core.presences(has_tables), Vec::new());
         for (node, member) in core.presences(|_| true) {
-            let record = records.remove(&node);
+            let record = records.remove(&node).filter(|record| record.epoch >= member.epoch);
             let is_live = member.status == NodeStatus::Alive
                 || (member.status == NodeStatus::Suspect && !member.is_doubtful);
-            match record.filter(|record| record.epoch >= member.epoch) {
+            if let Some(record @ Record { candidacy: Some(candidacy), .. }) =
+                record.filter(|_| is_live || node == *me)
+            {
+                let (node, zone) = (node.clone(), member.zone);
+                self.candidates.live.push(Candidate { node, run: record.run(), zone, candidacy });
+            }
+            match record {
                 _ if node == *me => self.own = Some((member.epoch, record)),
                 _ if member.status == NodeStatus::Left => {}
-                Some(Record { seat, .. }) if is_live => {
+                Some(Record { seat, candidacy, .. }) if is_live => {
+                    self.has_old_seats |= candidacy.is_none();
+                    self.is_remote |= core.node(&node).is_some_and(|peer| peer.reached_through.is_some());
                     self.roster.live.push(seat);
                     self.nodes.insert(seat.party, node);
                 }
-                Some(Record { seat, .. }) => self.roster.silent.push(seat),
+                Some(record) => silent.push(record),
                 None => self.roster.unseated += usize::from(is_live && balancers.contains_key(&node)),
             }
             self.roster.members += 1;
+        }
+        self.note_silent(&silent);
+    }
+
+    /// Reserves the place of each silent node, until the fleet is again as large as that node last saw it.
+    fn note_silent(&mut self, silent: &[Record]) {
+        let (before, nodes) = (std::mem::take(&mut self.replaced), self.roster.live.len() + 1);
+        for record in silent {
+            let is_replaced =
+                before.contains(&record.run()) || record.candidacy.is_some_and(|of| of.nodes <= nodes);
+            if is_replaced && !self.has_old_seats {
+                self.replaced.insert(record.run());
+            } else {
+                self.roster.silent.push(record.seat);
+                self.candidates.vacant.extend(record.candidacy.map(|_| record.run()));
+            }
         }
     }
 }

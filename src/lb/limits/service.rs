@@ -1,4 +1,4 @@
-//! Connects the escrow to a cluster: seats travel as records, and bids as direct messages on a channel of their own.
+//! Connects keepers and escrow to a cluster: seats travel as records, and the rest as direct messages on two channels.
 //!
 //! The service has a thread, so that a busy runtime does not delay its timers. On paused time it is a task.
 
@@ -7,7 +7,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, Weak,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     task::Poll,
     time::Duration,
@@ -27,6 +27,13 @@ use super::{
         buckets::Buckets,
         message::{Awards, Bids, PartyId},
         seats::Seating,
+    },
+    keeper::{
+        courier::{Courier, Dispatch, Errand},
+        ledger::Ledger,
+        message::{self, Letter, Receipt},
+        posts::{Candidate, RunId},
+        tally::TALLIES_MAX,
     },
     limited,
     registrar::{self, Registrar, seat_type},
@@ -48,7 +55,12 @@ const READING_PAUSE: Duration = Duration::from_millis(1);
 
 /// The state that requests and the service share.
 pub(super) struct LimitState {
+    pub(super) ledger: Arc<Ledger>,
     pub(super) buckets: Arc<Buckets>,
+    /// Whether a node without keepers shares the limits, so that the escrow must decide every request.
+    pub(super) has_old_peers: AtomicBool,
+    /// The round trip to the farthest keeper, in microseconds.
+    pub(super) round_trip: AtomicU64,
     /// Notified when a peer's message may have decided requests that wait.
     pub(super) progress: Notify,
     pub(super) is_ready: watch::Sender<bool>,
@@ -58,14 +70,25 @@ pub(super) struct LimitState {
     /// The runtime whose paused time is the cluster's, in a test.
     paused: Option<Handle>,
     wake: Arc<Notify>,
-    /// `None` once detached. Locked while the seat is written, so that no write follows its withdrawal.
-    inbox: Mutex<Option<DirectMessages>>,
+    /// The channels of bids and of letters; `None` once detached. Locked while the seat is written, so that no write follows
+    /// its withdrawal.
+    inbox: Mutex<Option<[DirectMessages; 2]>>,
 }
 
 impl LimitState {
+    #[inline]
     pub(super) fn now(&self) -> Moment {
         let _clock = self.paused.as_ref().map(Handle::enter);
         clock::monotonic().saturating_duration_since(self.begun)
+    }
+
+    /// Waits for a message on one of the two channels. Returns `None` once detached.
+    async fn receive(&self, channel: usize) -> Option<DirectMessage> {
+        let poll = |cx: &mut std::task::Context<'_>| match lock(&self.inbox).as_mut() {
+            Some(inbox) => Pin::new(&mut inbox[channel]).poll_next(cx),
+            None => Poll::Ready(None),
+        };
+        poll_fn(poll).await
     }
 }
 
@@ -79,11 +102,17 @@ pub(super) struct LimitService {
 impl LimitService {
     pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
         driver.attach(&[seat_type()])?;
-        let inbox = driver.read_channel(CHANNEL).inspect_err(|_| driver.detach(&[seat_type()]))?;
-        let wake = Arc::new(Notify::new());
-        let (secret, waker) = ([clock::entropy(), clock::entropy()], Arc::clone(&wake));
+        let read = |channel| driver.read_channel(channel).inspect_err(|_| driver.detach(&[seat_type()]));
+        let (inbox, wake) = ([read(CHANNEL)?, read(message::CHANNEL)?], Arc::new(Notify::new()));
+        let waker = || {
+            let wake = Arc::clone(&wake);
+            Box::new(move || wake.notify_one())
+        };
         let state = Arc::new(LimitState {
-            buckets: Arc::new(Buckets::new(SHARDS, secret, Box::new(move || waker.notify_one()))),
+            ledger: Arc::new(Ledger::new(TALLIES_MAX, clock::entropy(), waker())),
+            buckets: Arc::new(Buckets::new(SHARDS, [clock::entropy(), clock::entropy()], waker())),
+            has_old_peers: AtomicBool::new(false),
+            round_trip: AtomicU64::new(0),
             progress: Notify::new(),
             is_ready: watch::Sender::new(false),
             messages: AtomicU64::new(0),
@@ -135,6 +164,10 @@ struct Worker {
     broker: Broker,
     /// Each message's lender, sequence number and answer.
     answers: JoinSet<(PartyId, u64, Awards)>,
+    courier: Courier,
+    /// The run in which this node was seeded.
+    seeded_run: Option<RunId>,
+    receipts: JoinSet<(Errand, Option<Vec<Receipt>>)>,
 }
 
 impl Worker {
@@ -148,6 +181,9 @@ impl Worker {
             seating: Seating::new(clock::entropy()),
             broker: Broker::new(Arc::clone(&state.buckets)),
             answers: JoinSet::new(),
+            courier: Courier::new(Arc::clone(&state.ledger)),
+            seeded_run: None,
+            receipts: JoinSet::new(),
             state,
         };
         worker.read_seats(driver);
@@ -158,14 +194,19 @@ impl Worker {
     async fn run(mut self) {
         let state = Arc::clone(&self.state);
         while let Some(next) = state.driver.upgrade().map(|driver| self.work(&driver)) {
-            let message = poll_fn(|cx| {
-                lock(&state.inbox).as_mut().map_or(Poll::Ready(None), |inbox| Pin::new(inbox).poll_next(cx))
-            });
             tokio::select! {
-                message = message => match message {
+                message = state.receive(0) => match message {
                     Some(message) => self.answer(message),
                     None => return,
                 },
+                message = state.receive(1) => match message {
+                    Some(message) => self.answer_letter(message),
+                    None => return,
+                },
+                Some(Ok((errand, receipts))) = self.receipts.join_next() => {
+                    self.courier.settle(errand, receipts, state.now());
+                    state.round_trip.store(self.courier.round_trip().as_micros().try_into().unwrap_or(0), Relaxed);
+                }
                 news = poll_fn(|cx| self.news.poll_news(cx)) => match news {
                     Some(_) => self.has_news = true,
                     None => return,
@@ -188,13 +229,34 @@ impl Worker {
         }
         if self.next_report <= now {
             self.next_report = now + limited::INTERVAL;
-            self.state.buckets.sweep(now);
-            limited::publish(driver, self.state.buckets.limited(now));
+            self.report(driver, now);
         }
         for bids in self.broker.poll(now) {
             self.send(Arc::clone(driver), bids);
         }
-        self.reading_due().into_iter().chain(self.broker.next_timeout()).fold(self.next_report, Moment::min)
+        for dispatch in self.courier.poll(now) {
+            self.send_letter(Arc::clone(driver), dispatch);
+        }
+        let timeouts = [self.reading_due(), self.broker.next_timeout(), self.courier.next_timeout()];
+        timeouts.into_iter().flatten().fold(self.next_report, Moment::min)
+    }
+
+    fn report(&mut self, driver: &Driver, now: Moment) {
+        let LimitState { buckets, ledger, .. } = &*self.state;
+        buckets.sweep(now);
+        ledger.sweep(now);
+        limited::publish(driver, [ledger.limited(now), buckets.limited(now)].concat());
+        // No event tells that a path has become indirect, or that the wait for seeds is over.
+        self.has_news |=
+            self.courier.misses_a_peer() || self.registrar.candidacy(true).is_remote || !self.is_seeded();
+    }
+
+    fn run_id(&self) -> Option<RunId> {
+        self.registrar.run(self.seating.seat().party)
+    }
+
+    fn is_seeded(&self) -> bool {
+        self.seeded_run == self.run_id()
     }
 
     fn reading_due(&self) -> Option<Moment> {
@@ -206,12 +268,63 @@ impl Worker {
         let (roster, now) = (self.registrar.read(driver), self.state.now());
         self.has_news = false;
         self.next_reading = now + READING_PAUSE * u32::try_from(roster.members).unwrap_or(u32::MAX);
+        let is_synced = roster.is_synced;
         self.broker.set_division(&self.seating.update(roster, now), now);
-        if let Some(_attached) = &*lock(&self.state.inbox) {
-            self.registrar.publish(driver, self.seating.seat(), now);
+        self.state.has_old_peers.store(self.registrar.has_old_seats(), Relaxed);
+        self.assign_posts(driver, now);
+        if !self.is_seeded() && is_synced && !self.seating.is_discovering() && self.courier.is_seeded(now) {
+            self.seeded_run = self.run_id();
+            self.assign_posts(driver, now);
         }
-        self.state.is_ready.send_replace(self.seating.is_ready());
+        if let Some(_attached) = &*lock(&self.state.inbox) {
+            self.registrar.publish(
+                driver,
+                self.seating.seat(),
+                self.registrar.candidacy(self.is_seeded()),
+                now,
+            );
+        }
+        self.state.is_ready.send_replace(self.seating.is_ready() && self.is_seeded());
         self.state.progress.notify_waiters();
+    }
+
+    /// Gives the courier the candidates, with this node as it is and not as its record shows it.
+    fn assign_posts(&mut self, driver: &Driver, now: Moment) {
+        let (mut candidates, node, config) =
+            (self.registrar.candidates().clone(), driver.node_id(), driver.config());
+        let me = if config.enabled { self.run_id() } else { Some(0) };
+        let candidacy = self.registrar.candidacy(self.is_seeded());
+        candidates.live.retain(|candidate| candidate.node != node);
+        candidates.live.extend(me.map(|run| Candidate { node, run, zone: config.zone.clone(), candidacy }));
+        self.courier.set_candidates(me, candidates, now);
+    }
+
+    fn send_letter(&mut self, driver: Arc<Driver>, Dispatch { letter, timeout, errand }: Dispatch) {
+        self.state.messages.fetch_add(u64::from(!letter.is_greeting()), Relaxed);
+        let node =
+            self.registrar.candidates().live.iter().find(|of| of.run == errand.to).map(|of| of.node.clone());
+        self.receipts.spawn(async move {
+            let exchange = async {
+                let answer =
+                    driver.request(&node?, message::CHANNEL, letter.encode().into(), timeout).await.ok()?;
+                Receipt::decode_all(&answer)
+            };
+            (errand, exchange.await)
+        });
+    }
+
+    fn answer_letter(&mut self, message: DirectMessage) {
+        if !message.wants_answer() {
+            return; // its sender has given up, and sends it again or elsewhere
+        }
+        let Some(letter) = Letter::decode(message.bytes()) else {
+            return message.refuse("the message is not one for a keeper of limits");
+        };
+        let from =
+            self.registrar.candidates().live.iter().find(|of| of.node == *message.from()).map(|of| of.run);
+        let now = self.state.now();
+        message.answer(Receipt::encode_all(&self.courier.answer(from, letter, now)));
+        self.has_news |= !self.is_seeded() && self.courier.is_seeded(now);
     }
 
     fn send(&mut self, driver: Arc<Driver>, bids: Bids) {

@@ -1,8 +1,10 @@
-//! A limit in the units of the escrow, and the thresholds that follow from it.
+//! A limit in tokens and seconds, and the thresholds that follow from it.
+
+#![expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
 
 use std::time::Duration;
 
-use crate::lb::limits::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
+use super::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
 
 /// The term of loans of a bucket that fills within two seconds, and of concurrency limits.
 pub(super) const TERM_MIN: Duration = Duration::from_secs(1);
@@ -37,6 +39,10 @@ impl BucketTerms {
         if self.is_rate() { seconds(self.size / self.rate) } else { Duration::ZERO }
     }
 
+    pub(super) fn time_to_gain(&self, tokens: f64) -> Duration {
+        seconds(tokens / self.rate)
+    }
+
     /// The time for which a loan, and a peer's position, is valid.
     pub(super) fn term(&self) -> Duration {
         (self.fill_time() / 2).clamp(TERM_MIN, TERM_MAX)
@@ -64,9 +70,15 @@ pub(super) fn is_low(level: f64, capacity: f64, cost: f64) -> bool {
     !covers(level, cost.max(capacity / 4.0))
 }
 
+#[inline]
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+pub(super) fn whole(tokens: f64) -> u64 {
+    (tokens + SLACK) as u64
+}
+
+#[inline]
 pub(super) fn allowed(remaining: f64) -> Decision {
-    Decision::Allowed { remaining: (remaining + SLACK) as u64 }
+    Decision::Allowed { remaining: whole(remaining) }
 }
 
 /// A denial that lasts until `missing` tokens have come at `rate`.

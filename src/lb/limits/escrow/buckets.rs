@@ -41,13 +41,13 @@ pub struct LimitStats {
     pub allowed: u64,
     /// Requests and leases that were denied.
     pub denied: u64,
-    /// Keys that get by on this node's share.
+    /// Keys that this node counts and does not deny, as their keeper, their deputy or for its own requests.
     pub cold_keys: u64,
-    /// Keys that are shared with peers, are being denied, or have open leases.
+    /// Keys that are being denied, borrow from peers, or have open leases.
     pub hot_keys: u64,
     /// Times that a key was evicted, refused, or kept from borrowing because there were too many.
     pub overflows: u64,
-    /// Messages sent to ask peers for shares.
+    /// Messages sent about keys: to keepers and deputies, and to ask peers for shares.
     pub messages: u64,
     /// Live nodes that share the limits, including this one.
     pub nodes: u64,

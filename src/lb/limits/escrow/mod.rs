@@ -1,4 +1,5 @@
-//! The escrow behind `Limits`: state machines without clock, thread or network.
+//! The escrow behind leases, and behind strict requests that may not wait: state machines without clock, thread or network.
+//! While the fleet has a node of 4dc66b9, it decides every request.
 //!
 //! A limit is a token bucket. Each node owns a fraction of its rate and of its size, and decides from that alone. The
 //! fractions never add up to more than one, since a node gives up a fraction before another starts to use it (Balegas et
@@ -13,8 +14,6 @@
 //!
 //! [`buckets`] stores the keys for the threads that serve requests, and [`broker`] batches the rounds of all keys into
 //! one message for each peer. The bounds rest on `seats` and `account`; a wrong plan costs only use of the limit.
-//!
-//! A keeper for each key would need fewer messages, but nodes whose views of the membership differ would name two.
 //!
 //! Amounts are floats, since a share of a small limit is a fraction of a token. Only operations that IEEE 754 defines
 //! exactly are used, so a simulation replays on any machine.
@@ -31,6 +30,7 @@ pub(super) mod message;
 mod peers;
 mod plan;
 pub(super) mod seats;
-mod terms;
 #[cfg(test)]
 pub(super) mod tests;
+
+use super::terms;

@@ -95,6 +95,11 @@ impl Seating {
         self.held > 0 && self.held == self.seat.claim && self.discovery_ends.is_none()
     }
 
+    /// Whether live members may have seats that this node has not seen yet.
+    pub(crate) const fn is_discovering(&self) -> bool {
+        self.discovery_ends.is_some()
+    }
+
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
         self.raise.map(|(_, at)| at).into_iter().chain(self.discovery_ends).min()
     }

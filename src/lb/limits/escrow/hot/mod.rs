@@ -127,7 +127,9 @@ impl HotKey {
 
     fn decide(&mut self, whole_cost: u64, may_wait: bool, is_searching: bool) -> Option<Decision> {
         let cost = whole_cost as f64;
-        if self.can_afford(cost) {
+        // A lease that may wait is borrowed, or every node would open a first one.
+        let must_borrow = may_wait && !self.account.terms().is_rate() && !covers(self.account.level(), cost);
+        if !must_borrow && self.can_afford(cost) {
             return Some(self.allow(cost));
         }
         let was_even = self.is_even();

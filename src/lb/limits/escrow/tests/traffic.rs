@@ -1,7 +1,7 @@
 //! Simulated requests, and the checker of a rate's bound.
 
 use super::world::EscrowWorld;
-use crate::lb::limits::{escrow::terms::BucketTerms, rate::Rate};
+use crate::lb::limits::{rate::Rate, terms::BucketTerms};
 
 /// Checks that no interval has more than `burst + rate × its length`: one ideal bucket must afford all that was allowed.
 pub(crate) struct BoundChecker {

@@ -1,0 +1,98 @@
+//! A request's claim on one bucket, and an operator's look at that bucket.
+
+use std::{borrow::Cow, time::Duration};
+
+use siphasher::sip128::SipHasher13;
+
+use super::{
+    escrow::message::KEY_LEN_MAX,
+    keeper::{
+        message::{BucketName, CHANNEL, Letter, Receipt},
+        posts::Ranking,
+    },
+    rate::Rate,
+    registrar::Registrar,
+    terms::{BucketTerms, whole},
+};
+use crate::{Cluster, Error, NodeId};
+
+const INSPECT_WITHIN: Duration = Duration::from_secs(5);
+
+/// One of the limits that a request must pass: see [`Limits::check_all`](super::Limits::check_all).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use]
+pub struct Charge {
+    /// The key.
+    pub key: String,
+    /// The limit.
+    pub rate: Rate,
+    /// The tokens that the request takes. A cost of 0 is always allowed, and shows how many remain.
+    pub cost: u64,
+    pub(super) keeps_use: bool,
+}
+
+impl Charge {
+    /// Creates a charge of one token.
+    pub fn new(key: impl Into<String>, rate: Rate) -> Self {
+        Self { key: key.into(), rate, cost: 1, keeps_use: false }
+    }
+
+    /// Sets the cost.
+    pub fn cost(self, cost: u64) -> Self {
+        Self { cost, ..self }
+    }
+
+    /// Declares that the key has only one limit. If that limit has changed, the key then keeps what it has used, instead of
+    /// starting with a full bucket.
+    pub fn keeping_use(self) -> Self {
+        Self { keeps_use: true, ..self }
+    }
+
+    pub(super) fn name(&self) -> BucketName {
+        BucketName::new(&self.key, self.rate.0, self.keeps_use)
+    }
+}
+
+/// The state of a bucket at its keeper: see [`Limits::usage`](super::Limits::usage).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usage {
+    /// The tokens that the bucket lacks, rounded up. More than the burst means a debt.
+    pub used: u64,
+    /// The whole tokens in the bucket.
+    pub remaining: u64,
+    /// The time until the bucket is full.
+    pub full_in: Duration,
+    /// The node that keeps the bucket.
+    pub keeper: NodeId,
+}
+
+/// Asks a bucket's keeper for its state, and has it refill the bucket afterwards if `resets`.
+pub(super) async fn inspect(cluster: &Cluster, charge: &Charge, resets: bool) -> Result<Usage, Error> {
+    let (driver, name) = (cluster.driver(), charge.name());
+    let mut registrar = Registrar::default();
+    registrar.read(driver);
+    if registrar.has_old_seats() {
+        return Err(Error::NoKeeper { reason: "a node of an earlier version shares the limits; upgrade it" });
+    }
+    let keeper = Ranking::new(&registrar.candidates().live).keeper(name.slot()).map(|of| of.node.clone());
+    let keeper = keeper.ok_or(Error::NoKeeper { reason: "no running node serves rate limits; start one" })?;
+    let letter = Letter::Inspect { name, resets }.encode().into();
+    let answer = driver.request(&keeper, CHANNEL, letter, INSPECT_WITHIN).await?;
+    let used = Receipt::decode_all(&answer).and_then(|receipts| receipts.first().map(Receipt::used));
+    let used = used.ok_or(Error::NoKeeper { reason: "its answer is malformed; see that node's log" })?;
+    let terms = BucketTerms::of(charge.rate.0);
+    let (remaining, debt) = (whole(terms.size - used), whole((used - terms.size).round()));
+    let lacking = whole(terms.size).saturating_sub(remaining).saturating_add(debt);
+    Ok(Usage { used: lacking, remaining, full_in: terms.time_to_gain(used), keeper })
+}
+
+/// Replaces the end of a long key with its hash, since clients choose keys.
+#[inline]
+pub(super) fn shortened(key: &str) -> Cow<'_, str> {
+    if key.len() <= KEY_LEN_MAX {
+        return key.into();
+    }
+    format!("{key:.100}…{:032x}", SipHasher13::new().hash(key.as_bytes()).as_u128()).into()
+}

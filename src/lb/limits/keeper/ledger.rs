@@ -1,0 +1,461 @@
+//! A node's tallies, in one shard for each slot that the threads of requests lock briefly.
+//!
+//! A shard is locked before the chores, and never with another shard.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use tokio::sync::oneshot;
+
+use super::{
+    message::{BucketName, Draft, Grant, Reading, Receipt, SLOTS},
+    tally::{Queued, Room, Tallies, Tally},
+};
+use crate::{
+    lb::{
+        limits::{
+            rate::{Allowance, Decision, LimitMode, PERIOD_MAX},
+            terms::{BucketTerms, allowed, covers, denied},
+        },
+        live_nodes::Moment,
+    },
+    sync::lock,
+};
+
+/// The time for which requests far from their limit are collected for one report.
+const BATCH: Duration = Duration::from_millis(100);
+/// The time for which a node keeps tokens that came after their strict request gave up: a client retries after a second.
+const SPARE_FOR: Duration = Duration::from_millis(1_500);
+/// The denial of a strict request whose bucket is out of reach.
+pub(crate) const UNDECIDED: Decision = Decision::Denied { retry_after: Duration::from_secs(1) };
+/// The time after its last denial for which a key counts as limited, in seconds.
+const LIMITED_FOR: f64 = 5.0;
+/// The most limited keys that a shard lists.
+const LIMITED_MAX: usize = 32;
+
+/// The place where the requests of a slot are decided.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Route {
+    /// The node does not run, and cannot know what others have allowed.
+    #[default]
+    Closed,
+    /// The node is the whole fleet.
+    Alone,
+    /// The node is the keeper, or reaches none.
+    Here,
+    /// Another node, with the round trip to it.
+    Peer(Duration),
+}
+
+/// Work for the courier.
+#[derive(Debug)]
+pub(super) enum Chore {
+    /// A request waits for the keeper.
+    Ask(Waiting),
+    /// A tally has had something to send since `since`.
+    Send { name: BucketName, since: Moment, due: Moment },
+}
+
+#[derive(Debug)]
+pub(super) struct Waiting {
+    pub(super) name: BucketName,
+    pub(super) cost: u64,
+    pub(super) answer: oneshot::Sender<Decision>,
+}
+
+/// The result of a request that may wait.
+#[derive(Debug)]
+pub(crate) enum Pending {
+    Decided(Decision),
+    Asked(oneshot::Receiver<Decision>),
+}
+
+/// The unsent part of a tally, taken out for a report or a copy.
+pub(super) struct Unsent {
+    pub(super) tokens: f64,
+    /// Whether all nodes should get the tally, since it has just become empty or stopped being so.
+    pub(super) is_news: bool,
+}
+
+struct Denials {
+    name: BucketName,
+    key: Arc<str>,
+    count: u64,
+    last: f64,
+}
+
+#[derive(Default)]
+struct Shard {
+    route: Route,
+    nodes: f64,
+    tallies: Tallies,
+    limited: Vec<Denials>,
+    allowed: u64,
+    denied: u64,
+}
+
+/// The counts of a ledger.
+#[derive(Default)]
+pub(crate) struct LedgerCounts {
+    pub(crate) allowed: u64,
+    pub(crate) denied: u64,
+    pub(crate) keys: u64,
+    pub(crate) limited: u64,
+    pub(crate) overflows: u64,
+}
+
+pub(crate) struct Ledger {
+    shards: Box<[Mutex<Shard>]>,
+    room: Room,
+    chores: Mutex<Vec<Chore>>,
+    /// Called when there is a first chore.
+    wake: Box<dyn Fn() + Send + Sync>,
+}
+
+/// The path of requests.
+impl Ledger {
+    pub(crate) fn new(tallies_max: usize, secret: u64, wake: Box<dyn Fn() + Send + Sync>) -> Self {
+        let shards = std::iter::repeat_with(Mutex::default).take(SLOTS).collect();
+        Self { shards, room: Room::new(tallies_max, secret), chores: Mutex::default(), wake }
+    }
+
+    /// Decides a request by the view alone, and counts it.
+    #[inline]
+    pub(crate) fn decide(&self, key: &str, name: &BucketName, cost: u64, now: Moment) -> Decision {
+        let (shard, seconds) = (&mut *self.shard(name), now.as_secs_f64());
+        let (route, nodes) = (shard.route, shard.nodes);
+        let decision = match shard.tallies.find(name, &self.room) {
+            Some(tally) => self.take(tally, cost, (route, nodes), now),
+            None => match shard.tallies.open(name, &self.room, seconds) {
+                Some(tally) => self.take(tally, cost, (route, nodes), now),
+                None => without_room(name.limit, cost),
+            },
+        };
+        shard.count(key, name, cost, decision, seconds)
+    }
+
+    /// Decides a request that may `wait`, and counts it; or else asks the keeper.
+    pub(crate) fn request(
+        &self,
+        key: &str,
+        name: &BucketName,
+        cost: u64,
+        wait: Duration,
+        now: Moment,
+    ) -> Pending {
+        let (shard, seconds) = (&mut *self.shard(name), now.as_secs_f64());
+        let (route, nodes, is_strict) = (shard.route, shard.nodes, name.limit.mode == LimitMode::Strict);
+        let Some(tally) = shard.tallies.open(name, &self.room, seconds) else {
+            return Pending::Decided(shard.count(key, name, cost, without_room(name.limit, cost), seconds));
+        };
+        tally.refill(seconds);
+        let unsent = f64::from(tally.unsent) + cost as f64;
+        let is_paid = cost > 0 && unsent <= 0.0;
+        let needs_keeper = match route {
+            _ if is_paid || !preview(tally, cost).is_allowed() => false,
+            Route::Closed | Route::Alone => false,
+            Route::Here => is_strict,
+            Route::Peer(_) if is_strict => true,
+            // All nodes together stay under a quarter of what is left, and of a second's refill.
+            Route::Peer(trip) => {
+                trip <= wait && unsent.max(1.0) * 4.0 * nodes > tally.level().min(tally.terms.rate)
+            }
+        };
+        if needs_keeper {
+            let (answer, answered) = oneshot::channel();
+            self.queue(Chore::Ask(Waiting { name: *name, cost, answer }));
+            return Pending::Asked(answered);
+        }
+        let decision = match preview(tally, cost) {
+            Decision::Allowed { .. } if is_strict && route == Route::Closed && cost > 0 => UNDECIDED,
+            _ => self.take(tally, cost, (route, nodes), now),
+        };
+        Pending::Decided(shard.count(key, name, cost, decision, seconds))
+    }
+
+    /// The decision of the view, which is neither charged nor counted.
+    pub(crate) fn preview(&self, name: &BucketName, cost: u64, now: Moment) -> Decision {
+        let shard = &mut *self.shard(name);
+        shard.tallies.open(name, &self.room, now.as_secs_f64()).map_or(
+            without_room(name.limit, cost),
+            |tally| {
+                tally.refill(now.as_secs_f64());
+                preview(tally, cost)
+            },
+        )
+    }
+
+    /// Counts a decision that was made elsewhere.
+    pub(crate) fn count(
+        &self,
+        key: &str,
+        name: &BucketName,
+        cost: u64,
+        decision: Decision,
+        now: Moment,
+    ) -> Decision {
+        self.shard(name).count(key, name, cost, decision, now.as_secs_f64())
+    }
+
+    /// Takes tokens that were allowed elsewhere, or puts tokens back.
+    pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
+        self.with(name, now, |tally, place| {
+            tally.draw(tokens);
+            tally.is_drawn_unasked |= tokens > 0.0;
+            self.note(tally, place, now);
+        });
+    }
+
+    /// The keys that are being limited, with their denials.
+    pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
+        let mut limited = Vec::new();
+        for mut shard in self.shards.iter().map(lock).filter(|shard| !shard.limited.is_empty()) {
+            shard.limited.retain(|denials| now.as_secs_f64() < denials.last + LIMITED_FOR);
+            limited.extend(shard.limited.iter().map(|of| (of.count, Arc::clone(&of.key), of.name.limit)));
+            if shard.limited.len() == LIMITED_MAX {
+                shard.limited.sort_by_key(|denials| std::cmp::Reverse(denials.count));
+                shard.limited.truncate(LIMITED_MAX / 2); // room for a key that is denied more than these
+            }
+        }
+        limited
+    }
+
+    pub(crate) fn counts(&self) -> LedgerCounts {
+        let mut counts = LedgerCounts { keys: self.room.len() as u64, ..LedgerCounts::default() };
+        for shard in self.shards.iter().map(lock) {
+            counts.allowed += shard.allowed;
+            counts.denied += shard.denied;
+            counts.limited += shard.limited.len() as u64;
+            counts.overflows += shard.tallies.overflows;
+        }
+        counts
+    }
+
+    /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
+    pub(crate) fn sweep(&self, now: Moment) {
+        for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
+            shard.tallies.sweep(&self.room, now.as_secs_f64());
+            let is_due = |tally: &&mut Tally| tally.used <= 0.0 && tally.queued == Queued::No;
+            shard
+                .tallies
+                .iter()
+                .filter(is_due)
+                .for_each(|tally| self.send(tally, Queued::Batched, BATCH, now));
+        }
+        self.room.forget_unused_limits();
+    }
+
+    fn shard(&self, name: &BucketName) -> MutexGuard<'_, Shard> {
+        lock(&self.shards[name.slot()])
+    }
+
+    /// Calls `change` with a refilled tally, and with its slot's route and the number of nodes.
+    fn with<R>(
+        &self,
+        name: &BucketName,
+        now: Moment,
+        change: impl FnOnce(&mut Tally, (Route, f64)) -> R,
+    ) -> Option<R> {
+        let shard = &mut *self.shard(name);
+        let tally = shard.tallies.open(name, &self.room, now.as_secs_f64())?;
+        tally.refill(now.as_secs_f64());
+        Some(change(tally, (shard.route, shard.nodes)))
+    }
+
+    #[inline]
+    fn take(&self, tally: &mut Tally, cost: u64, place: (Route, f64), now: Moment) -> Decision {
+        tally.refill(now.as_secs_f64());
+        let decision = preview(tally, cost);
+        if decision.is_allowed() && cost > 0 {
+            tally.draw(cost as f64);
+            self.note(tally, place, now);
+        }
+        decision
+    }
+
+    /// Queues what a tally has to send: at once near the limit, in a batch far from it.
+    #[inline]
+    fn note(&self, tally: &mut Tally, (route, nodes): (Route, f64), now: Moment) {
+        let unsent = f64::from(tally.unsent);
+        if matches!(route, Route::Closed | Route::Alone) {
+            tally.unsent = 0.0; // a later keeper is seeded with the whole tally
+        } else if unsent < 0.0 || unsent * 4.0 * nodes > tally.level() {
+            self.send(tally, Queued::Urgent, Duration::ZERO, now);
+        } else if unsent * 1_000.0 * nodes > tally.terms.size {
+            self.send(tally, Queued::Batched, BATCH, now); // less than this waits for the sweep
+        }
+    }
+
+    #[inline]
+    fn send(&self, tally: &mut Tally, urgency: Queued, after: Duration, now: Moment) {
+        if tally.queued < urgency {
+            tally.queued = urgency;
+            self.queue(Chore::Send { name: tally.name(), since: now, due: now + after });
+        }
+    }
+
+    fn queue(&self, chore: Chore) {
+        let mut chores = lock(&self.chores);
+        chores.push(chore);
+        if chores.len() == 1 {
+            drop(chores);
+            (self.wake)();
+        }
+    }
+}
+
+/// The courier's side.
+impl Ledger {
+    pub(super) fn take_chores(&self) -> Vec<Chore> {
+        std::mem::take(&mut *lock(&self.chores))
+    }
+
+    pub(super) fn set_route(&self, slot: usize, route: Route, nodes: usize) {
+        let shard = &mut *lock(&self.shards[slot]);
+        (shard.route, shard.nodes) = (route, nodes as f64);
+    }
+
+    pub(super) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
+        let shard = &mut *self.shard(name);
+        let tally = shard.tallies.find(name, &self.room)?;
+        tally.refill(now.as_secs_f64());
+        tally.queued = Queued::No;
+        let tokens = f64::from(std::mem::take(&mut tally.unsent));
+        // A token that comes within 20 ms would overtake the news.
+        let is_empty = !covers(tally.level() + tally.terms.rate * 0.02, 1.0);
+        let is_watched = tally.is_drawn_unasked || name.limit.mode == LimitMode::Strict;
+        let is_news = if tokens < 0.0 { tally.was_empty } else { tokens > 0.0 && is_empty && is_watched };
+        tally.was_empty = is_empty || (tally.was_empty && !is_news);
+        Some(Unsent { tokens, is_news })
+    }
+
+    /// Notes tokens as unsent again, after their report got no answer.
+    #[expect(clippy::cast_possible_truncation, reason = "the figure came from this field")]
+    pub(super) fn put_back(&self, name: &BucketName, tokens: f64, now: Moment) {
+        self.with(name, now, |tally, _| {
+            tally.unsent += tokens as f32;
+            self.send(tally, Queued::Urgent, Duration::ZERO, now);
+        });
+    }
+
+    /// Books a draft. A request is granted at `price` times its cost, or gets the other answer.
+    pub(super) fn honour(&self, draft: &Draft, price: Result<f64, Grant>, now: Moment) -> Receipt {
+        let shard = &mut *self.shard(&draft.name);
+        let place = (shard.route, shard.nodes);
+        let Some(tally) = shard.tallies.open(&draft.name, &self.room, now.as_secs_f64()) else {
+            let is_fair = draft.name.limit.mode == LimitMode::Fair;
+            return Receipt { grant: if is_fair { Grant::Granted } else { Grant::Withheld }, used: 0.0 };
+        };
+        // Reported requests are past: tokens that have overflowed since then would have paid for them.
+        let overflow = tally.refill(now.as_secs_f64()).min(f64::from(draft.age) * tally.terms.rate);
+        tally.draw(draft.spent - overflow.min(draft.spent.max(0.0)));
+        tally.is_drawn_unasked |= draft.spent > 0.0;
+        let grant = match price.map(|price| price * draft.cost.unwrap_or(0) as f64) {
+            Err(grant) => grant,
+            Ok(tokens) if tokens > 0.0 && !covers(tally.level(), tokens) => Grant::Refused,
+            Ok(tokens) => {
+                tally.draw(tokens);
+                Grant::Granted
+            }
+        };
+        if draft.name.limit.mode == LimitMode::Strict && tally.unsent > 0.0 {
+            self.send(tally, Queued::Urgent, Duration::ZERO, now);
+        }
+        self.note(tally, place, now);
+        Receipt { grant, used: tally.used }
+    }
+
+    /// Merges another node's figure into a tally, or lets it replace the tally. Returns whether the tally rose.
+    pub(super) fn hear(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
+        let merge = |tally: &mut Tally, _| {
+            let (before, used) = (tally.used, (used + f64::from(tally.unsent)).max(0.0));
+            tally.used = if replaces { used } else { before.max(used) };
+            tally.was_empty |= !covers(tally.level(), 1.0);
+            tally.used > before
+        };
+        self.with(name, now, merge).unwrap_or(false)
+    }
+
+    /// Takes back tokens that were granted to a request that no longer waits. A strict retry may use them for a while.
+    pub(super) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
+        let after = if name.limit.mode == LimitMode::Strict { SPARE_FOR } else { Duration::ZERO };
+        self.with(name, now, |tally, _| {
+            tally.draw(-(cost as f64));
+            self.send(tally, Queued::Urgent, after, now);
+        });
+    }
+
+    /// The tokens that a bucket lacks.
+    pub(super) fn used(&self, name: &BucketName, now: Moment) -> f64 {
+        self.with(name, now, |tally, _| tally.used).unwrap_or(0.0)
+    }
+
+    pub(super) fn reset(&self, name: &BucketName, now: Moment) {
+        self.with(name, now, |tally, _| (tally.used, tally.unsent) = (0.0, 0.0));
+    }
+
+    pub(super) fn reading(&self, name: BucketName, is_lowered: bool, now: Moment) -> Option<Reading> {
+        let shard = &mut *self.shard(&name);
+        let used = shard.tallies.find(&name, &self.room).map(|tally| {
+            tally.refill(now.as_secs_f64());
+            tally.sent()
+        });
+        used.or(is_lowered.then_some(0.0)).map(|used| Reading { name, used, is_lowered })
+    }
+
+    /// The buckets of a slot that have been used: all of them, or only the empty ones.
+    pub(super) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
+        let shard = &mut *lock(&self.shards[slot]);
+        let name = |tally: &mut Tally| {
+            tally.refill(now.as_secs_f64());
+            (tally.sent() > 0.0 && !(only_empty && covers(tally.level(), 1.0))).then(|| tally.name())
+        };
+        shard.tallies.iter().filter_map(name).collect()
+    }
+}
+
+impl Shard {
+    #[inline]
+    fn count(&mut self, key: &str, name: &BucketName, cost: u64, decision: Decision, now: f64) -> Decision {
+        if decision.is_allowed() {
+            self.allowed += u64::from(cost > 0);
+            return decision;
+        }
+        self.denied += 1;
+        let is_named = |of: &&mut Denials| of.name.key == name.key && of.name.limit == name.limit;
+        if let Some(denials) = self.limited.iter_mut().find(is_named) {
+            (denials.count, denials.last) = (denials.count + 1, now);
+        } else if self.limited.len() < LIMITED_MAX {
+            self.limited.push(Denials { name: *name, key: key.into(), count: 1, last: now });
+        }
+        decision
+    }
+}
+
+#[inline]
+fn preview(tally: &Tally, cost: u64) -> Decision {
+    judge(&tally.terms, tally.used, cost)
+}
+
+/// The decision of a bucket that lacks `used` tokens.
+#[inline]
+pub(super) fn judge(terms: &BucketTerms, used: f64, cost: u64) -> Decision {
+    let (level, tokens) = (terms.size - used, cost as f64);
+    if cost == 0 || covers(level, tokens) {
+        allowed(level - tokens)
+    } else if tokens > terms.size {
+        Decision::Denied { retry_after: PERIOD_MAX }
+    } else {
+        denied(tokens - level, terms.rate)
+    }
+}
+
+fn without_room(limit: Allowance, cost: u64) -> Decision {
+    if limit.mode == LimitMode::Strict && cost > 0 {
+        UNDECIDED
+    } else {
+        judge(&BucketTerms::of(limit), 0.0, cost)
+    }
+}

@@ -1,0 +1,165 @@
+//! The messages between nodes and keepers. Their fields go by position, so another format takes another channel.
+
+use std::hash::Hasher as _;
+
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use crate::lb::limits::rate::Allowance;
+
+pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
+/// The most items of one message, which then has some 100 kB.
+pub(super) const ITEMS_MAX: usize = 2_048;
+/// The number of slots. With 64 nodes the busiest keeps about half more than the mean.
+pub(crate) const SLOTS: usize = 1_024;
+
+/// The name of a bucket in the whole fleet. Keys are hashed, since they may be long or secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct BucketName {
+    pub(super) key: u64,
+    pub(super) limit: Allowance,
+    /// Whether the bucket takes over what the key used under another limit.
+    pub(super) keeps_use: bool,
+}
+
+impl BucketName {
+    pub(crate) fn new(key: &str, limit: Allowance, keeps_use: bool) -> Self {
+        Self { key: hash(key), limit, keeps_use }
+    }
+
+    pub(crate) const fn slot(&self) -> usize {
+        slot_of(self.key)
+    }
+
+    fn is_valid(&self) -> bool {
+        self.limit.is_rate()
+    }
+}
+
+pub(super) fn hash(text: &str) -> u64 {
+    let mut hasher = SipHasher13::new_with_keys(0x7068_616c_616e_7801, 0x6b70);
+    hasher.write(text.as_bytes());
+    hasher.finish()
+}
+
+pub(super) const fn slot_of(key: u64) -> usize {
+    (key >> 54) as usize
+}
+
+/// A node's message to a keeper about one bucket.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Draft {
+    pub(super) name: BucketName,
+    /// The tokens that the node has used without asking; negative for a refund.
+    pub(super) spent: f64,
+    /// The seconds since it used the first of them.
+    pub(super) age: f32,
+    /// The cost of a request that waits for the answer, if there is one.
+    pub(super) cost: Option<u64>,
+}
+
+impl Draft {
+    pub(super) fn is_valid(&self) -> bool {
+        self.name.is_valid() && is_amount(self.spent.abs()) && is_amount(self.age.into())
+    }
+}
+
+/// A keeper's answer to a [`Draft`].
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Receipt {
+    pub(super) grant: Grant,
+    pub(super) used: f64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Grant {
+    Granted,
+    Refused,
+    /// The node cannot decide this strict request yet, and may be asked again.
+    Later,
+    /// Another side of a partition may be using the tokens.
+    Withheld,
+}
+
+/// A tally for another node: a copy for the deputy, a seed for a new keeper, or the news that a bucket is empty.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Reading {
+    pub(super) name: BucketName,
+    pub(super) used: f64,
+    /// Whether a refund or a reset has lowered the figure, so that it replaces a higher one.
+    pub(super) is_lowered: bool,
+}
+
+impl Reading {
+    pub(super) fn is_valid(&self) -> bool {
+        self.name.is_valid() && is_amount(self.used)
+    }
+}
+
+/// The part of its strict limits that a slot may use while a node is silent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StrictShare {
+    #[default]
+    Nothing,
+    Half,
+    Whole,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Letter {
+    Drafts(Vec<Draft>),
+    Readings {
+        readings: Vec<Reading>,
+        /// The slots whose readings are now complete.
+        shares: Vec<(u16, StrictShare)>,
+        /// The run of the receiver, once it has all that the sender owes it.
+        seeded: Option<u64>,
+    },
+    /// An operator's question, or order to refill the bucket.
+    Inspect {
+        name: BucketName,
+        resets: bool,
+    },
+}
+
+impl Letter {
+    /// Whether the letter concerns no bucket.
+    pub(crate) fn is_greeting(&self) -> bool {
+        matches!(self, Self::Readings { readings, .. } if readings.is_empty())
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        rmp_serde::to_vec(self).expect("a letter has only numbers and lists")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        rmp_serde::from_slice(bytes).ok().filter(|letter| match letter {
+            Self::Drafts(drafts) => drafts.len() <= ITEMS_MAX && drafts.iter().all(Draft::is_valid),
+            Self::Readings { readings, shares, .. } => {
+                readings.iter().all(Reading::is_valid)
+                    && shares.iter().all(|(slot, _)| usize::from(*slot) < SLOTS)
+            }
+            Self::Inspect { name, .. } => name.is_valid(),
+        })
+    }
+}
+
+impl Receipt {
+    pub(crate) fn encode_all(receipts: &[Self]) -> Vec<u8> {
+        rmp_serde::to_vec(receipts).expect("a receipt has only numbers")
+    }
+
+    pub(crate) fn decode_all(bytes: &[u8]) -> Option<Vec<Self>> {
+        let receipts: Vec<Self> = rmp_serde::from_slice(bytes).ok()?;
+        receipts.iter().all(|receipt| is_amount(receipt.used)).then_some(receipts)
+    }
+
+    pub(crate) const fn used(&self) -> f64 {
+        self.used
+    }
+}
+
+/// Whether a peer's number is safe to compute with: not negative, not NaN, and far from overflow.
+fn is_amount(amount: f64) -> bool {
+    (0.0..1e30).contains(&amount)
+}

@@ -1,0 +1,142 @@
+//! Names the keeper and the deputy of each slot, and the share of its strict limits that they may use.
+//!
+//! A node that starts is a *learner* of the slots that it will hold, and takes its posts once it has been seeded. A node that
+//! reaches some peers only through others takes no post while there is a node that reaches all.
+//!
+//! A silent node may be alive behind a partition, so the keeper and the deputy each own half of a slot's strict limits: one
+//! without the other uses half, and a node that was seeded by neither uses nothing. This lasts as long as the *vacancy*: until
+//! the silent node returns or is forgotten, or the fleet again has as many nodes as that node last saw.
+
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+
+use super::message::{SLOTS, StrictShare, hash, slot_of};
+use crate::NodeId;
+
+/// A number that names one run of a node with `Limits`.
+pub(crate) type RunId = u64;
+
+/// The part of a node's seat that concerns keepers. Seats of 4dc66b9 lack it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Candidacy {
+    pub(crate) is_seeded: bool,
+    /// Whether the node reaches some of its peers only through others.
+    pub(crate) is_remote: bool,
+    /// The live nodes with `Limits` that the node sees, including itself.
+    pub(crate) nodes: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Candidate {
+    pub(crate) node: NodeId,
+    pub(crate) run: RunId,
+    pub(crate) zone: Option<String>,
+    pub(crate) candidacy: Candidacy,
+}
+
+/// The nodes that can keep buckets, as one member sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Candidates {
+    /// The live nodes, including this one if it has a seat.
+    pub(crate) live: Vec<Candidate>,
+    /// The silent nodes whose place no other has taken.
+    pub(crate) vacant: Vec<RunId>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Post {
+    pub(super) keeper: Option<RunId>,
+    pub(super) deputy: Option<RunId>,
+    pub(super) learners: Vec<RunId>,
+}
+
+impl Post {
+    /// The nodes that get the keeper's copies.
+    pub(super) fn followers(&self) -> impl Iterator<Item = RunId> {
+        self.deputy.into_iter().chain(self.learners.iter().copied())
+    }
+
+    fn has(&self, run: RunId) -> bool {
+        self.keeper == Some(run) || self.followers().any(|follower| follower == run)
+    }
+
+    /// The strict share of the node `me` once this post has become `next`.
+    pub(super) fn share_after(
+        &self,
+        next: &Self,
+        share: StrictShare,
+        me: RunId,
+        vacant: &[RunId],
+    ) -> StrictShare {
+        let has_lost_partner = [self.keeper, self.deputy].iter().flatten().any(|run| vacant.contains(run));
+        match share {
+            _ if !next.has(me) && (self.has(me) || vacant.is_empty()) => StrictShare::Nothing,
+            _ if vacant.is_empty() => StrictShare::Whole,
+            StrictShare::Whole if has_lost_partner => StrictShare::Half,
+            share => share,
+        }
+    }
+}
+
+/// The candidates, prepared for rendezvous hashing.
+pub(crate) struct Ranking<'a> {
+    holders: Vec<(u64, &'a Candidate)>,
+    learners: Vec<(u64, &'a Candidate)>,
+}
+
+impl<'a> Ranking<'a> {
+    pub(crate) fn new(live: &'a [Candidate]) -> Self {
+        let has_centre = live.iter().any(|of| of.candidacy.is_seeded && !of.candidacy.is_remote);
+        let eligible = live.iter().filter(|of| !(has_centre && of.candidacy.is_remote));
+        let (holders, learners) =
+            eligible.map(|of| (hash(of.node.as_str()), of)).partition(|(_, of)| of.candidacy.is_seeded);
+        Self { holders, learners }
+    }
+
+    pub(crate) fn keeper(&self, slot: usize) -> Option<&'a Candidate> {
+        self.first(slot, |_| true)
+    }
+
+    /// The seeded node with the highest rank among those that fit.
+    pub(super) fn first(&self, slot: usize, fits: impl Fn(RunId) -> bool) -> Option<&'a Candidate> {
+        let fitting = self.holders.iter().filter(|(_, of)| fits(of.run));
+        fitting.max_by_key(|(node, _)| rank(*node, slot)).map(|(_, of)| *of)
+    }
+
+    pub(super) fn post(&self, slot: usize) -> Post {
+        let [keeper, deputy] = pair(&self.holders.iter(), slot);
+        let is_due = |learner: &&(u64, &Candidate)| {
+            pair(&self.holders.iter().chain([*learner]), slot).contains(&Some(learner.1.run))
+        };
+        // A fleet that starts as a whole has nothing to hand over.
+        let learners = self.learners.iter().filter(|_| keeper.is_some()).filter(is_due);
+        Post { keeper, deputy, learners: learners.map(|(_, of)| of.run).collect() }
+    }
+}
+
+/// The keeper, and its deputy. The deputy is in another zone if there is one, so that the loss of a zone loses no bucket.
+fn pair<'a, 'b: 'a>(
+    nodes: &(impl Iterator<Item = &'a (u64, &'b Candidate)> + Clone),
+    slot: usize,
+) -> [Option<RunId>; 2] {
+    let Some((_, keeper)) = nodes.clone().max_by_key(|(node, _)| rank(*node, slot)) else { return [None; 2] };
+    let others = nodes.clone().filter(|(_, of)| of.run != keeper.run);
+    let deputy = others.min_by_key(|(node, of)| (of.zone == keeper.zone, Reverse(rank(*node, slot))));
+    [Some(keeper.run), deputy.map(|(_, of)| of.run)]
+}
+
+/// The node with the highest rank for a key.
+pub(crate) fn owner(nodes: impl IntoIterator<Item = NodeId>, key: &str) -> Option<NodeId> {
+    let slot = slot_of(hash(key));
+    nodes.into_iter().max_by_key(|node| rank(hash(node.as_str()), slot))
+}
+
+/// A node's rendezvous rank for a slot. The constants are those of `SplitMix64` (Steele, Lea and Flood, 2014).
+const fn rank(node: u64, slot: usize) -> u64 {
+    debug_assert!(slot < SLOTS);
+    let mixed = node.wrapping_add((slot as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}

@@ -1,0 +1,220 @@
+//! One node's count of one bucket, and the bounded tables of such counts.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, RwLock,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+};
+
+use hashbrown::HashTable;
+
+use super::message::BucketName;
+use crate::{
+    lb::limits::{
+        rate::{Allowance, LimitMode},
+        terms::BucketTerms,
+    },
+    sync::{read, write},
+};
+
+/// The most tallies of a node. A limit stops growing at as many as are still free, so one alone gets half, and a limit with
+/// few keys always finds room (Choudhury and Hahne, *Dynamic Queue Length Thresholds*, 1998).
+pub(crate) const TALLIES_MAX: usize = 3_000_000;
+
+/// The chore that is queued for a tally.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Queued {
+    No,
+    Batched,
+    Urgent,
+}
+
+#[derive(Debug)]
+pub(super) struct Tally {
+    key: u64,
+    /// Shared by all keys of the limit, so its count of references is their number.
+    pub(super) terms: Arc<BucketTerms>,
+    /// The tokens that the bucket lacked at `at`; more than its size for a debt.
+    pub(super) used: f64,
+    /// In seconds.
+    at: f64,
+    /// The part of `used` that the keeper, or the keeper's deputy, has not been sent. Negative for tokens that were paid for
+    /// and not used.
+    pub(super) unsent: f32,
+    pub(super) queued: Queued,
+    keeps_use: bool,
+    /// Whether a node has allowed a request of this key without asking, and so should hear when the bucket is empty.
+    pub(super) is_drawn_unasked: bool,
+    /// Whether other nodes may believe that the bucket is empty, and so should hear of a refund.
+    pub(super) was_empty: bool,
+}
+
+impl Tally {
+    pub(super) fn name(&self) -> BucketName {
+        BucketName { key: self.key, limit: self.terms.limit, keeps_use: self.keeps_use }
+    }
+
+    pub(super) fn level(&self) -> f64 {
+        self.terms.size - self.used
+    }
+
+    /// Refills the bucket up to `now`, and returns the tokens that overflowed.
+    pub(super) fn refill(&mut self, now: f64) -> f64 {
+        // Threads read the clock before they get the lock, so `now` may be a little behind.
+        let lacking = self.used - (now - self.at).max(0.0) * self.terms.rate;
+        (self.used, self.at) = (lacking.max(0.0), self.at.max(now));
+        self.used - lacking
+    }
+
+    /// Takes tokens, or puts them back, and notes that as unsent.
+    #[expect(clippy::cast_possible_truncation, reason = "the error is a ten-millionth of one report")]
+    pub(super) fn draw(&mut self, tokens: f64) {
+        self.used = (self.used + tokens).max(0.0);
+        self.unsent += tokens as f32;
+    }
+
+    /// The tokens used, without those that a report will bring.
+    pub(super) fn sent(&self) -> f64 {
+        (self.used - f64::from(self.unsent)).max(0.0)
+    }
+}
+
+/// The limits that are in use at a node, and the number of its tallies.
+#[derive(Debug)]
+pub(super) struct Room {
+    limits: RwLock<BTreeMap<Allowance, Arc<BucketTerms>>>,
+    tallies: AtomicUsize,
+    tallies_max: usize,
+    /// An odd secret. Keys hash alike in every fleet, so a client could otherwise crowd one place of a table.
+    multiplier: u64,
+}
+
+impl Room {
+    pub(super) fn new(tallies_max: usize, secret: u64) -> Self {
+        Self { limits: RwLock::default(), tallies: 0.into(), tallies_max, multiplier: secret | 1 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.tallies.load(Relaxed)
+    }
+
+    pub(super) fn forget_unused_limits(&self) {
+        write(&self.limits).retain(|_, terms| Arc::strong_count(terms) > 1);
+    }
+
+    fn terms(&self, limit: Allowance) -> Arc<BucketTerms> {
+        let known = read(&self.limits).get(&limit).cloned();
+        known.unwrap_or_else(|| {
+            Arc::clone(write(&self.limits).entry(limit).or_insert_with(|| BucketTerms::of(limit).into()))
+        })
+    }
+
+    fn is_full_for(&self, terms: &Arc<BucketTerms>) -> bool {
+        Arc::strong_count(terms) + self.len() >= self.tallies_max
+    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "folds the halves of the product")]
+    fn place(&self, key: u64) -> u64 {
+        let product = u128::from(key) * u128::from(self.multiplier);
+        product as u64 ^ (product >> 64) as u64
+    }
+}
+
+/// The tallies of one slot. A full bucket needs none.
+#[derive(Debug, Default)]
+pub(super) struct Tallies {
+    table: HashTable<Tally>,
+    /// The keys that were evicted or refused for lack of room.
+    pub(super) overflows: u64,
+}
+
+impl Tallies {
+    pub(super) fn iter(&mut self) -> impl Iterator<Item = &mut Tally> {
+        self.table.iter_mut()
+    }
+
+    #[inline]
+    pub(super) fn find(&mut self, name: &BucketName, room: &Room) -> Option<&mut Tally> {
+        let is_named = |tally: &Tally| tally.key == name.key && tally.terms.limit == name.limit;
+        self.table.find_mut(room.place(name.key), is_named)
+    }
+
+    /// Finds or makes a bucket's tally. Returns `None` if there is no room.
+    pub(super) fn open(&mut self, name: &BucketName, room: &Room, now: f64) -> Option<&mut Tally> {
+        let (place, terms) = match self.find(name, room) {
+            Some(tally) => {
+                tally.keeps_use |= name.keeps_use;
+                return self.find(name, room);
+            }
+            None => (room.place(name.key), room.terms(name.limit)),
+        };
+        let is_former = |tally: &Tally| name.keeps_use && tally.key == name.key;
+        if let Some(tally) = self.table.find_mut(place, is_former) {
+            tally.refill(now);
+            // A lowered limit is used up, and not in debt: its requests were within the limit of their time.
+            tally.used = tally.used.min(terms.size);
+            (tally.terms, tally.keeps_use, tally.queued) = (terms, true, Queued::No);
+            return self.find(name, room);
+        }
+        if room.is_full_for(&terms) && !self.evict(&terms, room, now) {
+            self.overflows += 1;
+            return None;
+        }
+        room.tallies.fetch_add(1, Relaxed);
+        let tally = Tally {
+            key: name.key,
+            terms,
+            used: 0.0,
+            at: 0.0,
+            unsent: 0.0,
+            queued: Queued::No,
+            keeps_use: name.keeps_use,
+            is_drawn_unasked: false,
+            was_empty: false,
+        };
+        Some(self.table.insert_unique(place, tally, |tally| room.place(tally.key)).into_mut())
+    }
+
+    /// Drops the tallies of full buckets that have nothing to send, and frees their memory.
+    pub(super) fn sweep(&mut self, room: &Room, now: f64) {
+        self.retain(room, |tally| {
+            tally.refill(now);
+            tally.used > 0.0 || tally.unsent != 0.0
+        });
+        self.table.shrink_to(self.table.len() * 5 / 4, |tally| room.place(tally.key));
+    }
+
+    /// Drops the quarter of a fair limit's keys that is farthest from the limit, so that a flood of new keys does not free a
+    /// limited one. A strict limit loses no key. Returns whether any was dropped.
+    fn evict(&mut self, terms: &Arc<BucketTerms>, room: &Room, now: f64) -> bool {
+        if terms.limit.mode == LimitMode::Strict {
+            return false;
+        }
+        let is_own = |tally: &Tally| Arc::ptr_eq(&tally.terms, terms);
+        let refilled = |tally: &mut Tally| {
+            tally.refill(now);
+            tally.used
+        };
+        let mut used: Vec<_> = self.iter().filter(|tally| is_own(tally)).map(refilled).collect();
+        if used.is_empty() {
+            return false;
+        }
+        let mut left = used.len().div_ceil(4);
+        let most = *used.select_nth_unstable_by(left - 1, f64::total_cmp).1;
+        self.overflows += left as u64;
+        self.retain(room, |tally| {
+            let goes = left > 0 && is_own(tally) && tally.used <= most;
+            left -= usize::from(goes);
+            !goes
+        });
+        true
+    }
+
+    fn retain(&mut self, room: &Room, stays: impl FnMut(&mut Tally) -> bool) {
+        let before = self.table.len();
+        self.table.retain(stays);
+        room.tallies.fetch_sub(before - self.table.len(), Relaxed);
+    }
+}
