@@ -82,6 +82,7 @@
 //! | `agent` | | adds a standalone node to the command line, and the commands that control it |
 //! | `control` | | `phalanx::control`: the agent's socket in your program, for the commands that talk to it |
 //! | `srv` | | seeds found by DNS service records |
+//! | `tower` | | `lb::LimitLayer`, a rate limit for axum, hyper and tonic |
 //! | `metrics` | | `phalanx::metrics`: counters, gauges and histograms through the `metrics` crate |
 //! | `ui` | | the agent with a live view in a browser |
 //! | `envoy-limits` | | the agent as Envoy's rate limit service |

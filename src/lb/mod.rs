@@ -19,6 +19,8 @@ pub(crate) mod drain;
 mod failures;
 pub(crate) mod fleet;
 pub(crate) mod health;
+#[cfg(feature = "tower")]
+mod limit_layer;
 pub(crate) mod limits;
 mod list;
 pub(crate) mod live_nodes;
@@ -31,6 +33,8 @@ mod tests;
 pub(crate) mod value;
 pub(crate) mod views;
 
+#[cfg(feature = "tower")]
+pub use self::limit_layer::{LimitLayer, RateLimited, client_key};
 pub use self::{
     backends::{Backend, Backends},
     circuit_breaker::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
