@@ -8,6 +8,7 @@ use std::{
     error::Error,
     hint::black_box,
     net::{Ipv4Addr, SocketAddr},
+    num::NonZeroU32,
     sync::{
         Arc,
         atomic::{AtomicU16, Ordering::Relaxed},
@@ -15,6 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use governor::{Quota, RateLimiter};
 use phalanx::{
     Authority, Cluster, Config, NodeId,
     lb::{Counters, Limits, Rate},
@@ -24,6 +26,8 @@ use tokio::{net::UdpSocket, runtime::Runtime};
 type Fallible<T> = Result<T, Box<dyn Error>>;
 
 const NODES: usize = 8;
+/// The rounds of a comparison, of which the fastest counts.
+const ROUNDS: usize = 15;
 const LIMIT: u64 = 1_000;
 const RATE: Rate = Rate::per_second(LIMIT).burst(100);
 /// Requests a second, of which nine in ten go to one node.
@@ -43,9 +47,6 @@ fn main() -> Fallible<()> {
         time("Counters add + sum, 10000 keys", 10_000, |key| {
             black_box((counters.add(key, 1, Duration::from_secs(10)).is_ok(), counters.sum(key)));
         });
-        drop(counters);
-        let (limits, rate) = (&fleet.nodes[0].limits, Rate::per_minute(40));
-        time("check, 10000 keys over their limit", 10_000, |key| _ = black_box(limits.check(key, rate)));
     }
     Ok(())
 }
@@ -57,14 +58,41 @@ fn checks(fleet: &Fleet) -> Fallible<()> {
     let before = resident()?;
     (0..1_000_000).for_each(|number| _ = limits.check(key(number), cold));
     let (bytes, keys) = (resident()?.saturating_sub(before), limits.stats().cold_keys);
-    println!("{keys} cold keys: {} bytes each", bytes / keys);
-    time("the clock alone, which every line includes", 1, |key| _ = black_box(key));
-    for keys in [1, 10_000, 1_000_000] {
-        time(&format!("check, {keys} cold keys"), keys, |key| _ = black_box(limits.check(key, cold)));
+    println!("{keys} cold keys: {} bytes each, {} messages", bytes / keys, limits.stats().messages);
+    let denying = Rate::per_hour(1);
+    for (what, keys, rate) in [
+        ("cold", 1, cold),
+        ("cold", 10_000, cold),
+        ("cold", 1_000_000, cold),
+        ("denied", 1, denying),
+        ("denied", 10_000, denying),
+    ] {
+        let burst = NonZeroU32::new(u32::try_from(rate.burst_size().min(1 << 21))?).ok_or("no burst")?;
+        let period = if rate == cold { Duration::from_secs(60) } else { rate.period() };
+        let yardstick =
+            RateLimiter::dashmap(Quota::with_period(period).ok_or("no period")?.allow_burst(burst));
+        let keys: Vec<_> = (0..keys).map(key).collect();
+        keys.iter().for_each(|key| _ = (limits.check(key, rate), yardstick.check_key(key)));
+        let [mut ours, mut theirs] = [f64::MAX; 2];
+        for _ in 0..ROUNDS {
+            ours = ours.min(mean(&keys, |key| _ = black_box(limits.check(key, rate))));
+            theirs = theirs.min(mean(&keys, |key| _ = black_box(yardstick.check_key(key))));
+        }
+        println!(
+            "check, {} {what} keys: {ours:.0} ns, governor {theirs:.0} ns, ratio {:.2}",
+            keys.len(),
+            ours / theirs
+        );
     }
-    println!("messages for all of these: {}", limits.stats().messages);
-    time("check, 1 key over its limit", 1, |key| _ = black_box(limits.check(key, RATE)));
     Ok(())
+}
+
+/// The mean time of a call with a random key on one thread, in nanoseconds.
+fn mean(keys: &[String], call: impl Fn(&String)) -> f64 {
+    const CALLS: u32 = 100_000;
+    let (mut rng, begun) = (fastrand::Rng::with_seed(fastrand::u64(..)), Instant::now());
+    (0..CALLS).for_each(|_| call(&keys[rng.usize(..keys.len())]));
+    begun.elapsed().as_secs_f64() * 1e9 / f64::from(CALLS)
 }
 
 /// Times single calls with random keys on two threads.

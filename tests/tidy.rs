@@ -52,7 +52,7 @@ const MAY_USE: [(&str, &[&str]); 29] = [
     ("net", &["wire", "identity"]),
     ("proto", &["wire"]),
     ("sim", &["proto", "wire", "lb"]), // its tests drive tables
-    ("fuzzing", &["proto", "net", "wire", "config", "identity"]),
+    ("fuzzing", &["proto", "net", "wire", "config", "identity", "lb::limits"]),
     ("bench", &["proto", "net", "wire", "identity"]),
     ("testing", &["cluster", "config", "identity", "net"]),
     ("driver", &["proto", "net", "wire", "config", "identity", "stats", "metrics", "durable"]),

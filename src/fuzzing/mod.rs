@@ -1,7 +1,7 @@
 //! Fuzz targets: functions that take arbitrary bytes and panic only if an invariant of the library is violated. They
 //! use no socket or clock. Behind the feature `fuzzing`; not stable API. The unit tests replay the inputs in `fuzz`.
 //!
-//! The targets are in `core`, `direct`, `script`, `value` and `files`. `input` generates messages, `node` checks a
+//! The targets are in `core`, `direct`, `keeper`, `script`, `value` and `files`. `input` generates messages, `node` checks a
 //! core, `seeds` has initial inputs, and `mutate` is a simple fuzzer.
 
 mod core;
@@ -10,6 +10,7 @@ mod corpus;
 mod direct;
 mod files;
 mod input;
+mod keeper;
 mod mutate;
 mod node;
 mod script;
@@ -25,11 +26,12 @@ pub use self::{
 pub type Target = fn(&[u8]);
 
 /// Every target, by the name of its folder in `fuzz/corpus`.
-pub const TARGETS: [(&str, Target); 10] = [
+pub const TARGETS: [(&str, Target); 11] = [
     ("message", self::core::message),
     ("frames", self::core::frames),
     ("hello", self::core::hello),
     ("direct", direct::direct),
+    ("keeper", keeper::keeper),
     ("value", value::value),
     ("script", script::script),
     ("config", files::config),

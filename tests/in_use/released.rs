@@ -4,14 +4,15 @@
 use std::{
     ffi::{OsStr, OsString},
     fs,
-    io::{BufRead as _, BufReader},
+    io::{BufRead as _, BufReader, Write as _},
+    net::{SocketAddr, TcpStream},
     process::{Command, Stdio},
 };
 
 use serde_json::{Value, json};
 
 use crate::{
-    agents::{Agent, Desk, outcome},
+    agents::{Agent, Desk, outcome, reserved_port},
     common::{
         skip::{REQUIRE_ALL, skip},
         until,
@@ -52,11 +53,22 @@ fn knows(desk: &Desk, program: &OsStr, line: &str) -> bool {
 
 /// Starts an agent without seeds, at the address of its previous process if there was one.
 async fn start(desk: &Desk, program: &OsStr, name: &str, previous: Option<&Agent>) -> Agent {
+    start_with(desk, program, name, previous, "").await
+}
+
+/// Starts an agent with `settings` in its `[agent]` section.
+async fn start_with(
+    desk: &Desk,
+    program: &OsStr,
+    name: &str,
+    previous: Option<&Agent>,
+    settings: &str,
+) -> Agent {
     let port = previous.map_or("0", |agent| agent.address.rsplit(':').next().unwrap());
     desk.configure(
         name,
         &format!("bind-port = {port}\nstate-dir = 'state'\npersist-state = true\nsign = 'all'"),
-        "",
+        settings,
     );
     let ready = desk.path(&format!("{name}.ready"));
     let _ = fs::remove_file(&ready);
@@ -271,5 +283,45 @@ fn both_versions_take_turns_at_one_authority() {
         let issued = phalanx::Authority::load(desk.path("ca")).unwrap().issued();
         assert_eq!(issued.iter().map(|one| one.standing.as_str()).collect::<Vec<_>>(), ["revoked"; 2]);
         assert!(desk.path("ca/ca.format").exists());
+    }
+}
+
+/// Checks a request of the client 192.0.2.`client`, and returns whether it is allowed.
+fn is_allowed(port: SocketAddr, client: usize) -> bool {
+    let mut stream = TcpStream::connect(port).unwrap();
+    let request = format!("GET /check/api HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 192.0.2.{client}\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
+    BufReader::new(stream).lines().next().unwrap().unwrap().contains("200")
+}
+
+#[tokio::test]
+#[ignore = "needs the released program"]
+async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
+    let Some([old, new]) = programs() else { return };
+    let (desk, mut agents, ports) = (Desk::new(), Vec::new(), NODES.map(|_| reserved_port()));
+    if !knows(&desk, &old, "limits") {
+        return; // this release has no rate limits
+    }
+    let settings = ports.map(|port| format!("limits-http = '{port}'"));
+    for (name, settings) in NODES.iter().zip(&settings) {
+        agents.push(start_with(&desk, &old, name, None, settings).await);
+    }
+    desk.ok(&agents[0], &["join", &agents[1].address, &agents[2].address]);
+    run(&desk, &old, "limits set quota api/remote_address=* 30/d --strict", 0);
+    for (step, name) in NODES.iter().enumerate() {
+        agents[step].signal("TERM");
+        assert_eq!(agents[step].ended().await, Some(0));
+        agents[step] = start_with(&desk, &new, name, Some(&agents[step]), &settings[step]).await;
+        let has_rule = |agent| desk.json(agent, &["limits"])["rules"][0]["name"] == "quota";
+        let is_whole = |agent| desk.status(agent, &NODES) == ["alive"; 3] && has_rule(agent);
+        until("all have the rule", || agents.iter().all(is_whole)).await;
+        let mut passed = 0;
+        until("the quota is used", || {
+            passed += ports.iter().cycle().take(30).filter(|port| is_allowed(**port, step)).count();
+            passed >= 28
+        })
+        .await;
+        passed += ports.iter().cycle().take(60).filter(|port| is_allowed(**port, step)).count();
+        assert!(passed <= 30, "{passed} passed with {} new nodes", step + 1);
     }
 }

@@ -54,12 +54,13 @@ async fn impossible_requests_are_denied_and_huge_limits_work() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_nodes_with_limits_own_shares_and_cold_keys_cause_no_message() {
+async fn only_nodes_with_limits_own_shares_and_cold_keys_are_reported_in_batches() {
     let (fleet, mut limits) = start(3, 2).await;
     let rate = Rate::per_hour(60).strict();
     assert!((0..1_000).all(|key| limits[0].check(key.to_string(), rate).is_allowed()));
     sleep(Duration::from_secs(2)).await;
-    assert_eq!((limits[0].stats().cold_keys, limits[0].stats().messages), (1_000, 0));
+    assert_eq!((limits[0].stats().cold_keys, limits[1].stats().cold_keys), (1_000, 1_000));
+    assert!(limits[0].stats().messages <= 3);
     assert_eq!(allowed_at_once(&limits[0], "a", rate), 30);
 
     let owner = fleet[0].node_id();
@@ -67,6 +68,8 @@ async fn only_nodes_with_limits_own_shares_and_cold_keys_cause_no_message() {
     assert_eq!(fleet[2].request(&owner, "limits", "mine", WAIT).await.unwrap(), "mine");
     let refusal = fleet[1].request(&owner, service::CHANNEL, "noise", WAIT).await.unwrap_err();
     assert!(refusal.to_string().contains("not a bid"), "{refusal}");
+    let refusal = fleet[1].request(&owner, keeper::message::CHANNEL, "noise", WAIT).await.unwrap_err();
+    assert!(refusal.to_string().contains("not one for a keeper"), "{refusal}");
 
     limits.pop();
     sleep(Duration::from_secs(3)).await;
@@ -84,14 +87,14 @@ async fn a_dead_nodes_strict_share_stays_reserved_through_restarts_until_it_is_f
     let restarted = Limits::attach(&fleet[1]).unwrap();
     fleet.restart(1).await.unwrap();
     assert!(restarted.wait_ready(Duration::from_secs(30)).await);
-    assert_eq!(rates.map(|rate| allowed_at_once(&restarted, "a", rate)), [30, 20]);
+    assert_eq!(rates.map(|rate| allowed_at_once(&restarted, "a", rate)), [60, 20]);
     fleet[0].forget(&dead).unwrap();
     sleep(Duration::from_secs(3)).await;
-    assert_eq!(rates.map(|rate| allowed_at_once(&restarted, "b", rate)), [30, 30]);
+    assert_eq!(rates.map(|rate| allowed_at_once(&restarted, "b", rate)), [60, 30]);
     fleet[0].stop().await.unwrap();
     sleep(Duration::from_secs(3)).await;
     assert_eq!(rates.map(|rate| allowed_at_once(&restarted, "c", rate)), [60, 60]);
-    assert_eq!(rates.map(|rate| allowed_at_once(&limits[0], "c", rate)), [30, 0]);
+    assert_eq!(rates.map(|rate| allowed_at_once(&limits[0], "c", rate)), [60, 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -102,10 +105,7 @@ async fn concurrent_requests_that_wait_get_the_burst_and_no_more() {
         let (key, rate) = (format!("at {nodes}"), Rate::per_hour(count as u64).strict());
         let requests = (0..60).map(|request| limits[request % nodes].check_within(&key, rate, 1, WAIT));
         let allowed = join_all(requests).await.into_iter().filter(Decision::is_allowed).count();
-        // Nodes that compete for the last token may each end up with a part of it.
-        sleep(Duration::from_secs(5)).await;
-        let late = nodes > 1 && limits[0].check_within(&key, rate, 1, WAIT).await.is_allowed();
-        assert_eq!(allowed + usize::from(late), count, "{key}");
+        assert_eq!(allowed, count, "{key}");
     }
 }
 
@@ -133,12 +133,12 @@ async fn any_member_sets_rules_and_sees_the_keys_that_are_limited() {
     fleet.until("the rules arrive", |_| rules.matching("ip/7").len() == 2).await;
     let (name, rule) = rules.matching("ip/7").remove(0);
     for limits in &limits {
-        assert_eq!(allowed_at_once(limits, &rule.bucket(&name, "ip/7"), rule.rate), 10);
+        assert_eq!(allowed_at_once(limits, &rule.bucket(&name, "ip/7"), rule.rate), 20);
     }
     assert!((0..100).all(|key| !limits[0].check(format!("{key:512}"), Rate::per_hour(0)).is_allowed()));
     sleep(Duration::from_secs(2)).await;
     let (limited, nodes) = (Limits::limited(&fleet[2]), vec![fleet[0].node_id(), fleet[1].node_id()]);
-    assert_eq!(limited[0], Limited { key: "clients ip/7".into(), limit: "20/h".into(), denied: 380, nodes });
+    assert_eq!(limited[0], Limited { key: "clients ip/7".into(), limit: "20/h".into(), denied: 360, nodes });
     assert_eq!(limited.len(), 32);
     assert!(operator.remove("clients").unwrap());
     sleep(Duration::from_secs(6)).await;

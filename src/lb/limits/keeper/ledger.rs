@@ -10,7 +10,7 @@ use std::{
 use tokio::sync::oneshot;
 
 use super::{
-    message::{BucketName, Draft, Grant, Reading, Receipt, SLOTS},
+    message::{AMOUNT_MAX, BucketName, Draft, Grant, Reading, Receipt, SLOTS},
     tally::{Queued, Room, Tallies, Tally},
 };
 use crate::{
@@ -370,7 +370,7 @@ impl Ledger {
     /// Merges another node's figure into a tally, or lets it replace the tally. Returns whether the tally rose.
     pub(super) fn hear(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
         let merge = |tally: &mut Tally, _| {
-            let (before, used) = (tally.used, (used + f64::from(tally.unsent)).max(0.0));
+            let (before, used) = (tally.used, (used + f64::from(tally.unsent)).clamp(0.0, AMOUNT_MAX));
             tally.used = if replaces { used } else { before.max(used) };
             tally.was_empty |= !covers(tally.level(), 1.0);
             tally.used > before

@@ -10,6 +10,8 @@ use crate::lb::limits::rate::Allowance;
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
 /// The most items of one message, which then has some 100 kB.
 pub(super) const ITEMS_MAX: usize = 2_048;
+/// The most tokens that a message names: above any burst, and far from overflow.
+pub(super) const AMOUNT_MAX: f64 = 1e30;
 /// The number of slots. With 64 nodes the busiest keeps about half more than the mean.
 pub(crate) const SLOTS: usize = 1_024;
 
@@ -161,5 +163,5 @@ impl Receipt {
 
 /// Whether a peer's number is safe to compute with: not negative, not NaN, and far from overflow.
 fn is_amount(amount: f64) -> bool {
-    (0.0..1e30).contains(&amount)
+    (0.0..=AMOUNT_MAX).contains(&amount)
 }

@@ -14,9 +14,9 @@
 
 #![expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
 
-pub(super) mod courier;
-pub(super) mod ledger;
+pub(crate) mod courier;
+pub(crate) mod ledger;
 mod line;
-pub(super) mod message;
-pub(super) mod posts;
+pub(crate) mod message;
+pub(crate) mod posts;
 pub(super) mod tally;

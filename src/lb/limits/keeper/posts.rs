@@ -140,3 +140,37 @@ const fn rank(node: u64, slot: usize) -> u64 {
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Six seeded nodes, two in each of three zones.
+    fn fleet() -> Vec<Candidate> {
+        let candidacy = Candidacy { is_seeded: true, is_remote: false, nodes: 6 };
+        let node = |run| NodeId::new(format!("n{run}")).unwrap();
+        (0..6)
+            .map(|run| Candidate { node: node(run), run, zone: Some((run % 3).to_string()), candidacy })
+            .collect()
+    }
+
+    #[test]
+    fn every_node_keeps_about_its_part_and_its_deputies_are_in_other_zones() {
+        let (fleet, mut kept) = (fleet(), [0; 6]);
+        for post in (0..SLOTS).map(|slot| Ranking::new(&fleet).post(slot)) {
+            let [keeper, deputy] =
+                [post.keeper, post.deputy].map(|run| usize::try_from(run.unwrap()).unwrap());
+            assert_ne!(keeper % 3, deputy % 3);
+            kept[keeper] += 1;
+        }
+        assert!(kept.iter().all(|slots| (130..210).contains(slots)), "{kept:?}");
+    }
+
+    #[test]
+    fn only_the_nodes_of_a_hub_keep_keys_while_there_is_one() {
+        let mut fleet = fleet();
+        fleet[2..].iter_mut().for_each(|spoke| spoke.candidacy.is_remote = true);
+        assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).keeper(slot).unwrap().run < 2));
+        assert!(Ranking::new(&fleet[2..]).keeper(0).is_some());
+    }
+}

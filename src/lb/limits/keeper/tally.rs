@@ -10,7 +10,7 @@ use std::{
 
 use hashbrown::HashTable;
 
-use super::message::BucketName;
+use super::message::{AMOUNT_MAX, BucketName};
 use crate::{
     lb::limits::{
         rate::{Allowance, LimitMode},
@@ -22,6 +22,9 @@ use crate::{
 /// The most tallies of a node. A limit stops growing at as many as are still free, so one alone gets half, and a limit with
 /// few keys always finds room (Choudhury and Hahne, *Dynamic Queue Length Thresholds*, 1998).
 pub(crate) const TALLIES_MAX: usize = 3_000_000;
+
+/// Below [`AMOUNT_MAX`], so that every report is a valid message.
+const UNSENT_MAX: f32 = 1e29;
 
 /// The chore that is queued for a tally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,13 +74,13 @@ impl Tally {
     /// Takes tokens, or puts them back, and notes that as unsent.
     #[expect(clippy::cast_possible_truncation, reason = "the error is a ten-millionth of one report")]
     pub(super) fn draw(&mut self, tokens: f64) {
-        self.used = (self.used + tokens).max(0.0);
-        self.unsent += tokens as f32;
+        self.used = (self.used + tokens).clamp(0.0, AMOUNT_MAX);
+        self.unsent = (self.unsent + tokens as f32).clamp(-UNSENT_MAX, UNSENT_MAX);
     }
 
     /// The tokens used, without those that a report will bring.
     pub(super) fn sent(&self) -> f64 {
-        (self.used - f64::from(self.unsent)).max(0.0)
+        (self.used - f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX)
     }
 }
 
@@ -216,5 +219,33 @@ impl Tallies {
         let before = self.table.len();
         self.table.retain(stays);
         room.tallies.fetch_sub(before - self.table.len(), Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lb::limits::rate::Rate;
+
+    #[test]
+    fn a_flood_of_keys_under_one_limit_frees_no_limited_key_and_leaves_room_for_other_limits() {
+        for flooded in [Rate::per_hour(100), Rate::per_hour(100).strict()] {
+            let (room, mut tallies) = (Room::new(200, 0x9e37_79b9_7f4a_7c15), Tallies::default());
+            let mut draw = |key: &str, rate: Rate, tokens| {
+                let tally = tallies.open(&BucketName::new(key, rate.0, false), &room, 0.0)?;
+                tally.used += tokens;
+                Some(tally.used)
+            };
+            assert_eq!(draw("eve", flooded, 100.0), Some(100.0));
+            assert_eq!(draw("ann", Rate::per_minute(5), 1.0), Some(1.0));
+            let admitted = (0..1_000).filter_map(|key| draw(&key.to_string(), flooded, 2.0)).count();
+            assert_eq!(admitted == 1_000, flooded.mode() == LimitMode::Fair);
+            assert!(room.len() <= 101);
+            assert_eq!(draw("eve", flooded, 0.0), Some(100.0));
+            assert_eq!(draw("ann", Rate::per_minute(5), 1.0), Some(2.0));
+            assert_eq!(draw("bob", Rate::per_minute(5).strict(), 1.0), Some(1.0));
+            tallies.sweep(&room, 3_601.0);
+            assert_eq!(room.len(), 0);
+        }
     }
 }
