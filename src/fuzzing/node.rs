@@ -9,7 +9,7 @@ use crate::{
     ClusterEvent, EventKind, NodeId, NodeStatus,
     proto::{
         AHEAD_MAX_MS, Now, Output, Protocol, ProtocolConfig,
-        testing::fixtures::{core_with, drain, id},
+        testing::fixtures::{WALL_MS, core_with, drain, id},
     },
     wire::{CloseCode, StreamEvent, StreamId, codec, hello::Introduction, limits},
 };
@@ -38,6 +38,8 @@ pub(super) struct CheckedCore {
     paths: BTreeMap<NodeId, NodeStatus>,
     streams: BTreeMap<StreamId, Stream>,
     last_opened: u64,
+    /// The wall clock when timers last fired.
+    wall_ms: u64,
     tickets: BTreeSet<u64>,
     synced: bool,
     pub(super) left: bool,
@@ -52,6 +54,7 @@ impl CheckedCore {
             paths: BTreeMap::new(),
             streams: BTreeMap::new(),
             last_opened: 0,
+            wall_ms: WALL_MS,
             tickets: BTreeSet::new(),
             synced: false,
             left: false,
@@ -106,6 +109,7 @@ impl CheckedCore {
 
     /// Fires the due timers.
     pub(super) fn wake(&mut self, now: Now) {
+        self.wall_ms = now.wall_ms;
         self.core.handle_timeout(now);
         let due = self.core.poll_timeout();
         assert!(due.is_none_or(|due| due > now.time), "a timer of {due:?} is still due at {now:?}");
@@ -138,8 +142,8 @@ impl CheckedCore {
             self.lives.drain(at..at + gone);
             match self.lives.get_mut(at) {
                 Some((known, before)) if known == id => {
-                    // A node abandons an epoch that is over a day ahead of its clock.
-                    let is_corrected = *id == self.me && life.0.saturating_add(AHEAD_MAX_MS) < before.0;
+                    // An epoch that is over a day ahead of the clock is abandoned.
+                    let is_corrected = self.wall_ms.saturating_add(AHEAD_MAX_MS) < before.0;
                     assert!(life >= *before || is_corrected, "{id} went back from {before:?} to {life:?}");
                     *before = life;
                 }

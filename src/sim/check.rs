@@ -9,7 +9,7 @@ use std::{
 use crate::{
     ClusterEvent, EventKind, NodeId, NodeStatus, StateType, SyncableState,
     proto::Signed,
-    sim::{arrivals::Arrivals, clock::micros, fault_kinds::Lie, process::Pid},
+    sim::{WALL_BASE_MS, arrivals::Arrivals, clock::micros, fault_kinds::Lie, process::Pid},
     wire::CloseCode,
 };
 
@@ -19,6 +19,8 @@ pub(crate) const STEPS_AT_ONCE_MAX: u64 = 20_000;
 pub(crate) const OUTPUTS_AT_ONCE_MAX: u64 = 100_000;
 /// Frames that may be queued on one stream. The transport ends the stream beyond this.
 pub(crate) const FRAMES_WAITING_MAX: usize = 32;
+
+const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
 /// How a node's latest process ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,6 +119,9 @@ pub(crate) struct Checker {
     paths: HashMap<(Pid, NodeId), NodeStatus>,
     /// Members forgotten on request. They may appear to join as new.
     forgotten: BTreeSet<NodeId>,
+    /// Nodes that have begun an epoch years ahead. A peer that accepted it repeats their shared writes with the next
+    /// version, and drops their registers.
+    years_ahead: BTreeSet<NodeId>,
     ends: HashMap<NodeId, Exit>,
     bad: Option<BadMember>,
     pub(crate) arrivals: Arrivals,
@@ -198,6 +203,9 @@ impl Checker {
     /// Records a process's own epoch and incarnation.
     pub(crate) fn claims(&mut self, pid: Pid, node: &NodeId, life: (u64, u64)) {
         self.epochs.insert(pid, life.0);
+        if life.0 > WALL_BASE_MS + YEAR_MS {
+            self.years_ahead.insert(node.clone());
+        }
         let claimed = self.claimed.entry(node.clone()).or_default();
         *claimed = life.max(*claimed);
     }
@@ -249,10 +257,11 @@ impl Checker {
         let SyncableState { state_type, key, version, source_node, .. } = record;
         let removed = if record.deleted { " (removed)" } else { "" };
         let what = format!("{state_type}/{key} of {source_node}, version {version}{removed},");
-        let value = (!record.deleted).then(|| (record.value.as_bytes().to_vec(), *version));
-        let write = self.written.get(&write_key(record)).and_then(|written| written.get(&value)).copied();
-        let bygone =
-            record.deleted && write.is_none() && self.removed.contains(&(state_type.clone(), key.clone()));
+        let write = self.write_of(record, source_node, *version).or_else(|| self.repeated_write(record));
+        let dropped = state_type.is_per_node() && self.years_ahead.contains(source_node);
+        let bygone = record.deleted
+            && write.is_none()
+            && (dropped || self.removed.contains(&(state_type.clone(), key.clone())));
         let gone = (state_type.clone(), key.clone());
         if record.deleted {
             self.gone.insert(gone.clone(), self.instant.0);
@@ -293,7 +302,7 @@ impl Checker {
             per_node && self.last_epoch(before) > write.epoch && self.last_epoch(write) >= before.epoch
         });
         let relearns = self.relearning.contains(&(observer, state_type.clone()));
-        let may_be_again = again || relearns || back || resent || ends;
+        let may_be_again = again || dropped || relearns || back || resent || ends;
         if !self.applied.insert(applied_key(observer, record)) && !may_be_again {
             return Err(format!("{what} was applied twice"));
         }
@@ -322,6 +331,17 @@ impl Checker {
             }
             _ => Ok(()),
         }
+    }
+
+    fn write_of(&self, record: &SyncableState, writer: &NodeId, version: u64) -> Option<Write> {
+        let written = self.written.get(&(record.state_type.clone(), record.key.clone(), writer.clone()))?;
+        written.get(&(!record.deleted).then(|| (record.value.as_bytes().to_vec(), version))).copied()
+    }
+
+    /// The write in a wrong epoch that the record's source has taken over.
+    fn repeated_write(&self, record: &SyncableState) -> Option<Write> {
+        let version = record.version.checked_sub(1).filter(|_| !record.state_type.is_per_node())?;
+        self.years_ahead.iter().find_map(|writer| self.write_of(record, writer, version))
     }
 
     /// The latest epoch under which a write can have been published.

@@ -228,9 +228,7 @@ impl World {
             _ => (false, TEN_YEARS_MS),
         };
         // Steps of hours must not add up to more than the day by which clocks may differ.
-        let is_ahead = self.wall_offsets.get(&a).is_some_and(|offset| *offset > hour_ms);
-        // A node keeps the epoch of a peer that has started while both were years ahead, until it restarts itself.
-        if is_ahead || by_ms == TEN_YEARS_MS && self.wall_offsets.values().any(|offset| *offset > by_ms / 2) {
+        if self.wall_offsets.get(&a).is_some_and(|offset| *offset > hour_ms) {
             return;
         }
         self.checks.forgotten(&a); // an epoch that it begins meanwhile may go back

@@ -82,6 +82,11 @@ pub(crate) fn signed_message(cluster: &str, body: &[u8]) -> Vec<u8> {
     [b"phalanx claim v1\0", cluster.as_bytes(), b"\0", body].concat()
 }
 
+/// Whether a node whose clock shows `wall_ms` refuses the epoch.
+pub(in crate::proto) fn is_future(epoch: u64, wall_ms: u64) -> bool {
+    epoch > wall_ms.saturating_add(AHEAD_MAX_MS)
+}
+
 fn within_bounds(body: &ClaimBody, wall_ms: u64) -> bool {
     let latest = wall_ms.saturating_add(AHEAD_MAX_MS);
     let is_name =
@@ -126,7 +131,7 @@ impl Protocol {
             self.on_own_claim(sender, &body, signed, now);
             return ClaimOutcome::Nothing;
         }
-        let news = self.would_change(&body, &signed.body, origin);
+        let news = self.would_change(&body, &signed.body, origin, now);
         let doubled = self.members.get(&body.node_id).is_some_and(|member| {
             member.is_doubled_by(&body, &signed.body) && (news || may_report(member.notes().doubled, now))
         });
@@ -192,13 +197,17 @@ impl Protocol {
         self.members.note(id, |member| member.term = term);
     }
 
-    /// Whether the claim, if true, changes anything.
-    fn would_change(&self, body: &ClaimBody, text: &[u8], origin: ClaimOrigin) -> bool {
+    /// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse came from wrong
+    /// clocks, and would outrank the member's claims for years.
+    fn would_change(&self, body: &ClaimBody, text: &[u8], origin: ClaimOrigin, now: Now) -> bool {
         match (self.members.get(&body.node_id), self.members.forgotten(&body.node_id)) {
-            (Some(member), _) => member.is_superseded_by(body, text),
+            (Some(member), _) => {
+                member.is_superseded_by(body, text) || is_future(member.body.epoch, now.wall_ms)
+            }
             // A forgotten member that connects is readmitted; a relayed claim must be newer.
             (None, Some(forgotten)) if origin != ClaimOrigin::Directly => {
                 (body.epoch, body.incarnation) > (forgotten.epoch, forgotten.incarnation)
+                    || is_future(forgotten.epoch, now.wall_ms)
             }
             (None, _) => true,
         }
@@ -318,7 +327,7 @@ impl Protocol {
             }
             return;
         }
-        let restarted = body.epoch > old.epoch;
+        let restarted = body.epoch != old.epoch;
         let left = body.left;
         let moved = body.address != old.address;
         let (status, kind, cause) = if body.left {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::claims::AHEAD_MAX_MS;
+use super::claims::{AHEAD_MAX_MS, is_future};
 use crate::{
     NodeId, StateType,
     proto::{Now, Protocol, Time, store::ranges::Ranges},
@@ -94,12 +94,16 @@ impl Protocol {
         self.raise_epoch(self.members.me().body.epoch.max(used), now);
     }
 
-    /// Moves to an epoch greater than `above` and not before now. The step is random, because an earlier process may
-    /// have left the same epoch, and two writers in one epoch would reuse dots.
     pub(super) fn raise_epoch(&mut self, above: u64, now: Now) {
-        let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
-        let epoch = above.saturating_add(self.rng.u64(1..=EPOCH_STEP_MAX_MS)).max(now.wall_ms).min(latest);
+        let epoch = self.draw_epoch(above, now);
         self.begin_epoch(epoch, now);
+    }
+
+    /// Draws an epoch greater than `above` and not before now. The step is random, because an earlier process may
+    /// have left the same epoch, and two writers in one epoch would reuse dots.
+    fn draw_epoch(&mut self, above: u64, now: Now) -> u64 {
+        let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
+        above.saturating_add(self.rng.u64(1..=EPOCH_STEP_MAX_MS)).max(now.wall_ms).min(latest)
     }
 
     /// Switches to a later epoch and republishes this node's records.
@@ -110,15 +114,27 @@ impl Protocol {
         self.switch_epoch(epoch, now);
     }
 
-    /// Abandons an epoch so far ahead of the clock that every peer refuses it. A connected peer has accepted the epoch,
-    /// so then the clock is wrong at present, and was right at the start.
-    pub(super) fn correct_epoch(&mut self, now: Now) {
-        let is_ahead = self.members.me().body.epoch > now.wall_ms.saturating_add(AHEAD_MAX_MS);
-        if is_ahead && !self.is_leaving() && !self.members.others().any(|(_, member)| member.linked) {
-            self.gossip.forget(&self.me);
-            self.switch_epoch(now.wall_ms, now);
-            self.ask_refusing_seeds(now);
+    /// Corrects the epoch of an unconnected node. A connected peer has accepted the epoch, so then the clock may be
+    /// wrong at present, and only an exchange can tell.
+    pub(super) fn correct_epoch_if_alone(&mut self, now: Now) {
+        if is_future(self.members.me().body.epoch, now.wall_ms) && self.links() == 0 {
+            self.correct_epoch(now);
         }
+    }
+
+    /// Abandons an epoch so far ahead of the clock that peers refuse it.
+    ///
+    /// The new epoch follows this node's earlier ones. Peers refuse records beyond a live member's claim, and would
+    /// never report those that this node knows already.
+    pub(in crate::proto) fn correct_epoch(&mut self, now: Now) {
+        if self.is_leaving() {
+            return;
+        }
+        let earlier = self.store.last_own_epoch(now.wall_ms.saturating_add(AHEAD_MAX_MS));
+        let epoch = self.draw_epoch(earlier, now);
+        self.gossip.forget(&self.me);
+        self.switch_epoch(epoch, now);
+        self.ask_refusing_seeds(now);
     }
 
     fn switch_epoch(&mut self, epoch: u64, now: Now) {

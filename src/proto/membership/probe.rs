@@ -98,7 +98,7 @@ impl Prober {
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self, now: Now) {
         self.plan_next_period(now);
-        self.correct_epoch(now);
+        self.correct_epoch_if_alone(now);
         self.raise_deferred_epoch(now);
         let targets = [self.next_target(now), self.next_remote_target(self.period(now))];
         for target in targets.into_iter().flatten() {

@@ -7,11 +7,13 @@
 //! - `send`: the sending half, with the delta from `store/delta`.
 //! - `deletions`: deletions whose tombstones are gone.
 //! - `divergence`: equal vectors with unequal records.
+//! - `future_epochs`: epochs that were accepted while the clock was far ahead.
 //! - `bootstrap`: when the initial sync is complete.
 
 pub(super) mod bootstrap;
 mod deletions;
 mod divergence;
+mod future_epochs;
 mod receive;
 mod send;
 mod turns;
@@ -123,6 +125,10 @@ struct Exchange {
     bygone: deletions::Deletions,
     /// The peer's memory of retired entries; `None` if it is of an earlier release, or new and not synced.
     memory: Option<PeerMemory>,
+    /// The peer's wall clock at its opening; `None` if it is of an earlier release.
+    wall_ms: Option<u64>,
+    /// The local entries that the peer lacks, and that both clocks refuse.
+    future: Vec<EntryKey>,
     /// This side's opening announced a past.
     announced_past: bool,
     /// Types for which this node asked for a full comparison.
@@ -353,6 +359,8 @@ impl Exchange {
             refusals: 0,
             bygone: deletions::Deletions::default(),
             memory: None,
+            wall_ms: None,
+            future: Vec::new(),
             announced_past: false,
             compares: BTreeSet::new(),
             is_covered: false,

@@ -159,7 +159,9 @@ impl Protocol {
                 kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
                 kind::COLLECTED => self.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => self.on_retired(stream, &codec::decode(&body)?),
-                kind::WALL_CLOCK => self.compare_clock(peer, codec::decode::<WallClock>(&body)?.wall_ms, now),
+                kind::WALL_CLOCK => {
+                    self.on_wall_clock(peer, stream, codec::decode::<WallClock>(&body)?.wall_ms, now);
+                }
                 kind::SYNCED => self.on_opener_synced(stream, codec::decode(&body)?),
                 kind::BACKLOG => self.await_backlog(stream),
                 kind::DONE => {

@@ -13,7 +13,10 @@ use crate::{
     NodeId, NodeStatus, StateType,
     proto::{
         Now, Output, Protocol, Time,
-        membership::members::{Member, rank},
+        membership::{
+            claims::is_future,
+            members::{Member, rank},
+        },
         store::{
             BlockSums, Cursor, EntryKey, Holdings, Postponed, Store, Vector, ranges::Ranges,
             undate_tombstones,
@@ -360,7 +363,9 @@ impl Protocol {
                 let lacks = rows.get(id).is_none_or(|row| {
                     let theirs = (row.epoch, row.incarnation, row.standing == RowStatus::Left);
                     // Differing claims under one incarnation are sent both ways.
-                    ours > theirs || ours == theirs && row.claim != self.members.hash_of(member.signed.body())
+                    ours > theirs
+                        || ours == theirs && row.claim != self.members.hash_of(member.signed.body())
+                        || ours < theirs && is_future(row.epoch, now.wall_ms)
                 });
                 if lacks {
                     plan.claims.push_back(id.clone());
@@ -400,6 +405,7 @@ impl Protocol {
                 if let Some(memory) = &memory {
                     self.drop_retired(&of, memory, &theirs, now);
                 }
+                self.note_future_entries(stream, &of, &theirs, now);
                 let first = theirs.clone();
                 let held = compared.contains(&of).then(|| (held.remove(&of).unwrap_or_default(), 0));
                 plan.types.push_back(TypeDelta {
@@ -649,6 +655,7 @@ impl Protocol {
             sent: exchange.sent,
             received: exchange.brought,
         });
+        self.dissolve_future_entries(&exchange, now);
         self.compare_soon(&exchange.peer, now);
         let has_state = !exchange.is_withheld();
         if let Some(memory) = exchange.memory.as_ref().filter(|_| has_state) {

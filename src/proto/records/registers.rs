@@ -216,7 +216,7 @@ impl Protocol {
         }
     }
 
-    pub(super) fn note_own_write(&mut self, state_type: &StateType, now: Now) {
+    pub(in crate::proto) fn note_own_write(&mut self, state_type: &StateType, now: Now) {
         let epoch = self.members.me().body.epoch;
         self.note_news(state_type, &self.me.clone(), epoch, now);
     }

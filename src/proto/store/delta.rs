@@ -73,6 +73,12 @@ impl Store {
         entries.map(|(source, epoch, known)| ((source.clone(), epoch), known.clone())).collect()
     }
 
+    /// The source and epoch of each vector entry.
+    pub(crate) fn entries(&self, state_type: &StateType) -> impl Iterator<Item = (&NodeId, u64)> {
+        let entries = self.tables.get(state_type).into_iter().flat_map(RecordTable::vector);
+        entries.map(|(source, epoch, _)| (source, epoch))
+    }
+
     pub(crate) fn ranges(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> &Ranges {
         let ranges = self.tables.get(state_type).and_then(|table| table.ranges(source, epoch));
         ranges.unwrap_or(&ranges::NONE)

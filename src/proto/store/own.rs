@@ -13,7 +13,7 @@ use super::{
     table::{OwnedRecord, RecordRef},
 };
 use crate::{
-    Options, StateType, SyncableState,
+    NodeId, Options, StateType, SyncableState,
     proto::{Now, time::wall_ms},
     wire::message::{ReadRecord, RecordBatch, WireRecord},
 };
@@ -217,6 +217,41 @@ impl Store {
         let seq = self.seqs.entry(state_type.clone()).or_insert(0);
         *seq += 1;
         *seq
+    }
+
+    /// This node's latest epoch before `limit` that has dots, or 0.
+    pub(crate) fn last_own_epoch(&self, limit: u64) -> u64 {
+        let own = self.tables.values().flat_map(|table| table.known_from(&self.config.me, 0));
+        own.map(|(epoch, _)| epoch).filter(|epoch| *epoch < limit).max().unwrap_or(0)
+    }
+
+    /// Repeats the records and tombstones of a shared type's entry as local writes. Returns whether there were any.
+    ///
+    /// Each gets the next version, so that it beats all that the original has beaten here. The dots of those records
+    /// are known, and a peer that kept one would take it for deleted.
+    pub(crate) fn take_over(
+        &mut self,
+        state_type: &StateType,
+        (source, epoch): (&NodeId, u64),
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let held =
+            self.tables.get(state_type).into_iter().flat_map(|table| table.at(source, epoch, 0, u64::MAX));
+        let records: Vec<_> = held.map(|held| (held.key().to_owned(), held.to_record())).collect();
+        let has_any = !records.is_empty();
+        for (key, OwnedRecord { head, value, .. }) in records {
+            let version = head.version.saturating_add(1);
+            self.clock.witness(version, now.wall_ms);
+            self.write(
+                state_type,
+                &key,
+                self.own(version, head.timestamp_ms, head.fate, value),
+                false,
+                effects,
+            );
+        }
+        has_any
     }
 
     /// Switches to another epoch, and rewrites the current epoch's records under unused dots.

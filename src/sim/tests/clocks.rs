@@ -123,3 +123,101 @@ fn a_cluster_that_boots_with_all_clocks_ahead_has_its_leases_once_they_are_set()
         world.run_until(secs(15), |world| world.all_read(&routes(), "lease", Some("held")));
     });
 }
+
+fn epoch_of(world: &World, node: &NodeId) -> u64 {
+    world.process(node).core.local_node().epoch
+}
+
+/// Reduced from seed 945 of `simulate keys`.
+#[test]
+fn a_corrected_epoch_follows_the_nodes_earlier_epochs() {
+    seeds(0..5, |world| {
+        world.checked = false; // an epoch goes back
+        let nodes = settled(world, 2);
+        world.partition(&[&nodes[..1], &nodes[1..]]);
+        boot(world, &nodes[1], 12 * HOUR_MS);
+        world.broadcast(&nodes[1], &routes(), "key", "hours ahead");
+        boot(world, &nodes[1], TEN_YEARS_MS);
+        world.jump_clock(&nodes[1], -TEN_YEARS_MS - 12 * HOUR_MS);
+        world.run(secs(3));
+        world.heal();
+        world.run_to_agreement(secs(60));
+        assert!(world.all_read(&routes(), "key", Some("hours ahead")));
+    });
+}
+
+/// Node 2 starts while its clock and that of node 1 are ten years ahead. Only node 1 accepts its epoch and its writes.
+fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
+    let nodes = settled(world, 3);
+    world.broadcast(&nodes[0], &routes(), "replaced", "old");
+    world.broadcast(&nodes[0], &routes(), "removed", "old");
+    world.run(secs(1));
+    world.checks.forgotten(&nodes[2]); // its epoch will go back
+    world.jump_clock(&nodes[1], TEN_YEARS_MS);
+    boot(world, &nodes[2], TEN_YEARS_MS);
+    world.broadcast(&nodes[2], &routes(), "replaced", "new");
+    world.broadcast(&nodes[2], &StateType::per_node("load"), "cpu", "high");
+    world.remove(&nodes[2], &routes(), "removed");
+    world.run_until(secs(5), |world| world.text(&nodes[1], &routes(), "removed").is_none());
+    world.run(secs(1));
+    nodes
+}
+
+fn agree_on_the_writes_of_the_wrong_epoch(world: &mut World) {
+    world.run_to_agreement(secs(90));
+    assert!(world.all_read(&routes(), "replaced", Some("new")) && world.all_read(&routes(), "removed", None));
+}
+
+/// Reduced from seed 690 of `simulate keys`.
+#[test]
+fn a_member_whose_epoch_was_accepted_by_a_wrong_clock_can_restart() {
+    for signed in [Signed::None, Signed::All] {
+        seeds(0..5, |world| {
+            world.settings.signed = signed.clone();
+            let nodes = start_among_two_wrong_clocks(world);
+            world.crash(&nodes[2]);
+            world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+            world.jump_clock(&nodes[2], -TEN_YEARS_MS);
+            world.restart(&nodes[2]);
+            agree_on_the_writes_of_the_wrong_epoch(world);
+        });
+    }
+}
+
+#[test]
+fn a_wrong_epoch_of_a_member_that_never_returns_is_replaced_and_its_writes_stay() {
+    seeds(0..5, |world| {
+        let nodes = start_among_two_wrong_clocks(world);
+        world.crash(&nodes[2]);
+        world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+        agree_on_the_writes_of_the_wrong_epoch(world);
+    });
+}
+
+#[test]
+fn a_connected_node_corrects_its_epoch_once_a_peers_clock_refuses_it_too() {
+    seeds(0..5, |world| {
+        let nodes = start_among_two_wrong_clocks(world);
+        world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+        world.jump_clock(&nodes[2], -TEN_YEARS_MS);
+        agree_on_the_writes_of_the_wrong_epoch(world);
+        assert_eq!(world.process(&nodes[0]).core.states(&StateType::per_node("load")).len(), 1);
+    });
+}
+
+#[test]
+fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
+    seeds(0..5, |world| {
+        let nodes = settled(world, 3);
+        let written = world.broadcast(&nodes[0], &routes(), "key", "value");
+        world.run(secs(1));
+        let epoch = epoch_of(world, &nodes[1]);
+        world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+        world.restart(&nodes[2]);
+        world.run(secs(60));
+        world.jump_clock(&nodes[1], TEN_YEARS_MS);
+        world.run_to_agreement(secs(90));
+        assert_eq!(epoch_of(world, &nodes[1]), epoch);
+        assert_eq!(world.process(&nodes[1]).core.states(&routes()), [written]);
+    });
+}

@@ -1,0 +1,68 @@
+//! Gets rid of epochs that this node began or accepted while its clock was over a day ahead. Peers refuse them, so their
+//! records would never spread.
+//!
+//! A clock that has been set right looks the same as one that has just gone wrong. So an epoch counts as wrong only if
+//! the clock of the peer in an exchange refuses it too.
+
+use super::Exchange;
+use crate::{
+    NodeId, StateChange, StateType,
+    proto::{Now, Output, Protocol, membership::claims::is_future, store::Vector},
+    wire::StreamId,
+};
+
+impl Exchange {
+    fn do_both_refuse(&self, epoch: u64, now: Now) -> bool {
+        self.wall_ms.is_some_and(|theirs| is_future(epoch, theirs.max(now.wall_ms)))
+    }
+}
+
+impl Protocol {
+    pub(super) fn on_wall_clock(&mut self, peer: &NodeId, stream: StreamId, wall_ms: u64, now: Now) {
+        self.compare_clock(peer, wall_ms, now);
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        exchange.wall_ms = Some(wall_ms);
+        if exchange.do_both_refuse(self.members.me().body.epoch, now) {
+            self.correct_epoch(now);
+        }
+    }
+
+    /// Notes the wrong epochs that the peer's vector lacks. Those that it has stay, since all clocks may have gone back.
+    pub(super) fn note_future_entries(
+        &mut self,
+        stream: StreamId,
+        of: &StateType,
+        theirs: &Vector,
+        now: Now,
+    ) {
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        for (source, epoch) in self.store.entries(of) {
+            if exchange.do_both_refuse(epoch, now) && !theirs.contains_key(&(source.clone(), epoch)) {
+                exchange.future.push((of.clone(), source.clone(), epoch));
+            }
+        }
+    }
+
+    /// Dissolves the noted entries of a complete exchange, which has brought the peer's deletions of their keys.
+    pub(super) fn dissolve_future_entries(&mut self, exchange: &Exchange, now: Now) {
+        for (of, source, epoch) in &exchange.future {
+            // Records that this node writes in a wrong epoch would not spread either.
+            if self.is_leaving() || is_future(self.members.me().body.epoch, now.wall_ms) {
+                return;
+            }
+            let mut effects = Vec::new();
+            if !of.is_per_node() && self.store.take_over(of, (source, *epoch), now, &mut effects) {
+                self.note_own_write(of, now);
+                self.flush_soon(now);
+            }
+            self.perform_effects(effects);
+            let is_gone = |other: &NodeId, of_other| (other, of_other) == (source, *epoch);
+            self.restored.guesses.forget(of, is_gone);
+            for (old, epoch) in self.store.drop_entries(of, is_gone) {
+                self.counters.records_bygone += 1;
+                self.outputs.push_back(Output::Apply(old.gone()));
+                self.emit_dropped(StateChange::Removed { old }, epoch);
+            }
+        }
+    }
+}
