@@ -11,7 +11,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol,
-        membership::chains::chain_hash,
+        membership::{chains::chain_hash, claims::is_future},
         store::{Vector, ranges::Ranges},
     },
     wire::{
@@ -200,8 +200,13 @@ impl Protocol {
     }
 
     fn restore_covers(&mut self, covers: &Covers, spent: &SpentDates, refused: &Refused, now: Now) {
+        // No peer may have the records of a wrong epoch. Those that they superseded would count as deleted.
+        let wrong = refused.dots.keys().filter(|(.., epoch)| is_future(*epoch, now.wall_ms));
+        let wrong: BTreeSet<_> = wrong.map(|(of, ..)| of).collect();
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
-            let Some((of, known)) = self.kept_dots(dots) else { continue };
+            let Some((of, known)) = self.kept_dots(dots).filter(|(of, _)| !wrong.contains(of)) else {
+                continue;
+            };
             let place = (of, dots.source.clone(), dots.epoch);
             let known = refused.dots.get(&place).map_or(known.clone(), |refused| known.minus(refused));
             let (of, source, epoch) = place;

@@ -221,3 +221,20 @@ fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
         assert_eq!(world.process(&nodes[1]).core.states(&routes()), [written]);
     });
 }
+
+#[test]
+fn a_write_in_a_wrong_epoch_that_a_reboot_loses_deletes_nothing() {
+    seeds(0..5, |world| {
+        (world.checked, world.settings.tombstone_ttl) = (false, secs(30));
+        let nodes = settled(world, 3);
+        world.broadcast(&nodes[0], &routes(), "key", "old");
+        world.broadcast(&nodes[0], &routes(), "collected", "old");
+        world.remove(&nodes[0], &routes(), "collected");
+        world.run(secs(90));
+        boot(world, &nodes[2], TEN_YEARS_MS);
+        world.broadcast(&nodes[2], &routes(), "key", "new");
+        boot(world, &nodes[2], -TEN_YEARS_MS);
+        world.run_to_agreement(secs(90));
+        assert!(world.all_read(&routes(), "key", Some("old")));
+    });
+}
