@@ -349,7 +349,10 @@ impl Driver {
         let now = proto::time::wall_ms(clock::wall_now());
         let is_usable = |epoch: &u64| *epoch <= now.saturating_add(proto::AHEAD_MAX_MS);
         let last = [settings.last_epoch, remembered].into_iter().filter(is_usable).max().unwrap_or(0);
-        let epoch = now.max(last.saturating_add(1));
+        // Random, because the file may be an old one, from which another run has started. The two would share dots.
+        let step = fastrand::Rng::with_seed(clock::entropy()).u64(1..=proto::EPOCH_STEP_MAX_MS);
+        let is_from_file = last > settings.last_epoch && last >= now;
+        let epoch = now.max(last.saturating_add(if is_from_file { step } else { 1 }));
         settings.last_epoch = epoch;
         Ok((identity, epoch))
     }

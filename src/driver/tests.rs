@@ -133,9 +133,21 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
     let now = crate::proto::time::wall_ms(clock::wall_now());
     let next = |remembered| node.driver().begin_epoch(remembered).unwrap().1;
     assert!(next(now + 48 * 3_600_000) < now + 60_000);
-    assert_eq!(next(now + 3_600_000), now + 3_600_001);
+    assert!((now + 3_600_001..now + 3_602_000).contains(&next(now + 3_600_000)));
     crate::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
     assert!(next(0) < now + 60_000, "an earlier run of this handle had a wrong clock");
+}
+
+/// Reduced from seeds 2259 and 3240 of `simulate keys`: two runs in one epoch reuse dots, and a write is lost.
+#[tokio::test(start_paused = true)]
+async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_their_epochs() {
+    let node = world(Weather::default()).node(1).await;
+    let remembered = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
+    let epochs = [(); 8].map(|()| {
+        crate::sync::lock(&node.driver().settings).last_epoch = 0;
+        node.driver().begin_epoch(remembered).unwrap().1
+    });
+    assert!(epochs.iter().any(|epoch| *epoch != epochs[0]), "{epochs:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -59,7 +59,7 @@ pub(crate) use self::samples::Sample;
 pub(crate) use self::{
     config::{ProtocolConfig, Rule, Signed},
     crypto::{ChainTerm, CoreCrypto},
-    membership::claims::AHEAD_MAX_MS,
+    membership::{claims::AHEAD_MAX_MS, epoch::EPOCH_STEP_MAX_MS},
     output::Output,
     records::registers::Presence,
     time::{Now, Time},

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The largest random step of an epoch.
-const EPOCH_STEP_MAX_MS: u64 = 1_024;
+pub(crate) const EPOCH_STEP_MAX_MS: u64 = 1_024;
 /// The minimum interval between raises for a rival claim. The rival may be a live process that does the same.
 const CLAIM_EVERY: Duration = Duration::from_secs(30);
 /// The back-off range for unproven reports. Each epoch enters all version vectors, and a peer can lie endlessly.
@@ -94,7 +94,7 @@ impl Protocol {
         self.raise_epoch(self.members.me().body.epoch.max(used), now);
     }
 
-    pub(super) fn raise_epoch(&mut self, above: u64, now: Now) {
+    pub(in crate::proto) fn raise_epoch(&mut self, above: u64, now: Now) {
         let epoch = self.draw_epoch(above, now);
         self.begin_epoch(epoch, now);
     }

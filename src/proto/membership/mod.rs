@@ -17,7 +17,7 @@ pub(super) mod chains;
 pub(super) mod claims;
 pub(super) mod closed_port;
 pub(super) mod connections;
-mod epoch;
+pub(super) mod epoch;
 mod false_alarms;
 mod forgetting;
 mod indirect_paths;

@@ -59,8 +59,8 @@ impl Protocol {
     }
 
     pub(crate) fn load(&mut self, saved: &SavedSlices, now: Now) {
-        if saved.epoch < now.wall_ms + AHEAD_MAX_MS {
-            self.begin_epoch(saved.epoch + 1, now);
+        if (self.epoch_and_clock().0..now.wall_ms + AHEAD_MAX_MS).contains(&saved.epoch) {
+            self.raise_epoch(saved.epoch, now);
         }
         let mut refused = Refused::default();
         for slice in &saved.slices {
