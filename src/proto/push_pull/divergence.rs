@@ -31,6 +31,8 @@ const STILL: Duration = Duration::from_secs(5);
 const SIGHTING_KEPT: Duration = Duration::from_secs(60);
 /// Above this many sightings, all are forgotten.
 const SIGHTINGS_MAX: usize = 4_096;
+/// The bytes of an exchange up to which resent records wait for the peer's wants. The next comparison finds the rest.
+const WAITING_MAX: usize = 4 << 20;
 
 /// A source epoch with equal dots on both sides, and its two differing record hashes.
 type Sighting = (StateType, NodeId, u64, [u64; 2]);
@@ -58,6 +60,7 @@ impl Protocol {
     pub(super) fn detect_divergence(
         &mut self,
         peer: &NodeId,
+        stream: StreamId,
         wants: &Wants,
         theirs: &BTreeMap<StateType, Vector>,
         now: Now,
@@ -68,8 +71,12 @@ impl Protocol {
         // A side that has yet to apply deletions differs for a known reason, and a repair would undo them.
         let behind =
             theirs.iter().filter(|(of, theirs)| self.store.is_below_floor(of, theirs)).map(|(of, _)| of);
+        let behind: BTreeSet<_> = behind.cloned().collect();
         let purging: BTreeSet<_> =
-            self.sync.purges.iter().map(|((of, ..), _)| of).chain(behind).cloned().collect();
+            self.sync.purges.iter().map(|((of, ..), _)| of).chain(&behind).cloned().collect();
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+            exchange.behind = Some(behind);
+        }
         for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
             let Some(of) = self.kept_type(&dots.state_type) else { continue };
             let (source, epoch) = (&dots.source, dots.epoch);
@@ -226,10 +233,22 @@ impl Protocol {
 
     /// Merges resent records.
     pub(super) fn on_resent(&mut self, peer: &NodeId, stream: StreamId, mut batch: RecordBatch, now: Now) {
-        let Some(Exchange { compares, .. }) = self.sync.exchanges.get(&stream) else { return };
+        let Some(Exchange { compares, behind, resent, brought, .. }) = self.sync.exchanges.get_mut(&stream)
+        else {
+            return;
+        };
         let of = StateType::from(&batch.state_type);
-        let is_theirs = batch.source == *peer;
-        if !compares.contains(&of) || !is_theirs && self.has_live_owner(&of, &batch.source, batch.epoch) {
+        if !compares.contains(&of) {
+            return;
+        }
+        // The comparison was decided in an earlier exchange, and the peer may have restored an old file since.
+        match behind {
+            _ if of.is_per_node() => {}
+            None if *brought <= WAITING_MAX => return resent.push(batch),
+            Some(behind) if !behind.contains(&of) => {}
+            _ => return,
+        }
+        if batch.source != *peer && self.has_live_owner(&of, &batch.source, batch.epoch) {
             return;
         }
         self.verify_batch(peer, &mut batch, RecordPath::Resent, now);
@@ -240,6 +259,15 @@ impl Protocol {
         self.counters.records_healed += self.store.heal(&batch, now, &mut effects);
         self.gossip.note_change(now.time);
         self.perform_effects(effects);
+    }
+
+    /// Merges the resent records that arrived before the peer's wants.
+    pub(super) fn take_waiting(&mut self, peer: &NodeId, stream: StreamId, now: Now) {
+        let waiting =
+            self.sync.exchanges.get_mut(&stream).map(|exchange| std::mem::take(&mut exchange.resent));
+        for batch in waiting.into_iter().flatten() {
+            self.on_resent(peer, stream, batch, now);
+        }
     }
 
     /// Reports two records under one dot, which proves a lie. Both are kept, so that replicas converge.
@@ -264,6 +292,29 @@ impl Protocol {
     pub(in crate::proto) fn expect_resent(&mut self, stream: StreamId, of: &StateType) {
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.compares.insert(of.clone());
+            exchange.behind.get_or_insert_default();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::testing::lockstep::Lockstep;
+
+    /// Reduced from seed 2614 of `simulate keys`.
+    #[test]
+    fn a_peer_that_has_missed_a_collected_tombstone_does_not_resend_the_record() {
+        let of = StateType::shared("routes");
+        let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
+        cluster.write(0, &of, "key", Some(1));
+        cluster.agree(&[0, 1]);
+        cluster.write(0, &of, "key", None);
+        cluster.pass(Duration::from_secs(40));
+        cluster.sweep(0);
+        let peer = cluster.cores[1].me.clone();
+        cluster.cores[0].sync.divergence.noticed.insert((of.clone(), peer));
+        cluster.exchange(0, 1);
+        assert!(cluster.cores.iter().all(|core| core.get(&of, "key").is_none()));
     }
 }

@@ -37,7 +37,7 @@ use crate::{
     },
     wire::{
         StreamId, limits,
-        message::{Digests, ExchangeOpen, Forget, MemberRow, Wants},
+        message::{Digests, ExchangeOpen, Forget, MemberRow, RecordBatch, Wants},
     },
 };
 
@@ -133,6 +133,10 @@ struct Exchange {
     announced_past: bool,
     /// Types for which this node asked for a full comparison.
     compares: BTreeSet<StateType>,
+    /// Types in which the peer has yet to apply deletions; `None` until its wants are complete.
+    behind: Option<BTreeSet<StateType>>,
+    /// Resent records that wait for `behind`.
+    resent: Vec<RecordBatch>,
     /// The peer has sent vector entries.
     is_covered: bool,
     half: Half,
@@ -363,6 +367,8 @@ impl Exchange {
             future: Vec::new(),
             announced_past: false,
             compares: BTreeSet::new(),
+            behind: None,
+            resent: Vec::new(),
             is_covered: false,
             half: Half::Sending,
             heard_all: false,

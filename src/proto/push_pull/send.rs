@@ -395,7 +395,8 @@ impl Protocol {
         let mut vectors = self.by_type(&wants.vectors);
         let mut held = self.holdings_by_type(&wants);
         let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
-        self.detect_divergence(&peer, &wants, &vectors, now);
+        self.detect_divergence(&peer, stream, &wants, &vectors, now);
+        self.take_waiting(&peer, stream, now);
         let is_served = !is_new || !self.withholds_records(now);
         let types: BTreeSet<_> = wants.types.iter().filter(|_| is_served).collect();
         let lists_all_held = lists_all_held(&wants);
