@@ -51,12 +51,15 @@ pub use self::{
     },
     limits::{
         Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, Limited,
-        Limits, Rate, Usage,
+        Limits, Rate, Usage, client_key,
     },
     live_nodes::ONLOOKER,
     steering::{Evidence, FloorRules, Hold, HoldCause, IpNetwork, MinReady, PoolMargin, PoolMember},
     table::{Change, ChangeStream},
 };
+
+#[cfg(all(feature = "control", unix))]
+pub(crate) use self::limits::rules::typed as typed_limits;
 
 /// The tables are unwind safe, which the compiler cannot derive through their callbacks: every panic of user code is
 /// caught where it is called, and leaves the table consistent.

@@ -36,7 +36,7 @@ pub use self::{
     escrow::buckets::LimitStats,
     limited::Limited,
     rate::{Concurrency, Decision, LimitMode, Rate},
-    rules::{LimitRule, LimitRules},
+    rules::{LimitRule, LimitRules, client_key},
 };
 use crate::{Cluster, Error, NodeId};
 

@@ -1,0 +1,320 @@
+//! The shared rules that say which rate applies to which keys, and their index.
+
+mod address;
+mod pattern;
+#[cfg(test)]
+mod tests;
+#[cfg(any(test, all(feature = "control", unix)))]
+pub(crate) mod typed;
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, RwLock},
+};
+
+use serde::{Deserialize, Serialize};
+
+pub use self::address::client_key;
+use self::pattern::{KeyPattern, Specificity, SplitKey};
+use super::{Charge, rate::Rate};
+use crate::{
+    Cluster, Error, Subscription, SyncableState,
+    lb::{
+        Change, ChangeStream,
+        list::{ListEntry, ReadEntry, SharedList},
+        table::{AttachedTable, TableLogic},
+    },
+    shown,
+    sync::{read, write},
+};
+
+/// The type of the rules' records.
+pub(crate) const TYPE: &str = "lb-limit-rule";
+/// The longest name or pattern, in bytes.
+const TEXT_LEN_MAX: usize = 256;
+/// Stands for no limit. It is a rate, so that nodes that know no unlimited rules let it outrank wider rules too.
+const UNLIMITED: Rate = Rate::per_second(1_000_000_000_000);
+
+/// A rate for the keys that match a pattern. Its record is `{"keys":"ip/*","rate":"100/s burst 50 strict"}`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "RuleRecord", into = "RuleRecord")]
+#[non_exhaustive]
+pub struct LimitRule {
+    /// The pattern of keys, in which `*` stands for any text.
+    ///
+    /// A pattern of the form `DOMAIN/NAME=VALUE`, with one or more pairs, is matched pair by pair. Keys with more pairs
+    /// match only where it has `/*` in their place. Names ignore case, and a value may be a network: `192.0.2.0/24`.
+    pub keys: String,
+    /// The limit, with its mode.
+    pub rate: Rate,
+    /// Whether all matching keys draw on one bucket, instead of one each.
+    pub shared: bool,
+    /// Whether the rule only counts: a request that it denies is served all the same.
+    pub dry_run: bool,
+}
+
+/// A rule as it is stored. Older nodes read only the first three fields, and enforce them.
+#[derive(Serialize, Deserialize)]
+struct RuleRecord {
+    keys: String,
+    rate: Rate,
+    #[serde(default)]
+    shared: bool,
+    /// The rule's pattern, if `keys` is a substitute for older nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pattern: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    dry_run: bool,
+}
+
+impl From<LimitRule> for RuleRecord {
+    fn from(LimitRule { keys: pattern, rate, shared, dry_run }: LimitRule) -> Self {
+        // No key begins like this, so older nodes list a dry run but never apply it. 60 characters fit `TEXT_LEN_MAX`.
+        let keys = if dry_run {
+            format!("(dry run) {pattern:.60}")
+        } else {
+            KeyPattern::new(&pattern).without_networks()
+        };
+        Self { pattern: (pattern != keys).then_some(pattern), keys, rate, shared, dry_run }
+    }
+}
+
+impl TryFrom<RuleRecord> for LimitRule {
+    type Error = String;
+
+    fn try_from(RuleRecord { keys, rate, shared, pattern, dry_run }: RuleRecord) -> Result<Self, String> {
+        if dry_run && pattern.is_none() {
+            return Err("older nodes would enforce this dry run; use `phalanx limits set --dry-run`".into());
+        }
+        let keys = pattern.unwrap_or(keys);
+        check_text("a pattern", &keys).map_err(|error| error.to_string())?;
+        Ok(Self { keys, rate, shared, dry_run })
+    }
+}
+
+impl ListEntry for LimitRule {
+    type Past = ();
+
+    fn read(record: &SyncableState, _: bool, (): &mut ()) -> Result<ReadEntry<Self>, Error> {
+        Ok(ReadEntry { entry: Some(record.value.decode()?), repair: None })
+    }
+}
+
+impl LimitRule {
+    /// Creates a rule that gives each matching key a bucket of its own.
+    #[must_use]
+    pub fn new(keys: impl Into<String>, rate: Rate) -> Self {
+        Self { keys: keys.into(), rate, shared: false, dry_run: false }
+    }
+
+    /// Creates a rule that exempts the matching keys from rules with less specific patterns, except shared ones.
+    #[must_use]
+    pub fn unlimited(keys: impl Into<String>) -> Self {
+        Self::new(keys, UNLIMITED)
+    }
+
+    /// Whether the rule is [unlimited](Self::unlimited). Its rate is then 10¹² a second, and need not be checked.
+    #[must_use]
+    pub fn is_unlimited(&self) -> bool {
+        self.rate == UNLIMITED
+    }
+
+    /// Whether the rule's pattern matches `key`.
+    #[must_use]
+    pub fn matches(&self, key: &str) -> bool {
+        KeyPattern::new(&self.keys).matches(&SplitKey::new(key))
+    }
+
+    /// The key for [`Limits::check`](super::Limits::check). It has the rule's name, so that two rules share no bucket.
+    #[must_use]
+    pub fn bucket(&self, name: &str, key: &str) -> String {
+        if self.shared { name.into() } else { [name, key].join(" ") }
+    }
+
+    /// One request of `key`, for [`Limits::check_all`](super::Limits::check_all). If the rule's rate changes, the bucket
+    /// keeps what was used.
+    #[must_use]
+    pub fn charge(&self, name: &str, key: &str) -> Charge {
+        Charge::new(self.bucket(name, key), self.rate).keeping_use()
+    }
+}
+
+pub(crate) fn check_name(name: &str) -> Result<(), Error> {
+    check_text("a rule name", name)
+}
+
+fn check_text(what: &str, text: &str) -> Result<(), Error> {
+    if (1..=TEXT_LEN_MAX).contains(&text.len()) && !text.chars().any(char::is_control) {
+        return Ok(());
+    }
+    let fault = format!("use 1 to {TEXT_LEN_MAX} bytes without control characters");
+    Err(Error::InvalidReport { what: what.into(), value: shown::quoted(text), fault })
+}
+
+type NamedRule = (Arc<str>, Arc<LimitRule>);
+
+struct IndexedRule {
+    rule: Arc<LimitRule>,
+    pattern: KeyPattern,
+    specificity: Specificity,
+}
+
+/// The rules by the text that their keys begin with, so that a lookup costs one search for each length of such a prefix.
+#[derive(Default)]
+struct Index {
+    prefixes: BTreeMap<Arc<str>, Vec<u8>>,
+    by_prefix: BTreeMap<usize, BTreeMap<Vec<u8>, ByName>>,
+}
+
+type ByName = BTreeMap<Arc<str>, IndexedRule>;
+
+impl Index {
+    fn set(&mut self, name: &Arc<str>, rule: Option<&LimitRule>) {
+        if let Some(old) = self.prefixes.remove(name)
+            && let Some(prefixes) = self.by_prefix.get_mut(&old.len())
+            && let Some(rules) = prefixes.get_mut(&old)
+        {
+            rules.remove(name);
+            if rules.is_empty() {
+                prefixes.remove(&old);
+            }
+        }
+        if let Some(rule) = rule.cloned().map(Arc::new) {
+            let pattern = KeyPattern::new(&rule.keys);
+            let (prefix, specificity) = (pattern.prefix(), pattern.specificity());
+            let rules = self.by_prefix.entry(prefix.len()).or_default().entry(prefix.clone()).or_default();
+            rules.insert(Arc::clone(name), IndexedRule { rule, pattern, specificity });
+            self.prefixes.insert(Arc::clone(name), prefix);
+        }
+    }
+
+    fn matching(&self, key: &str) -> Vec<NamedRule> {
+        let (split, start) =
+            (SplitKey::new(key), key.as_bytes()[..key.len().min(TEXT_LEN_MAX)].to_ascii_lowercase());
+        let candidates = self.by_prefix.iter().filter_map(|(len, prefixes)| prefixes.get(start.get(..*len)?));
+        let mut rules: Vec<_> = candidates.flatten().filter(|(_, it)| it.pattern.matches(&split)).collect();
+        rules.sort_by_key(|(name, it)| (Reverse(it.specificity), *name));
+        rules.into_iter().map(|(name, it)| (Arc::clone(name), Arc::clone(&it.rule))).collect()
+    }
+}
+
+/// Selects, from matching rules in order of specificity, the shared ones and those of the first pattern.
+///
+/// A dry run is selected if it would be as an enforced rule, but it displaces no enforced rule.
+fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
+    let mut own = matching.iter().map(|(_, rule)| rule).filter(|rule| !rule.shared);
+    let (first, enforced) = (own.clone().next().cloned(), own.find(|rule| !rule.dry_run).cloned());
+    matching.retain(|(_, rule)| {
+        let best = if rule.dry_run { &first } else { &enforced };
+        rule.shared || best.as_ref().is_some_and(|best| best.keys == rule.keys)
+    });
+    matching
+}
+
+/// The fleet's rate limit rules, by name. A rule outlives the node through which it was written.
+///
+/// The table only stores rules, so a node that attaches it owns no share of any limit. A cheap handle; the table is
+/// detached when the last clone is dropped.
+///
+/// # Examples
+/// ```
+/// use phalanx::lb::{LimitRule, LimitRules, Limits, Rate};
+///
+/// fn limit_clients(rules: &LimitRules) -> Result<(), phalanx::Error> {
+///     rules.set("clients", LimitRule::new("ip/*", Rate::per_second(100)))
+/// }
+///
+/// fn is_allowed(rules: &LimitRules, limits: &Limits, key: &str) -> bool {
+///     rules.matching(key).iter().all(|(name, rule)| limits.check(rule.bucket(name, key), rule.rate).is_allowed())
+/// }
+/// ```
+#[derive(Clone)]
+pub struct LimitRules {
+    table: Arc<AttachedTable<SharedList<LimitRule>>>,
+    index: Arc<RwLock<Index>>,
+}
+
+impl fmt::Debug for LimitRules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LimitRules").field("rules", &self.table.look(SharedList::len)).finish_non_exhaustive()
+    }
+}
+
+impl LimitRules {
+    /// Attaches the table.
+    ///
+    /// # Errors
+    /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
+    pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
+        let (list, index) = (SharedList::new(TYPE, cluster.node_id()), Arc::<RwLock<Index>>::default());
+        let follower = Arc::clone(&index);
+        list.views().follow(move |name, rule| write(&follower).set(name, rule));
+        Ok(Self { table: Arc::new(AttachedTable::attach(cluster, list)?), index })
+    }
+
+    /// Adds or replaces a rule. Buckets that are [charged](LimitRule::charge) through it keep what was used.
+    ///
+    /// # Errors
+    /// [`Error::NotRunning`]; [`Error::InvalidReport`] unless the name and the pattern have 1 to 256 bytes without
+    /// control characters.
+    #[expect(clippy::needless_pass_by_value, reason = "callers have no more use for it")]
+    pub fn set(&self, name: impl AsRef<str>, rule: LimitRule) -> Result<(), Error> {
+        check_name(name.as_ref())?;
+        check_text("a pattern", &rule.keys)?;
+        self.table.put(name.as_ref(), &rule)
+    }
+
+    /// Removes a rule. Returns whether there was one.
+    ///
+    /// # Errors
+    /// [`Error::NotRunning`].
+    pub fn remove(&self, name: impl AsRef<str>) -> Result<bool, Error> {
+        self.table.remove(name.as_ref())
+    }
+
+    /// Returns a rule.
+    #[must_use]
+    pub fn get(&self, name: impl AsRef<str>) -> Option<LimitRule> {
+        self.table.views().get(name.as_ref()).map(Arc::unwrap_or_clone)
+    }
+
+    /// All rules, by name.
+    #[must_use]
+    pub fn all(&self) -> BTreeMap<String, LimitRule> {
+        self.table.views().all().into_iter().map(|(name, rule)| (name, Arc::unwrap_or_clone(rule))).collect()
+    }
+
+    /// The rules that match `key`, with their names, except dry runs. The pattern with the most literal text comes first.
+    #[must_use]
+    pub fn matching(&self, key: impl AsRef<str>) -> Vec<(Arc<str>, Arc<LimitRule>)> {
+        let mut rules = read(&self.index).matching(key.as_ref());
+        rules.retain(|(_, rule)| !rule.dry_run);
+        rules
+    }
+
+    /// The rules that an agent applies to `key`: those of the most specific pattern, and all shared ones that match.
+    ///
+    /// They include [dry runs](LimitRule::dry_run), whose denials the caller must ignore. A dry run displaces no other rule.
+    #[must_use]
+    pub fn applying(&self, key: impl AsRef<str>) -> Vec<(Arc<str>, Arc<LimitRule>)> {
+        applying(read(&self.index).matching(key.as_ref()))
+    }
+
+    /// Calls `callback` with every change of a rule, in order, on a dedicated thread.
+    pub fn on_change(&self, callback: impl Fn(&Change<LimitRule>) + Send + Sync + 'static) -> Subscription {
+        self.table.subscribe(callback)
+    }
+
+    /// Returns a stream of all future changes.
+    pub fn changes(&self) -> ChangeStream<LimitRule> {
+        self.table.changes()
+    }
+
+    /// The number of records that were skipped as unreadable.
+    #[must_use]
+    pub fn unreadable(&self) -> u64 {
+        self.table.look(TableLogic::unreadable)
+    }
+}

@@ -1,0 +1,177 @@
+//! Matches keys against patterns, and ranks the patterns.
+//!
+//! The key `edge/user=ann/path=/a` has the segments `edge`, `user=ann` and `path=/a`. A value may have a `/` but no `=`,
+//! so a segment begins after the last `/` before each `=`.
+
+use super::address::{AddressBlock, CLIENT};
+
+/// A parsed pattern.
+#[derive(Debug)]
+pub(super) struct KeyPattern {
+    text: String,
+    /// Empty unless the pattern has the form `DOMAIN/NAME=VALUE`. It is then matched as plain text.
+    segments: Vec<PatternSegment>,
+}
+
+#[derive(Debug)]
+struct PatternSegment {
+    /// In lower case; empty for the domain.
+    name: String,
+    value: String,
+    network: Option<AddressBlock>,
+}
+
+/// Orders patterns: by literal text, then without wildcards before with them, then by the length of network prefixes.
+pub(super) type Specificity = (usize, bool, u32);
+
+/// A key, parsed once for all patterns.
+pub(super) struct SplitKey<'a> {
+    text: &'a str,
+    segments: Vec<KeySegment<'a>>,
+}
+
+struct KeySegment<'a> {
+    name: String,
+    value: &'a str,
+    client: Option<AddressBlock>,
+}
+
+impl<'a> SplitKey<'a> {
+    pub(super) fn new(text: &'a str) -> Self {
+        let segment = |(name, value): (&str, &'a str)| KeySegment {
+            name: name.to_ascii_lowercase(),
+            value,
+            client: AddressBlock::parse(value).filter(|block| block.is_one_client()),
+        };
+        Self { text, segments: segments(text).into_iter().map(segment).collect() }
+    }
+}
+
+impl KeyPattern {
+    pub(super) fn new(text: &str) -> Self {
+        let mut split = segments(text);
+        if split.len() == 1 || split.iter().any(|(_, value)| value.contains('=')) {
+            split.clear();
+        }
+        let segment = |(name, value): (&str, &str)| {
+            let name = name.to_ascii_lowercase();
+            // Keys have the /64 of an IPv6 client, so a rule for one of its addresses stands for that.
+            let network = AddressBlock::parse(value).filter(|block| {
+                !name.is_empty() && (!block.is_one_client() || (name == CLIENT && !block.is_ipv4()))
+            });
+            PatternSegment { name, value: value.into(), network }
+        };
+        Self { text: text.into(), segments: split.into_iter().map(segment).collect() }
+    }
+
+    pub(super) fn matches(&self, key: &SplitKey<'_>) -> bool {
+        if self.segments.is_empty() {
+            return wildcard_matches(&self.text, key.text);
+        }
+        self.matches_from(0, key, 0, &mut Vec::new())
+    }
+
+    /// `failed` has the positions that were tried after a `/*`. Without it, several of those would take exponential time.
+    fn matches_from(
+        &self,
+        at: usize,
+        key: &SplitKey<'_>,
+        key_at: usize,
+        failed: &mut Vec<[usize; 2]>,
+    ) -> bool {
+        let (Some(own), Some(other)) = (self.segments.get(at), key.segments.get(key_at)) else {
+            return at == self.segments.len() && key_at == key.segments.len();
+        };
+        if !wildcard_matches(&own.name, &other.name) {
+            return false;
+        }
+        if own.matches_value(other) && self.matches_from(at + 1, key, key_at + 1, failed) {
+            return true;
+        }
+        // A `/*` after the domain or a value also stands for further pairs.
+        own.value.strip_suffix("/*").is_some_and(|value| wildcard_matches(value, other.value))
+            && (key_at + 2..=key.segments.len()).any(|next| {
+                !failed.contains(&[at, next]) && {
+                    failed.push([at, next]);
+                    self.matches_from(at + 1, key, next, failed)
+                }
+            })
+    }
+
+    /// The text with which every matching key begins, in lower case.
+    pub(super) fn prefix(&self) -> Vec<u8> {
+        let text = self
+            .with_networks(|network| Some(if network.is_ipv4() { network.stem() + "*" } else { "*".into() }));
+        text.bytes().take_while(|byte| *byte != b'*').map(|byte| byte.to_ascii_lowercase()).collect()
+    }
+
+    /// A network counts like the wildcard for its whole octets, so that it ranks between that and its addresses.
+    pub(super) fn specificity(&self) -> Specificity {
+        let text = self.with_networks(|network| {
+            let stem = network.stem();
+            let client = network.is_one_client().then(|| network.of_clients().to_string());
+            Some(client.filter(|client| client.len() > stem.len()).unwrap_or(stem + "*"))
+        });
+        let bits = self.segments.iter().filter_map(|segment| Some(segment.network?.bits() + 1)).sum();
+        (text.split('*').map(str::len).sum(), !text.contains('*'), bits)
+    }
+
+    /// The pattern for nodes that know no networks, as far as wildcards can express them.
+    pub(super) fn without_networks(&self) -> String {
+        self.with_networks(AddressBlock::as_wildcard)
+    }
+
+    fn with_networks(&self, written: impl Fn(AddressBlock) -> Option<String>) -> String {
+        if self.segments.iter().all(|segment| segment.network.is_none()) {
+            return self.text.clone();
+        }
+        joined(segments(&self.text).into_iter().zip(&self.segments).map(|((name, value), segment)| {
+            (name, segment.network.and_then(&written).unwrap_or_else(|| value.into()))
+        }))
+    }
+}
+
+impl PatternSegment {
+    fn matches_value(&self, key: &KeySegment<'_>) -> bool {
+        match (self.network, key.client) {
+            (Some(network), Some(client)) => network.overlaps(client),
+            _ => wildcard_matches(&self.value, key.value),
+        }
+    }
+}
+
+/// Splits a key or a pattern into names and values. The first is the domain, which has no name.
+pub(super) fn segments(text: &str) -> Vec<(&str, &str)> {
+    let (mut found, mut name, mut value_at, mut piece_at) = (Vec::new(), "", 0, 0);
+    for (equals, _) in text.match_indices('=') {
+        if let Some(slash) = text[piece_at..equals].rfind('/').map(|slash| piece_at + slash) {
+            found.push((name, &text[value_at..slash]));
+            (name, value_at) = (&text[slash + 1..equals], equals + 1);
+        }
+        piece_at = equals + 1;
+    }
+    found.push((name, &text[value_at..]));
+    found
+}
+
+/// Reverses [`segments`].
+pub(super) fn joined(segments: impl IntoIterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> String {
+    let mut text = String::new();
+    for (at, (name, value)) in segments.into_iter().enumerate() {
+        if at > 0 {
+            text.extend(["/", name.as_ref(), "="]);
+        }
+        text.push_str(value.as_ref());
+    }
+    text
+}
+
+/// Whether `text` matches a pattern in which `*` stands for any text.
+fn wildcard_matches(pattern: &str, text: &str) -> bool {
+    let Some((prefix, rest)) = pattern.split_once('*') else { return text == pattern };
+    let (middle, suffix) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let Some(inner) = text.strip_prefix(prefix).and_then(|text| text.strip_suffix(suffix)) else {
+        return false;
+    };
+    middle.split('*').try_fold(inner, |rest, text| Some(rest.split_once(text)?.1)).is_some()
+}

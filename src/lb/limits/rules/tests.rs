@@ -1,0 +1,194 @@
+//! Patterns, the choice among rules, and the records that older nodes read.
+
+use proptest::prelude::*;
+use serde_json::json;
+
+use super::*;
+
+fn index(rules: &[(&str, &str, &str)]) -> Index {
+    let mut index = Index::default();
+    for (name, keys, kind) in rules {
+        let mut rule = LimitRule::new(*keys, Rate::per_second(1));
+        (rule.shared, rule.dry_run) = (kind.contains("shared"), kind.contains("dry"));
+        index.set(&(*name).into(), Some(&rule));
+    }
+    index
+}
+
+fn names(rules: &[NamedRule]) -> Vec<&str> {
+    rules.iter().map(|(name, _)| &**name).collect()
+}
+
+#[track_caller]
+fn assert_matches(cases: &[(&str, &str, bool)]) {
+    for (keys, key, expected) in cases {
+        assert_eq!(index(&[("a", keys, "")]).matching(key).len(), usize::from(*expected), "{keys} {key}");
+    }
+}
+
+#[test]
+fn a_pattern_with_pairs_matches_keys_of_equal_depth() {
+    assert_matches(&[
+        ("edge/user=*", "edge/user=ann", true),
+        ("edge/user=*", "edge/user=a/b", true),
+        ("edge/user=*", "edge/user=ann/path=/a", false),
+        ("edge/user=*/path=/a", "edge/user=ann/path=/a", true),
+        ("edge/user=*/path=/a", "edge/user=ann/plan=gold/path=/a", false),
+        ("edge/path=/api/*", "edge/path=/api/a/b", true),
+        ("edge/path=/api/*", "edge/path=/api/a/user=ann", false),
+        ("*/user=*", "edge/user=ann", true),
+        ("*/user=*", "edge/plan=gold/user=ann", false),
+        ("edge/X-User=ann", "edge/x-user=ann", true),
+        ("edge/x-user=Ann", "edge/x-user=ann", false),
+    ]);
+}
+
+#[test]
+fn a_wildcard_in_the_place_of_pairs_matches_any_depth() {
+    assert_matches(&[
+        ("*", "edge/user=ann/path=/a", true),
+        ("edge/*", "edge/user=ann/path=/a", true),
+        ("edge/user=ann/*", "edge/user=ann/plan=gold/path=/a", true),
+        ("edge/user=ann/*", "edge/user=ann", false),
+        ("edge/*/path=/a", "edge/user=ann/plan=gold/path=/a", true),
+        ("edge/*/path=/a", "edge/path=/a", false),
+        ("url:*", "url:/a?b=c/d=e", true),
+    ]);
+}
+
+#[test]
+fn a_network_matches_its_clients() {
+    assert_matches(&[
+        ("e/remote_address=192.0.2.0/25", "e/remote_address=192.0.2.127", true),
+        ("e/remote_address=192.0.2.0/25", "e/remote_address=192.0.2.128", false),
+        ("e/remote_address=0.0.0.0/0", "e/remote_address=192.0.2.1", true),
+        ("e/remote_address=0.0.0.0/0", "e/remote_address=::/64", false),
+        ("e/remote_address=10.0.0.0/8/path=*", "e/remote_address=10.1.1.1/path=/", true),
+        ("e/remote_address=2001:db8::/47", "e/remote_address=2001:db8:1:2::/64", true),
+        ("e/remote_address=2001:db8::/48", "e/remote_address=2001:db8:1:2::/64", false),
+        ("e/remote_address=2001:db8::1", "e/remote_address=2001:db8::/64", true),
+        ("e/x-real-ip=192.0.2.0/24", "e/x-real-ip=192.0.2.1", true),
+        ("e/masked_remote_address=192.0.2.0/24", "e/masked_remote_address=192.0.2.0/24", true),
+    ]);
+}
+
+#[test]
+fn the_narrower_network_wins() {
+    for (client, wider) in [
+        (
+            "10.0.0.1",
+            &["10.0.0.0/31", "10.0.0.0/24", "10.0.0.*", "10.0.0.0/9", "10.0.0.0/8", "0.0.0.0/0", "*"][..],
+        ),
+        ("::/64", &["::/63", "::/48", "::/9", "::/0", "*"]),
+        ("2001:db8:0:1::/64", &["2001:db8::/56", "2001:db8::/32", "2001:*", "*"]),
+    ] {
+        let keys: Vec<_> =
+            [&[client], wider].concat().iter().map(|it| format!("e/remote_address={it}")).collect();
+        let index = index(&keys.iter().map(|keys| (&**keys, &**keys, "")).collect::<Vec<_>>());
+        assert_eq!(names(&index.matching(&keys[0])), keys);
+    }
+}
+
+#[test]
+fn the_most_specific_pattern_and_all_shared_rules_apply_and_a_dry_run_displaces_none() {
+    let index = index(&[
+        ("trial", "e/ip=10.0.0.*", "dry"),
+        ("office", "e/ip=10.0.*", "shared"),
+        ("daily", "e/ip=10.*", ""),
+        ("peak", "e/ip=10.*", ""),
+        ("default", "e/ip=*", ""),
+        ("outranked", "e/ip=*", "dry"),
+        ("total", "*", "shared dry"),
+    ]);
+    let applying = |key| applying(index.matching(key));
+    assert_eq!(names(&applying("e/ip=10.0.0.1")), ["trial", "office", "daily", "peak", "total"]);
+    assert_eq!(names(&applying("e/ip=11.0.0.1")), ["default", "outranked", "total"]);
+}
+
+#[test]
+fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
+    for (keys, dry_run, for_older) in [
+        ("e/ip=*", false, "e/ip=*"),
+        ("e/ip=*", true, "(dry run) e/ip=*"),
+        ("e/ip=192.0.2.0/24/path=/", false, "e/ip=192.0.2.*/path=/"),
+        ("e/ip=192.0.2.0/25", false, "e/ip=192.0.2.0/25"),
+        ("e/ip=2001:db8::/32", false, "e/ip=2001:db8:*"),
+        ("e/ip=2001:db8::/48", false, "e/ip=2001:db8::/48"),
+    ] {
+        let rule = LimitRule { dry_run, ..LimitRule::new(keys, Rate::per_second(1)) };
+        let record = serde_json::to_value(&rule).unwrap();
+        assert_eq!(record["keys"], for_older);
+        assert_eq!(serde_json::from_value::<LimitRule>(record).unwrap(), rule);
+    }
+    let plain = json!({ "keys": "*", "rate": "1/s", "shared": false });
+    assert_eq!(json!(LimitRule::new("*", Rate::per_second(1))), plain);
+    let enforced_by_older = json!({ "keys": "*", "rate": "1/s", "dry_run": true });
+    assert!(serde_json::from_value::<LimitRule>(enforced_by_older).is_err());
+}
+
+#[test]
+fn a_typed_pattern_is_normalised() {
+    for (typed, stored) in [
+        ("e/remote_address=192.0.2.7/24", "e/remote_address=192.0.2.0/24"),
+        ("e/remote_address=192.0.2.7/32 ", "e/remote_address=192.0.2.7"),
+        ("e/remote_address=::ffff:192.0.2.0/120", "e/remote_address=192.0.2.0/24"),
+        ("e/remote_address=2001:DB8::1/*", "e/remote_address=2001:db8::/64/*"),
+        ("e/remote_address=2001:DB8:*", "e/remote_address=2001:db8:*"),
+        ("e/token=YQ==", "e/token=YQ%3D%3D"),
+        ("e/path=/a%20b?q=*/user=a%3D", "e/path=/a%2520b?q%3D*/user=a%3D"),
+        ("own%key=*", "own%key=*"),
+    ] {
+        assert_eq!([typed, stored].map(|text| typed::pattern(text).unwrap()), [stored; 2]);
+    }
+}
+
+#[test]
+fn a_pattern_that_can_never_match_is_refused_and_one_that_only_a_program_can_match_has_a_warning() {
+    for address in ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", "192.0.*/24", "", "10.0.0.0/8/*"]
+    {
+        assert!(typed::pattern(&format!("e/remote_address={address}")).is_err(), "{address}");
+    }
+    for keys in ["192.0.2.0/24", "remote_address=*", "e/=a", "e/user =a"] {
+        assert!(typed::pattern(keys).is_err(), "{keys}");
+    }
+    for keys in ["edge", "edge/user", "user=*", "/edge/user=*", "edge/user/*"] {
+        assert!(typed::warning(keys).is_some(), "{keys}");
+    }
+    for keys in ["*", "edge/*", "edge/user=ann", "*/user=*", "*=ann"] {
+        assert_eq!(typed::warning(keys), None);
+    }
+}
+
+fn matches(pattern: &[u8], key: &[u8]) -> bool {
+    match pattern {
+        [] => key.is_empty(),
+        [b'*', rest @ ..] => (0..=key.len()).any(|skipped| matches(rest, &key[skipped..])),
+        [byte, rest @ ..] => key.first() == Some(byte) && matches(rest, &key[1..]),
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_index_finds_the_rules_that_a_naive_search_finds(
+        edits in prop::collection::vec(("[a-d]", prop::option::of("[aé*]{1,5}")), 0..10),
+        key in "[aé]{0,5}",
+    ) {
+        let (mut index, mut naive) = (Index::default(), BTreeMap::new());
+        for (name, keys) in edits {
+            let rule = keys.as_ref().map(|keys| LimitRule::new(keys, Rate::per_second(1)));
+            index.set(&name.as_str().into(), rule.as_ref());
+            naive.insert(name, keys);
+        }
+        naive.retain(|_, keys| keys.as_ref().is_some_and(|keys| matches(keys.as_bytes(), key.as_bytes())));
+        let found = index.matching(&key).into_iter().map(|(name, rule)| (name.to_string(), Some(rule.keys.clone())));
+        prop_assert_eq!(found.collect::<BTreeMap<_, _>>(), naive);
+    }
+
+    #[test]
+    fn depth_only_narrows_a_pattern(keys in "[é*/=]{1,7}", key in "[é/=]{0,7}") {
+        let rule = LimitRule::new(&keys, Rate::per_second(1));
+        prop_assert!(!rule.matches(&key) || matches(keys.as_bytes(), key.as_bytes()));
+        prop_assert!(rule.matches(&keys.replace('*', "é")));
+        prop_assert_eq!(index(&[("a", &keys, "")]).matching(&key).len(), usize::from(rule.matches(&key)));
+    }
+}

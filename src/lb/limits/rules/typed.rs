@@ -1,0 +1,99 @@
+//! Turns the patterns and keys that operators type into the form that agents give their keys.
+
+use super::{
+    address::{AddressBlock, CLIENT},
+    pattern::{joined, segments},
+};
+use crate::shown;
+
+const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";
+
+/// Normalises a pattern, and refuses one that can never match.
+pub(crate) fn pattern(typed: &str) -> Result<String, String> {
+    let refusal = |fault| format!("the pattern {} can never match: {fault}", shown::quoted(typed));
+    let is_network = AddressBlock::parse(typed).is_some_and(|block| !block.is_one_client());
+    if is_network || typed.starts_with(&format!("{CLIENT}=")) {
+        return Err(refusal(format!("it has no domain; {FORM}")));
+    }
+    normalised(typed, client_pattern).map_err(refusal)
+}
+
+/// Warns of a pattern that matches no key of an agent. Programs choose their own keys, so it is not refused.
+pub(crate) fn warning(pattern: &str) -> Option<String> {
+    let domain = segments(pattern)[0].1;
+    let before_wildcard = pattern.split('*').next().unwrap_or_default();
+    let may_match = (domain != pattern || pattern.contains('*'))
+        && !pattern.starts_with('/')
+        && !domain.split('*').next().is_some_and(|start| start.contains('='))
+        && (domain != pattern || before_wildcard.matches('/').count() < 2);
+    (!may_match)
+        .then(|| format!("this pattern never matches a key of an agent, only a program's own; {FORM}"))
+}
+
+/// Normalises a key.
+pub(crate) fn key(typed: &str) -> Result<String, String> {
+    let client = |value: &str| match AddressBlock::parse(value).map(AddressBlock::of_clients) {
+        Some(block) if block.is_one_client() => Ok(block.to_string()),
+        None if !value.contains('*') => Ok(escaped(value)),
+        _ => Err("it stands for many clients; name one address".into()),
+    };
+    normalised(typed, client).map_err(|fault| format!("the key {}: {fault}", shown::quoted(typed)))
+}
+
+/// The key with its names in lower case, as checks over HTTP have them.
+pub(crate) fn with_lower_names(key: &str) -> String {
+    joined(segments(key).into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)))
+}
+
+fn normalised(typed: &str, client: impl Fn(&str) -> Result<String, String>) -> Result<String, String> {
+    let mut pairs: Vec<(&str, String)> = Vec::new();
+    for (name, value) in segments(typed.trim()) {
+        match pairs.as_mut_slice() {
+            // In `path=/find?q=1`, `find?q` is no name.
+            [_, .., (_, last)] if name.contains(['?', '&', ';']) => last.extend(["/", name, "=", value]),
+            _ => pairs.push((name, value.into())),
+        }
+    }
+    if pairs.len() == 1 {
+        return Ok(typed.into());
+    }
+    for (name, value) in &mut pairs[1..] {
+        if name.is_empty() || name.trim() != *name {
+            return Err(format!("a name is empty or has spaces around it; {FORM}"));
+        }
+        *value = if name.eq_ignore_ascii_case(CLIENT) { client(value)? } else { escaped(value) };
+    }
+    Ok(joined(pairs))
+}
+
+fn client_pattern(value: &str) -> Result<String, String> {
+    let (address, further_pairs) = value.strip_suffix("/*").map_or((value, ""), |address| (address, "/*"));
+    let is_wildcard = |text: &str| {
+        text.contains('*') && text.chars().all(|c| c.is_ascii_hexdigit() || matches!(c, '.' | ':' | '*'))
+    };
+    match AddressBlock::parse(address).map(AddressBlock::of_clients) {
+        Some(block) if block.is_one_client() || further_pairs.is_empty() => {
+            Ok(format!("{block}{further_pairs}"))
+        }
+        Some(_) => Err("/* cannot follow a network; name the pairs, as in /path=*".into()),
+        None if is_wildcard(address.strip_suffix("/64").unwrap_or(address)) => Ok(value.to_ascii_lowercase()),
+        None => Err(format!(
+            "{} is no address; use one like 192.0.2.7, a network like 192.0.2.0/24 or 2001:db8::/48, or *",
+            shown::quoted(value)
+        )),
+    }
+}
+
+/// Escapes `=` and `%` as keys do, unless that was done already.
+fn escaped(value: &str) -> String {
+    let is_escape = |at: usize| ["%3D", "%25"].iter().any(|escape| value[at..].starts_with(escape));
+    let mut text = String::new();
+    for (at, c) in value.char_indices() {
+        match c {
+            '=' => text.push_str("%3D"),
+            '%' if !is_escape(at) => text.push_str("%25"),
+            c => text.push(c),
+        }
+    }
+    text
+}
