@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Cluster, Error, EventKind, NodeId, NodeInfo, NodeStatus, Options, Spread, StateChange, StateType,
-    SyncableState, lb::LimitRule,
+    SyncableState,
 };
 
 /// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow thirtyfold.
@@ -78,10 +78,13 @@ pub(super) async fn answer(
             return watch(service, state_type, nodes, client).await;
         }
         Request::Limits {} => limits::all(service).map(|answer| json!(answer)),
-        Request::SetLimit { name, keys, rate, shared, who } => {
-            let mut rule = LimitRule::new(keys, rate);
-            rule.shared = shared;
-            limits::set(service, &name, rule, &who).map(|answer| json!(answer))
+        Request::SetLimit { name, keys, rate, shared, unlimited, dry_run, who } => {
+            let rule = limits::TypedRule { keys, rate, shared, unlimited, dry_run };
+            limits::set(service, &name, &rule, &who).map(|answer| json!(answer))
+        }
+        Request::ShowLimit { key } => limits::show(service, &key).await.map(|answer| json!(answer)),
+        Request::ResetLimit { key, rule, who } => {
+            limits::reset(service, &key, rule.as_deref(), &who).await.map(|answer| json!(answer))
         }
         Request::RemoveLimit { name, who } => limits::remove(service, &name, &who).map(|answer| json!(answer)),
         of_backends => {

@@ -310,6 +310,39 @@ pub struct RuleRow {
     pub period: u64,
     pub burst: u64,
     pub mode: String,
+    #[serde(default)]
+    pub unlimited: bool,
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The answer to `show-limit`, and to `reset-limit`, for which it has the buckets as they were before.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeyUsage {
+    pub key: String,
+    pub rules: Vec<RuleUsage>,
+    pub current: bool,
+}
+
+/// A rule that applies to a key.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RuleUsage {
+    #[serde(flatten)]
+    pub rule: RuleRow,
+    /// An unlimited rule has no bucket.
+    pub usage: Option<UsageRow>,
+}
+
+/// A [`Usage`](crate::lb::Usage), with its time in milliseconds.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UsageRow {
+    pub used: u64,
+    pub remaining: u64,
+    pub full_in: u64,
+    pub keeper: String,
 }
 
 /// A [`Limited`](crate::lb::Limited) with readable times.
@@ -320,6 +353,9 @@ pub struct LimitedRow {
     pub limit: String,
     pub denied: u64,
     pub nodes: Vec<String>,
+    /// The requests were served all the same.
+    #[serde(default)]
+    pub dry_run: bool,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -330,6 +366,8 @@ pub struct LimitedRow {
 pub struct RuleChange {
     pub rule: RuleRow,
     pub old: Option<RuleRow>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The answer to `remove-limit`.

@@ -1,7 +1,8 @@
 //! Logs every order and its end once, and adds it to the history: what, who, at which node, and why.
 //!
 //! A line is made from the change of a table, so the orders of programs and older agents have one too. Only a drain names
-//! its author. For other orders the command writes a short-lived signature, under the text of the line.
+//! its author. For other orders the command writes a short-lived signature, under the text of the line. A reset of
+//! a limit changes no table, so its line is made from its signature.
 
 use std::{
     collections::BTreeMap,
@@ -18,15 +19,17 @@ use tokio::{
 
 use super::{
     Service,
+    client::next,
     json::{moment, unix_millis},
 };
 use crate::{
-    Cluster, NodeId, Options, StateType, Subscription, clock,
+    Cluster, NodeId, Options, StateChange, StateType, Subscription, clock,
     lb::{Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules},
     shown,
 };
 
 const SIGNATURES: &str = "lb-order";
+const RESET: &str = "limits reset ";
 /// A node that is cut off for longer logs the order without its author.
 const SIGNATURE_STAYS: Duration = Duration::from_secs(3_600);
 /// The wait for a signature that follows its order, and the interval at which it is looked for.
@@ -143,14 +146,33 @@ impl OrderLine {
 
     pub(super) fn of_rule(name: &str, rule: Option<&LimitRule>) -> Self {
         let set = |rule: &LimitRule| {
-            format!(
-                "limits set {name} {} {}{}",
-                rule.keys,
-                rule.rate,
-                if rule.shared { " --shared" } else { "" }
-            )
+            let rate = if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() };
+            let mut what = format!("limits set {name} {} {rate}", rule.keys);
+            what.extend(
+                rule.shared.then_some(" --shared").into_iter().chain(rule.dry_run.then_some(" --dry-run")),
+            );
+            what
         };
         Self::new(rule.map_or_else(|| format!("limits remove {name}"), set), "lb-limit-rule", name)
+    }
+
+    pub(super) fn of_reset(key: &str, rule: Option<&str>) -> Self {
+        let mut what = format!("{RESET}{key}");
+        what.extend(rule.map(|rule| format!(" --rule {rule}")));
+        Self::new(shown::one_line(&what), SIGNATURES, "")
+    }
+
+    /// The line of a reset, if the change is the signature of one.
+    fn of_signature(change: StateChange) -> Option<Self> {
+        let StateChange::Put { new, .. } = change else { return None };
+        let Signature { who, at_ms } = new.value.decode().ok().filter(|_| new.key.starts_with(RESET))?;
+        let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(at_ms))?;
+        Some(Self {
+            what: new.key,
+            why: String::new(),
+            at,
+            author: OrderAuthor::Known { who, node: new.source_node },
+        })
     }
 
     fn key(&self) -> String {
@@ -221,10 +243,15 @@ impl Drop for Journal {
 pub(super) async fn keep(service: &Service) {
     let control = &service.shared.control;
     let (mut waiting, mut used) = (control.journal.waiting.lock().await, BTreeMap::new());
+    let mut signatures = [service.cluster().watch(&StateType::shared(SIGNATURES))];
     loop {
         let (line, noticed) = tokio::select! {
             biased;
             Some(line) = waiting.recv() => line,
+            (_, change) = next(&mut signatures) => match OrderLine::of_signature(change) {
+                Some(line) => (line, clock::monotonic()),
+                None => continue,
+            },
             () = service.stopped() => return,
         };
         let (who, node, at) = author(service.cluster(), &line, noticed, &mut used).await;

@@ -1,23 +1,66 @@
-//! Handlers for control requests that list, set and remove the rules of rate limits.
+//! Handlers for control requests that edit the rules of rate limits, and read and reset the buckets of a key.
+
+use std::collections::BTreeMap;
 
 use super::{
     Service,
-    answers::{LimitList, RuleChange, RuleRemoval, RuleRow},
+    answers::{KeyUsage, LimitList, LimitedRow, RuleChange, RuleRemoval, RuleRow, RuleUsage, UsageRow},
     journal::OrderLine,
     json::readable_as,
 };
-use crate::lb::{LimitRule, Limits};
+use crate::{
+    lb::{LimitRule, Limits, Rate, Usage, typed_limits},
+    shown,
+};
+
+/// A rule as a request gives it.
+pub(super) struct TypedRule {
+    pub(super) keys: String,
+    pub(super) rate: Option<Rate>,
+    pub(super) shared: bool,
+    pub(super) unlimited: bool,
+    pub(super) dry_run: bool,
+}
+
+impl TypedRule {
+    fn checked(&self) -> Result<LimitRule, String> {
+        let keys = typed_limits::pattern(&self.keys)?;
+        let mut rule = match (self.rate, self.unlimited) {
+            (Some(rate), false) => LimitRule::new(keys, rate),
+            (None, true) if !self.shared && !self.dry_run => LimitRule::unlimited(keys),
+            (None, true) => {
+                return Err("an unlimited rule counts nothing; leave out shared and dry_run".into());
+            }
+            _ => return Err("give either a rate or unlimited".into()),
+        };
+        (rule.shared, rule.dry_run) = (self.shared, self.dry_run);
+        Ok(rule)
+    }
+}
 
 /// All rules, and the keys that any node has just denied.
 pub(super) fn all(service: &Service) -> Result<LimitList, String> {
-    let rules = service.limit_rules()?.all().iter().map(|(name, rule)| of_rule(name, rule)).collect();
-    Ok(LimitList { rules, limited: readable_as(&Limits::limited(service.cluster())) })
+    let rules = service.limit_rules()?.all();
+    let mut limited: Vec<LimitedRow> = readable_as(&Limits::limited(service.cluster()));
+    for row in &mut limited {
+        row.dry_run = rule_of_bucket(&rules, &row.key).is_some_and(|rule| rule.dry_run);
+    }
+    Ok(LimitList { rules: rules.iter().map(|(name, rule)| of_rule(name, rule)).collect(), limited })
 }
 
-pub(super) fn set(service: &Service, name: &str, rule: LimitRule, who: &str) -> Result<RuleChange, String> {
+/// A bucket begins with its rule's name, which may have spaces itself.
+fn rule_of_bucket<'a>(rules: &'a BTreeMap<String, LimitRule>, bucket: &str) -> Option<&'a LimitRule> {
+    rules.get(bucket).or_else(|| bucket.rmatch_indices(' ').find_map(|(at, _)| rules.get(&bucket[..at])))
+}
+
+pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) -> Result<RuleChange, String> {
+    let rule = rule.checked()?;
     let (rules, line) = (service.limit_rules()?, OrderLine::of_rule(name, Some(&rule)));
-    let answer =
-        RuleChange { rule: of_rule(name, &rule), old: rules.get(name).map(|old| of_rule(name, &old)) };
+    let answer = RuleChange {
+        rule: of_rule(name, &rule),
+        old: rules.get(name).map(|old| of_rule(name, &old)),
+        warning: typed_limits::warning(&rule.keys),
+    };
     rules.set(name, rule).map_err(|error| error.to_string())?;
     if answer.old.as_ref() != Some(&answer.rule) {
         line.sign(service.cluster(), who);
@@ -34,15 +77,79 @@ pub(super) fn remove(service: &Service, name: &str, who: &str) -> Result<RuleRem
     Ok(RuleRemoval { removed, current: service.is_current() })
 }
 
+/// The rules that apply to a key, each with its bucket.
+pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, String> {
+    let key = typed_limits::key(key)?;
+    let (lower, as_typed) = (typed_limits::with_lower_names(&key), usage(service, key).await?);
+    // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
+    if lower != as_typed.key && !is_used(&as_typed) {
+        return usage(service, lower).await.map(|lower| if is_used(&lower) { lower } else { as_typed });
+    }
+    Ok(as_typed)
+}
+
+/// Refills a key's buckets. A shared bucket is everybody's, so it is refilled only if `only` names its rule.
+pub(super) async fn reset(
+    service: &Service,
+    key: &str,
+    only: Option<&str>,
+    who: &str,
+) -> Result<KeyUsage, String> {
+    let key = show(service, key).await?.key;
+    let mut chosen = service.limit_rules()?.applying(&key);
+    chosen.retain(|(name, rule)| !rule.is_unlimited() && only.map_or(!rule.shared, |only| only == &**name));
+    let (mut rules, mut fault) = (Vec::new(), None);
+    for (name, rule) in chosen {
+        match Limits::reset(service.cluster(), &rule.charge(&name, &key)).await {
+            Ok(usage) => rules.push(of_usage(&name, &rule, Some(&usage))),
+            Err(error) => fault = Some(format!("the rule {} was not reset: {error}", shown::quoted(&name))),
+        }
+    }
+    if !rules.is_empty() {
+        OrderLine::of_reset(&key, only).sign(service.cluster(), who);
+    }
+    fault.map_or_else(|| Ok(KeyUsage { key, rules, current: service.is_current() }), Err)
+}
+
+async fn usage(service: &Service, key: String) -> Result<KeyUsage, String> {
+    let mut rules = Vec::new();
+    for (name, rule) in service.limit_rules()?.applying(&key) {
+        let usage = if rule.is_unlimited() {
+            None
+        } else {
+            let usage = Limits::usage(service.cluster(), &rule.charge(&name, &key)).await;
+            Some(usage.map_err(|error| error.to_string())?)
+        };
+        rules.push(of_usage(&name, &rule, usage.as_ref()));
+    }
+    Ok(KeyUsage { key, rules, current: service.is_current() })
+}
+
+fn is_used(key: &KeyUsage) -> bool {
+    key.rules.iter().any(|row| !row.rule.shared && row.usage.as_ref().is_some_and(|usage| usage.used > 0))
+}
+
+fn of_usage(name: &str, rule: &LimitRule, usage: Option<&Usage>) -> RuleUsage {
+    let row = |usage: &Usage| UsageRow {
+        used: usage.used,
+        remaining: usage.remaining,
+        full_in: u64::try_from(usage.full_in.as_millis()).unwrap_or(u64::MAX),
+        keeper: usage.keeper.to_string(),
+    };
+    RuleUsage { rule: of_rule(name, rule), usage: usage.map(row) }
+}
+
 fn of_rule(name: &str, rule: &LimitRule) -> RuleRow {
     RuleRow {
         name: name.into(),
         keys: rule.keys.clone(),
         shared: rule.shared,
-        rate: rule.rate.to_string(),
+        rate: if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() },
         count: rule.rate.count(),
         period: u64::try_from(rule.rate.period().as_millis()).unwrap_or(u64::MAX),
         burst: rule.rate.burst_size(),
         mode: rule.rate.mode().to_string(),
+        unlimited: rule.is_unlimited(),
+        dry_run: rule.dry_run,
     }
 }

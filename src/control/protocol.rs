@@ -207,9 +207,27 @@ pub enum Request {
     SetLimit {
         name: String,
         keys: String,
-        rate: Rate,
+        /// Required unless `unlimited` is set.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rate: Option<Rate>,
         #[serde(default)]
         shared: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        unlimited: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        dry_run: bool,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
+    },
+    /// Reads the buckets of a key.
+    ShowLimit {
+        key: String,
+    },
+    /// Refills the buckets that a key has to itself, or that of one rule.
+    ResetLimit {
+        key: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        rule: Option<String>,
         #[serde(default, skip_serializing_if = "String::is_empty")]
         who: String,
     },

@@ -71,11 +71,16 @@ impl ProxyHttp for Proxy {
 
     async fn request_filter(&self, session: &mut Session, _: &mut Ctx) -> Result<bool> {
         let Self(.., rules, limits) = self;
-        let client = session.client_addr().and_then(|at| at.as_inet()).map(|at| at.ip().to_canonical());
+        let client = session.client_addr().and_then(|at| at.as_inet()).map(|at| lb::client_key(at.ip()));
         let Some(key) = client.map(|ip| format!("edge/remote_address={ip}")) else { return Ok(false) };
-        for (name, rule) in rules.matching(&key) {
-            if let lb::Decision::Denied { retry_after } = limits.check(rule.bucket(&name, &key), rule.rate) {
-                return refuse(session, retry_after).await.map(|()| true);
+        let rules = rules.applying(&key);
+        for dry_run in [false, true] {
+            let rules = rules.iter().filter(|(_, rule)| rule.dry_run == dry_run && !rule.is_unlimited());
+            let charges: Vec<_> = rules.map(|(name, rule)| rule.charge(name, &key)).collect();
+            for decision in limits.check_all(&charges, limits.usual_wait()).await {
+                if let (lb::Decision::Denied { retry_after }, false) = (decision, dry_run) {
+                    return refuse(session, retry_after).await.map(|()| true);
+                }
             }
         }
         Ok(false)

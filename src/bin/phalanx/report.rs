@@ -65,7 +65,6 @@ impl Report {
     }
 
     /// Sets a warning. It goes to standard error, so that scripts read the same output with and without it.
-    #[cfg(feature = "agent")]
     pub(crate) fn warning(mut self, warning: Option<String>) -> Self {
         self.warning = warning;
         self

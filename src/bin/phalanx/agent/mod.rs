@@ -119,7 +119,7 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
     let socket = ControlSocket::open(&settings.socket()).map_err(|error| error.to_string())?;
     settings.ready_file().map_or(Ok(()), |path| ReadyFile::make_room(path, host))?;
-    let limit_ports = LimitPorts::bind(&cluster, &rules, settings.limit_ports())?;
+    let limit_ports = LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
     let sites = web::sites(settings.metrics, settings.ui)?;
     let (checks, shared_pools) = (&settings.checks, settings.policy().shared_pools());
     let setup =

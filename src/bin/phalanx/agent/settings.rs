@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     net::SocketAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use phalanx::{
@@ -17,13 +18,13 @@ use crate::{
     agent::{
         balancers, checks,
         input::path_below,
-        limits::Dialect,
+        limits::{Dialect, LimitSettings},
         policy::{FleetPolicy, HealthSettings, PoolSettings},
         stick_tables::StickTableSettings,
         web,
     },
     control::{
-        options::{AgentOptions, web_address},
+        options::{AgentOptions, limits_wait, web_address},
         protocol::{default_sockets, me},
     },
     shown,
@@ -64,6 +65,9 @@ pub(super) struct AgentSettings {
     limits_http: Option<SocketAddr>,
     #[serde(deserialize_with = "address")]
     limits_envoy: Option<SocketAddr>,
+    #[serde(deserialize_with = "wait")]
+    limits_wait: Option<Duration>,
+    limits_trusted_proxies: Vec<IpNetwork>,
     min_ready: Option<MinReady>,
     backend_networks: Vec<IpNetwork>,
     observe: bool,
@@ -85,6 +89,12 @@ fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAd
     let given = toml::Value::deserialize(deserializer)?;
     let text = given.as_str().map_or_else(|| given.to_string(), Into::into);
     web_address(&text).map(Some).map_err(D::Error::custom)
+}
+
+fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    let given = toml::Value::deserialize(deserializer)?;
+    let text = given.as_str().map_or_else(|| given.to_string(), Into::into);
+    limits_wait(&text).map(Some).map_err(D::Error::custom)
 }
 
 /// The tables that a configuration file can have.
@@ -185,6 +195,11 @@ impl AgentSettings {
             ui: options.ui.or(self.ui),
             limits_http: options.limits_http.or(self.limits_http),
             limits_envoy: options.limits_envoy.or(self.limits_envoy),
+            limits_wait: options.limits_wait.or(self.limits_wait),
+            limits_trusted_proxies: match options.limits_trusted_proxies.as_slice() {
+                [] => self.limits_trusted_proxies,
+                given => given.into(),
+            },
             ..self
         }
     }
@@ -234,6 +249,10 @@ impl AgentSettings {
     pub(super) fn limit_ports(&self) -> impl Iterator<Item = (Dialect, SocketAddr)> {
         let ports = [(Dialect::Http, self.limits_http), (Dialect::Envoy, self.limits_envoy)];
         ports.into_iter().filter_map(|(dialect, address)| Some((dialect, address?)))
+    }
+
+    pub(super) fn limits(&self) -> LimitSettings {
+        LimitSettings { wait: self.limits_wait, trusted_proxies: self.limits_trusted_proxies.clone() }
     }
 
     fn check_limit_ports(&self) -> Result<(), String> {
@@ -299,7 +318,7 @@ impl AgentSettings {
         changed.chain(tables).chain(self.policy().changes_to(&new.policy())).collect()
     }
 
-    fn fixed(&self) -> [(&'static str, String); 6] {
+    fn fixed(&self) -> [(&'static str, String); 8] {
         let Self {
             socket: _,
             log: _,
@@ -308,6 +327,8 @@ impl AgentSettings {
             ui,
             limits_http,
             limits_envoy,
+            limits_wait,
+            limits_trusted_proxies,
             min_ready: _,
             backend_networks: _,
             observe: _,
@@ -319,6 +340,8 @@ impl AgentSettings {
         } = self;
         let path = |path: &Path| path.display().to_string();
         let shown = |value: Option<String>| value.map_or_else(|| "none".into(), |value| format!("{value:?}"));
+        let proxies =
+            limits_trusted_proxies.iter().map(ToString::to_string).reduce(|all, next| all + ", " + &next);
         [
             ("socket", shown(Some(path(&self.socket())))),
             ("ready-file", shown(ready_file.as_deref().map(path))),
@@ -326,6 +349,8 @@ impl AgentSettings {
             ("ui", shown(ui.as_ref().map(ToString::to_string))),
             ("limits-http", shown(limits_http.as_ref().map(ToString::to_string))),
             ("limits-envoy", shown(limits_envoy.as_ref().map(ToString::to_string))),
+            ("limits-wait", shown(limits_wait.map(|wait| format!("{wait:?}")))),
+            ("limits-trusted-proxies", shown(proxies)),
         ]
     }
 }

@@ -158,7 +158,7 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         }
         Ask::Freeze => Request::Freeze {},
         Ask::Thaw => Request::Thaw {},
-        Ask::Limits { about, .. } => limits::request(about, who),
+        Ask::Limits { about, .. } => limits::request(about, who)?,
     })
 }
 

@@ -5,9 +5,9 @@ use serde_json::Value;
 use crate::{
     control::{
         client::typed,
-        options::LimitsCommand,
+        options::{LimitsCommand, RuleRate},
         orders::unless_stale,
-        protocol::{LimitList, Request, RuleChange, RuleRemoval, RuleRow},
+        protocol::{KeyUsage, LimitList, Request, RuleChange, RuleRemoval, RuleRow},
         show::{TextTable, clean, plural},
     },
     report::{Failure, Report},
@@ -21,18 +21,28 @@ pub(super) fn name(command: Option<&LimitsCommand>) -> &'static str {
         None | Some(LimitsCommand::List) => "limits",
         Some(LimitsCommand::Set { .. }) => "limits set",
         Some(LimitsCommand::Remove { .. }) => "limits remove",
+        Some(LimitsCommand::Show { .. }) => "limits show",
+        Some(LimitsCommand::Reset { .. }) => "limits reset",
     }
 }
 
-pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Request {
-    match command {
+pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Request, Failure> {
+    Ok(match command {
         None | Some(LimitsCommand::List) => Request::Limits {},
-        Some(LimitsCommand::Set { name, keys, rate, burst, strict, shared }) => {
-            let rate = burst.map_or(rate, |burst| rate.burst(burst));
-            Request::SetLimit { name, keys, rate: if strict { rate.strict() } else { rate }, shared, who }
+        Some(LimitsCommand::Set { name, keys, rate: RuleRate(rate), burst, strict, shared, dry_run }) => {
+            if rate.is_none() && (burst.is_some() || strict || shared || dry_run) {
+                let fault =
+                    "an unlimited rule counts nothing; leave out --burst, --strict, --shared and --dry-run";
+                return Err(Failure::usage("limits set", fault));
+            }
+            let rate = rate.map(|rate| burst.map_or(rate, |burst| rate.burst(burst)));
+            let rate = rate.map(|rate| if strict { rate.strict() } else { rate });
+            Request::SetLimit { name, keys, rate, shared, unlimited: rate.is_none(), dry_run, who }
         }
         Some(LimitsCommand::Remove { name }) => Request::RemoveLimit { name, who },
-    }
+        Some(LimitsCommand::Show { key }) => Request::ShowLimit { key },
+        Some(LimitsCommand::Reset { key, rule }) => Request::ResetLimit { key, rule, who },
+    })
 }
 
 pub(super) fn report(command: Option<&LimitsCommand>, end: Value) -> Result<Report, Failure> {
@@ -44,7 +54,29 @@ pub(super) fn report(command: Option<&LimitsCommand>, end: Value) -> Result<Repo
             let answer: RuleChange = typed(called, end)?;
             let replaced = answer.old.iter().filter(|old| **old != answer.rule);
             let lines = replaced.map(|old| clean(&format!("  replaces {}", described(old))));
-            lines.fold(report(format!("{name}: {}", described(&answer.rule))), Report::line).fields(&answer)
+            lines
+                .fold(report(format!("{name}: {}", described(&answer.rule))), Report::line)
+                .fields(&answer)
+                .warning(answer.warning.as_deref().map(clean))
+        }
+        Some(LimitsCommand::Show { .. }) => {
+            let answer: KeyUsage = typed(called, end)?;
+            let summary = match answer.rules.len() {
+                0 => format!("{}: no rule applies, so it is not limited", answer.key),
+                count => format!("{}: {}", answer.key, plural(count, "rule")),
+            };
+            with_buckets(report(summary), &answer)
+        }
+        Some(LimitsCommand::Reset { rule, .. }) => {
+            let answer: KeyUsage = typed(called, end)?;
+            let summary = match (answer.rules.len(), rule) {
+                (0, Some(rule)) => format!("{}: no rule {rule} counts it", answer.key),
+                (0, None) => {
+                    format!("{}: it has no bucket of its own; name a shared rule with --rule", answer.key)
+                }
+                (count, _) => format!("reset {} under {}; before:", answer.key, plural(count, "rule")),
+            };
+            with_buckets(report(summary), &answer)
         }
         Some(LimitsCommand::Remove { name }) => match typed(called, end)? {
             RuleRemoval { removed: true, .. } => {
@@ -58,8 +90,48 @@ pub(super) fn report(command: Option<&LimitsCommand>, end: Value) -> Result<Repo
     })
 }
 
+fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
+    let report = unless_stale(report.fields(answer), answer.current);
+    if answer.rules.is_empty() {
+        return report.next("phalanx limits").no();
+    }
+    let mut table = TextTable::new(&["RULE", "RATE", "FOR", "USED", "REMAINING", "FULL IN", "KEEPER"]);
+    for row in &answer.rules {
+        let [used, remaining, full_in, keeper] = row.usage.as_ref().map_or_else(
+            || ["-"; 4].map(String::from),
+            |it| [it.used.to_string(), it.remaining.to_string(), rounded_up(it.full_in), it.keeper.clone()],
+        );
+        table.row([
+            row.rule.name.clone(),
+            rate(&row.rule),
+            scope(&row.rule).into(),
+            used,
+            remaining,
+            full_in,
+            keeper,
+        ]);
+    }
+    table.lines().into_iter().fold(report, Report::line)
+}
+
+fn rounded_up(millis: u64) -> String {
+    match millis.div_ceil(1_000) {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ ..7_200 => format!("{}min", seconds.div_ceil(60)),
+        seconds => format!("{}h", seconds.div_ceil(3_600)),
+    }
+}
+
+fn rate(rule: &RuleRow) -> String {
+    marked(&rule.rate, rule.dry_run)
+}
+
+fn marked(rate: &str, is_dry_run: bool) -> String {
+    if is_dry_run { format!("{rate} (dry run)") } else { rate.into() }
+}
+
 fn described(rule: &RuleRow) -> String {
-    format!("{} for {} matching {}", rule.rate, scope(rule), rule.keys)
+    format!("{} for {} matching {}", rate(rule), scope(rule), rule.keys)
 }
 
 const fn scope(rule: &RuleRow) -> &'static str {
@@ -68,7 +140,10 @@ const fn scope(rule: &RuleRow) -> &'static str {
 
 fn list(answer: &LimitList) -> Report {
     let LimitList { rules, limited, .. } = answer;
-    let summary = format!("{}, {} limited now", plural(rules.len(), "rule"), plural(limited.len(), "key"));
+    let dry = limited.iter().filter(|one| one.dry_run).count();
+    let mut summary =
+        format!("{}, {} limited now", plural(rules.len(), "rule"), plural(limited.len() - dry, "key"));
+    summary.extend((dry > 0).then(|| format!(", {dry} over a dry run")));
     let mut report = Report::new("limits", summary);
     if rules.is_empty() {
         report =
@@ -76,7 +151,7 @@ fn list(answer: &LimitList) -> Report {
     } else {
         let mut table = TextTable::new(&["RULE", "KEYS", "RATE", "FOR"]);
         for rule in rules {
-            table.row([rule.name.clone(), rule.keys.clone(), rule.rate.clone(), scope(rule).into()]);
+            table.row([rule.name.clone(), rule.keys.clone(), rate(rule), scope(rule).into()]);
         }
         report = table.lines().into_iter().fold(report, Report::line);
     }
@@ -88,7 +163,7 @@ fn list(answer: &LimitList) -> Report {
             } else {
                 one.nodes.join(", ")
             };
-            table.row([one.key.clone(), one.limit.clone(), one.denied.to_string(), nodes]);
+            table.row([one.key.clone(), marked(&one.limit, one.dry_run), one.denied.to_string(), nodes]);
         }
         report = table.lines().into_iter().fold(report.line(""), Report::line);
     }

@@ -30,6 +30,12 @@ pub(crate) struct AgentOptions {
     /// Serve Envoy's rate limit service; a bare port listens on localhost
     #[arg(long, value_name = "[IP:]PORT", value_parser = web_address)]
     pub(crate) limits_envoy: Option<SocketAddr>,
+    /// The longest that a rate limit check waits for other nodes; by default it follows the round trip, up to 200ms
+    #[arg(long, value_name = "TIME", value_parser = limits_wait)]
+    pub(crate) limits_wait: Option<std::time::Duration>,
+    /// Networks of proxies, such as a CDN's, whose X-Forwarded-For names the client
+    #[arg(long, value_name = "NETWORK,...", value_delimiter = ',')]
+    pub(crate) limits_trusted_proxies: Vec<phalanx::lb::IpNetwork>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -304,10 +310,12 @@ pub(crate) enum LimitsCommand {
     Set {
         /// The rule's name
         name: String,
-        /// A pattern in which * stands for any text, such as `edge/remote_address=*`; quote it for the shell
+        /// A pattern in which * stands for any text, such as `edge/remote_address=*`, or with a network such as
+        /// `edge/remote_address=192.0.2.0/24`; quote it for the shell
         keys: String,
-        /// The rate over all balancers: 100/s, 5/min, 20/10s, 1000/h, 9/d; 0/s denies everything
-        rate: Rate,
+        /// The rate over all balancers: 100/s, 5/min, 20/10s, 1000/h, 9/d; 0/s denies everything; unlimited exempts the keys
+        #[arg(value_parser = rule_rate)]
+        rate: RuleRate,
         /// Requests allowed at once after a pause; by default those of one period
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         burst: Option<u64>,
@@ -317,12 +325,41 @@ pub(crate) enum LimitsCommand {
         /// Limit the sum of all matching keys instead of each one
         #[arg(long)]
         shared: bool,
+        /// Count what the rule would deny, and deny nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Show the rules that apply to a key, and how much of each it has used
+    Show {
+        /// A key, such as `edge/remote_address=192.0.2.7`
+        key: String,
+    },
+    /// Give a key its full limits again
+    Reset {
+        /// A key, such as `edge/remote_address=192.0.2.7`
+        key: String,
+        /// Reset only this rule; a shared rule is reset only if it is named
+        #[arg(long, value_name = "NAME")]
+        rule: Option<String>,
     },
     /// Remove a rule at every node
     Remove {
         /// The rule's name
         name: String,
     },
+}
+
+/// A rate, or none for `unlimited`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RuleRate(pub(crate) Option<Rate>);
+
+fn rule_rate(text: &str) -> Result<RuleRate, phalanx::Error> {
+    (text != "unlimited").then(|| text.parse()).transpose().map(RuleRate)
+}
+
+pub(crate) fn limits_wait(text: &str) -> Result<std::time::Duration, String> {
+    let span = seconds_from_zero(text).ok().filter(|span| span.as_millis() <= 5_000);
+    span.ok_or_else(|| "limits-wait: use a time from 0 to 5s, with a unit as in \"50ms\"".into())
 }
 
 #[derive(Clone, Copy, Debug, Args)]

@@ -3,11 +3,7 @@
 //! All options are in the path, the only part of such a request that a client cannot influence: by default the
 //! balancers pass on its headers, and Caddy also its query.
 
-use std::{
-    convert::Infallible,
-    net::{IpAddr, Ipv6Addr},
-    time::Duration,
-};
+use std::{convert::Infallible, net::IpAddr, time::Duration};
 
 use hyper::{
     HeaderMap, Request, Response, StatusCode,
@@ -16,13 +12,14 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use phalanx::lb::IpNetwork;
 use tokio::net::TcpStream;
 
 use super::{
     key,
-    limiter::{Charge, Limiter, Ruling},
+    limiter::{KeyCheck, Limiter, Ruling},
 };
-use crate::{agent::clock, shown};
+use crate::shown;
 
 /// Longer than balancers keep an idle connection, so that none is closed under a request.
 const IDLE_MAX: Duration = Duration::from_secs(180);
@@ -31,10 +28,10 @@ const REQUEST_LEN_MAX: usize = 64 * 1024;
 const USAGE: &str = "use /check/DOMAIN, then any of /header=NAME, /cost=NUMBER and /status=403";
 
 /// Serves one connection of a balancer.
-pub(super) async fn serve(stream: TcpStream, limiter: &Limiter) -> hyper::Result<()> {
+pub(super) async fn serve(stream: TcpStream, limiter: &Limiter, proxies: &[IpNetwork]) -> hyper::Result<()> {
     let handler = service_fn(|request: Request<_>| async move {
-        Ok::<_, Infallible>(match parse(request.uri().path(), request.headers()) {
-            Ok((charge, denial)) => answer(limiter.check(&charge, clock::now()).await, denial),
+        Ok::<_, Infallible>(match parse(request.uri().path(), request.headers(), proxies) {
+            Ok((charge, denial)) => answer(limiter.check(&[charge], None).await.pop().flatten(), denial),
             Err(fault) => bad_request(fault),
         })
     });
@@ -47,7 +44,7 @@ pub(super) async fn serve(stream: TcpStream, limiter: &Limiter) -> hyper::Result
 }
 
 /// Reads the charge, and the status of a denial.
-fn parse(path: &str, headers: &HeaderMap) -> Result<(Charge, StatusCode), String> {
+fn parse(path: &str, headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<(KeyCheck, StatusCode), String> {
     let mut segments = path.strip_prefix("/check/").unwrap_or_default().split_terminator('/');
     let domain = segments.next().filter(|domain| !domain.is_empty() && !domain.contains('='));
     let domain = domain.ok_or_else(|| format!("path {}: {USAGE}", shown::quoted(path)))?;
@@ -69,11 +66,11 @@ fn parse(path: &str, headers: &HeaderMap) -> Result<(Charge, StatusCode), String
         }
     }
     let key = if entries.is_empty() {
-        key::of(domain, [("remote_address", client(headers)?)])
+        key::of(domain, [(key::CLIENT, client(headers, proxies)?.to_string())])
     } else {
         key::of(domain, entries.iter().map(|(name, value)| (name.as_str(), value)))
     };
-    Ok((Charge { key, cost, rate: None }, denial))
+    Ok((KeyCheck { key, cost, rate: None }, denial))
 }
 
 /// A header's value, empty if it is missing. Two are refused, because the backend might read the other one.
@@ -85,20 +82,19 @@ fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8],
     }
 }
 
-/// The last address in `X-Forwarded-For`: the balancer wrote that one, and the client may have written the others.
-/// An IPv6 host can use any address of its /64, so the network counts.
-fn client(headers: &HeaderMap) -> Result<String, &'static str> {
-    let header = headers.get_all("x-forwarded-for").iter().next_back();
-    let last = header.and_then(|header| header.as_bytes().rsplit(|byte| *byte == b',').next());
-    let without_zone = last.and_then(|last| str::from_utf8(last).ok()?.trim().split('%').next());
-    let address = without_zone.and_then(|address| address.parse::<IpAddr>().ok());
-    match address.map(|address| address.to_canonical()) {
-        Some(IpAddr::V4(address)) => Ok(address.to_string()),
-        Some(IpAddr::V6(address)) => Ok(format!("{}/64", Ipv6Addr::from(address.to_bits() >> 64 << 64))),
-        None => {
-            Err("X-Forwarded-For does not end with an IP address; let the balancer set it to the client's")
+/// The last address in `X-Forwarded-For` that is not a trusted proxy's. The balancer wrote the last one, and each trusted
+/// proxy the one before its own. The client may have written the others.
+fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static str> {
+    let lines = headers.get_all("x-forwarded-for").iter().rev();
+    let mut client = None;
+    for address in lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(key::address)
+    {
+        client = Some(address);
+        if !proxies.iter().any(|network| network.contains(address)) {
+            break;
         }
     }
+    client.ok_or("X-Forwarded-For does not end with an IP address; let the balancer set it to the client's")
 }
 
 /// The answer has no body: nginx does not read one, and would close the connection instead of reusing it.
@@ -108,6 +104,7 @@ fn answer(ruling: Option<Ruling>, denial: StatusCode) -> Response<String> {
     let headers = response.headers_mut();
     headers.insert("x-ratelimit-limit", ruling.rate.count().into());
     headers.insert("x-ratelimit-remaining", ruling.remaining().into());
+    headers.insert("x-ratelimit-reset", ruling.reset().into());
     if let Some(seconds) = ruling.retry_after() {
         headers.insert(RETRY_AFTER, seconds.into());
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -130,23 +127,28 @@ fn bad_request(fault: String) -> Response<String> {
 mod tests {
     use super::*;
 
-    fn parsed(path: &str, headers: &[(&str, &str)]) -> Result<(Charge, StatusCode), String> {
+    fn parsed(path: &str, headers: &[(&str, &str)]) -> Result<(KeyCheck, StatusCode), String> {
         parse(
             path,
             &headers
                 .iter()
                 .map(|(name, value)| (name.parse().unwrap(), value.as_bytes().try_into().unwrap()))
                 .collect(),
+            &["10.0.0.0/8".parse().unwrap()],
         )
     }
 
     #[test]
-    fn the_client_is_the_last_forwarded_address() {
+    fn the_client_is_the_last_forwarded_address_that_is_no_trusted_proxy() {
         for (list, client) in [
             ("192.0.2.7", "192.0.2.7"),
             ("é, 198.51.100.1, 192.0.2.7", "192.0.2.7"),
             ("::ffff:192.0.2.7", "192.0.2.7"),
             ("2001:DB8:0:1:2:3:4:5", "2001:db8:0:1::/64"),
+            ("198.51.100.1, 192.0.2.7:4711, 10.0.0.2, ::ffff:10.0.0.1", "192.0.2.7"),
+            ("10.0.0.1, 192.0.2.7", "192.0.2.7"),
+            ("10.0.0.1", "203.0.113.9"),
+            ("192.0.2.7, unknown, 10.0.0.1", "10.0.0.1"),
             ("fe80::1%eth0", "fe80::/64"),
         ] {
             let headers = [("x-forwarded-for", "203.0.113.9"), ("x-forwarded-for", list)];
@@ -160,7 +162,7 @@ mod tests {
     #[test]
     fn options_choose_key_cost_and_status() {
         let path = "/check/api/header=X-User/cost=5/header=x-plan/status=403";
-        let charge = Charge { key: "api/x-user=ann/x-plan=".into(), cost: 5, rate: None };
+        let charge = KeyCheck { key: "api/x-user=ann/x-plan=".into(), cost: 5, rate: None };
         assert_eq!(parsed(path, &[("x-user", "ann")]), Ok((charge, StatusCode::FORBIDDEN)));
     }
 

@@ -2,12 +2,20 @@
 //!
 //! All balancers get the same form, so one rule and one bucket cover a fleet of different ones.
 
+use std::net::{IpAddr, SocketAddr};
+
+use phalanx::lb::client_key;
+
+/// The name of the entry that has the client's address.
+pub(super) const CLIENT: &str = "remote_address";
+
 /// Joins a domain and its entries. Values may come from clients, so `=` is escaped: no value can pose as an entry.
 pub(super) fn of<'a>(domain: &str, entries: impl IntoIterator<Item = (&'a str, impl AsRef<[u8]>)>) -> String {
     let mut key = domain.to_owned();
     for (name, value) in entries {
         key.extend(["/", name, "="]);
-        for c in String::from_utf8_lossy(value.as_ref()).chars() {
+        let client = (name == CLIENT).then(|| address(value.as_ref())).flatten().map(client_key);
+        for c in client.map_or_else(|| String::from_utf8_lossy(value.as_ref()), Into::into).chars() {
             match c {
                 '=' => key.push_str("%3D"),
                 '%' => key.push_str("%25"),
@@ -18,9 +26,23 @@ pub(super) fn of<'a>(domain: &str, entries: impl IntoIterator<Item = (&'a str, i
     key
 }
 
+/// Reads an address as proxies write it: some add the port, or an IPv6 zone.
+pub(super) fn address(text: &[u8]) -> Option<IpAddr> {
+    let text = str::from_utf8(text).ok()?.trim();
+    let without_zone = text.split('%').next()?.trim_matches(['[', ']']);
+    without_zone.parse().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_client_has_one_key_however_its_address_is_written() {
+        for address in ["2001:db8::1", "2001:DB8:0:0:1::", "[2001:db8::2]:443", "2001:db8::3%eth0"] {
+            assert_eq!(of("edge", [(CLIENT, address)]), "edge/remote_address=2001:db8::/64");
+        }
+    }
 
     #[test]
     fn a_value_cannot_pose_as_another_entry_or_value() {

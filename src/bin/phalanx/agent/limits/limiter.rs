@@ -1,30 +1,28 @@
-//! Chooses the rules that apply to a key, and charges a request to their buckets.
+//! Decides a request as a whole: it is charged to the buckets of all its keys, or to none.
 
-use std::{sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
-use phalanx::lb::{Decision, LimitRule, LimitRules, Limits, Rate};
-use tokio::time::Instant;
+use phalanx::lb::{Charge, Decision, LimitRule, LimitRules, Limits, Rate};
 
-use super::meter::LimitMeter;
+use super::meter::{CheckOutcome, LimitMeter};
 use crate::agent::clock;
 
-/// The longest that one request waits for tokens from other nodes. Envoy gives up after 20 ms by default, and then
-/// lets the request pass.
-const BORROW_WITHIN: Duration = Duration::from_millis(15);
+/// The longest wait for other nodes without `limits-wait`. The documented balancers give up after 250 ms, and then let
+/// the request pass.
+const USUAL_WAIT_MAX: Duration = Duration::from_millis(200);
 /// Stands for the rule's name if the balancer supplies the rate.
 const OVERRIDE: &str = "(override)";
-
-type NamedRule = (Arc<str>, Arc<LimitRule>);
 
 pub(super) struct Limiter {
     limits: Limits,
     rules: LimitRules,
     meter: LimitMeter,
+    wait: Option<Duration>,
 }
 
 /// One key of a request.
 #[derive(Debug, PartialEq)]
-pub(super) struct Charge {
+pub(super) struct KeyCheck {
     pub(super) key: String,
     /// A cost of 0 takes nothing, but is denied if the bucket is empty.
     pub(super) cost: u64,
@@ -32,71 +30,129 @@ pub(super) struct Charge {
     pub(super) rate: Option<Rate>,
 }
 
-/// The decision of the rule that denied a key, or else of the rule with the fewest tokens left.
+/// The decision of the rule that denies a key for longest, or else of the rule with the fewest tokens left.
 pub(super) struct Ruling {
     pub(super) rule: Arc<str>,
     pub(super) rate: Rate,
     pub(super) decision: Decision,
 }
 
+/// A bucket that a request draws on.
+struct Draw {
+    rule: Arc<str>,
+    is_dry_run: bool,
+    charge: Charge,
+    /// The keys of the request that lead to this bucket, by position.
+    keys: Vec<usize>,
+}
+
 impl Limiter {
-    pub(super) fn new(limits: Limits, rules: LimitRules, meter: LimitMeter) -> Self {
-        Self { limits, rules, meter }
+    pub(super) fn new(limits: Limits, rules: LimitRules, meter: LimitMeter, wait: Option<Duration>) -> Self {
+        Self { limits, rules, meter, wait }
     }
 
-    /// Decides on one key of a request that came in at `arrived`. Returns `None` if no rule applies.
-    pub(super) async fn check(&self, charge: &Charge, arrived: Instant) -> Option<Ruling> {
-        let mut tightest: Option<Ruling> = None;
-        let rules = applicable(self.rules.matching(&charge.key), charge.rate);
-        for (passed, (name, rule)) in rules.iter().enumerate() {
-            let wait = (arrived + BORROW_WITHIN).saturating_duration_since(clock::now());
-            let bucket = rule.bucket(name, &charge.key);
-            let decision = self.limits.check_within(&bucket, rule.rate, charge.cost.max(1), wait).await;
-            if charge.cost == 0 && decision.is_allowed() {
-                self.limits.refund(&bucket, rule.rate, 1);
+    /// Decides a request whose balancer gives up after `timeout`. Returns a ruling for each key that has a limit.
+    pub(super) async fn check(&self, keys: &[KeyCheck], timeout: Option<Duration>) -> Vec<Option<Ruling>> {
+        let (arrived, wait) = (clock::now(), wait(self.wait, self.limits.usual_wait(), timeout));
+        let draws = self.draws(keys, |key, unlimited| {
+            if let Some(rule) = unlimited {
+                return self.meter.count(rule, CheckOutcome::Allowed);
             }
-            let ruling = Ruling { rule: Arc::clone(name), rate: rule.rate, decision };
-            self.meter.count(&ruling.rule, ruling.decision);
-            if !ruling.decision.is_allowed() {
-                self.refund_to(&rules[..passed], charge);
-                return Some(ruling);
-            }
-            tightest = tightest.into_iter().chain([ruling]).min_by_key(Ruling::remaining);
-        }
-        if tightest.is_none() {
             self.meter.count_unmatched();
-            tracing::trace!(key = ?charge.key, "no limit rule matches");
+            tracing::trace!(?key, "no limit rule matches");
+        });
+        let (dry_runs, enforced): (Vec<_>, Vec<_>) = draws.into_iter().partition(|draw| draw.is_dry_run);
+        let decisions = self.take(&enforced, wait).await;
+        if decisions.iter().all(Decision::is_allowed) {
+            self.take(&dry_runs, wait.saturating_sub(clock::now() - arrived)).await;
         }
-        tightest
+        let mut rulings: Vec<Option<Ruling>> = keys.iter().map(|_| None).collect();
+        for (draw, decision) in enforced.iter().zip(decisions) {
+            for key in &draw.keys {
+                let ruling = Ruling { rule: Arc::clone(&draw.rule), rate: draw.charge.rate, decision };
+                let both = rulings[*key].take().into_iter().chain([ruling]);
+                rulings[*key] = both.min_by_key(|it| (Reverse(it.retry_after()), it.remaining()));
+            }
+        }
+        rulings
     }
 
-    /// Gives the cost back to the key's buckets.
+    /// Gives the costs back to the keys' buckets.
     #[cfg(feature = "envoy-limits")]
-    pub(super) fn refund(&self, charge: &Charge) {
-        self.refund_to(&applicable(self.rules.matching(&charge.key), charge.rate), charge);
+    pub(super) fn refund(&self, keys: &[KeyCheck]) {
+        for Draw { charge, .. } in self.draws(keys, |_, _| {}) {
+            self.limits.refund(&charge.key, charge.rate, charge.cost);
+        }
     }
 
-    fn refund_to(&self, rules: &[NamedRule], charge: &Charge) {
-        for (name, rule) in rules {
-            self.limits.refund(rule.bucket(name, &charge.key), rule.rate, charge.cost);
+    /// The buckets of a request. One that several keys lead to is charged once, with the highest of their costs.
+    /// `uncharged` gets each unlimited rule, and `None` for each key without a rule.
+    fn draws(&self, keys: &[KeyCheck], uncharged: impl Fn(&str, Option<&str>)) -> Vec<Draw> {
+        let mut draws = BTreeMap::new();
+        for (at, KeyCheck { key, cost, rate }) in keys.iter().enumerate() {
+            let mut rules = self.rules.applying(key);
+            if let Some(rate) = rate {
+                rules.retain(|(_, rule)| rule.shared);
+                rules.push((OVERRIDE.into(), LimitRule::new("*", *rate).into()));
+            }
+            if rules.is_empty() {
+                uncharged(key, None);
+            }
+            for (name, rule) in rules {
+                if rule.is_unlimited() {
+                    uncharged(key, Some(&name));
+                    continue;
+                }
+                // Two routes may give one key different overrides, which are not one limit that keeps changing.
+                let charge = match &*name {
+                    OVERRIDE => Charge::new(rule.bucket(&name, key), rule.rate),
+                    _ => rule.charge(&name, key),
+                };
+                let draw = draws.entry((charge.key.clone(), charge.rate)).or_insert_with(|| Draw {
+                    rule: name,
+                    is_dry_run: rule.dry_run,
+                    charge: charge.cost(0),
+                    keys: Vec::new(),
+                });
+                draw.charge.cost = draw.charge.cost.max(*cost);
+                draw.keys.push(at);
+            }
         }
+        draws.into_values().collect()
+    }
+
+    /// Charges all buckets or none, and counts the outcome.
+    async fn take(&self, draws: &[Draw], wait: Duration) -> Vec<Decision> {
+        if draws.is_empty() {
+            return Vec::new();
+        }
+        // A cost of 0 is denied if the bucket is empty, so it takes one token and puts it back.
+        let charges: Vec<_> =
+            draws.iter().map(|draw| draw.charge.clone().cost(draw.charge.cost.max(1))).collect();
+        let mut decisions = self.limits.check_all(&charges, wait).await;
+        let is_allowed = decisions.iter().all(Decision::is_allowed);
+        for (Draw { rule, is_dry_run, charge, .. }, decision) in draws.iter().zip(&mut decisions) {
+            match decision {
+                Decision::Denied { .. } if *is_dry_run => self.meter.count(rule, CheckOutcome::WouldDeny),
+                Decision::Denied { .. } => self.meter.count(rule, CheckOutcome::Denied),
+                Decision::Allowed { remaining } if is_allowed => {
+                    self.meter.count(rule, CheckOutcome::Allowed);
+                    if charge.cost == 0 {
+                        self.limits.refund(&charge.key, charge.rate, 1);
+                        *remaining = remaining.saturating_add(1);
+                    }
+                }
+                Decision::Allowed { .. } => {}
+            }
+        }
+        decisions
     }
 }
 
-/// Selects, from matching rules sorted by specificity, those of the most specific pattern and all shared ones.
-///
-/// Charging stops at the first denial. Short periods go first and shared rules last, so that a client's denied flood
-/// touches neither its own daily quota nor everybody's total.
-fn applicable(mut matching: Vec<NamedRule>, rate: Option<Rate>) -> Vec<NamedRule> {
-    if let Some(rate) = rate {
-        matching.retain(|(_, rule)| rule.shared);
-        matching.push((OVERRIDE.into(), LimitRule::new("*", rate).into()));
-    }
-    if let Some((_, best)) = matching.iter().find(|(_, rule)| !rule.shared).cloned() {
-        matching.retain(|(_, rule)| rule.shared || rule.keys == best.keys);
-    }
-    matching.sort_by_key(|(_, rule)| (rule.shared, rule.rate.period()));
-    matching
+/// The longest wait for other nodes. A quarter of the balancer's `timeout` is left for the way there and back.
+fn wait(setting: Option<Duration>, usual: Duration, timeout: Option<Duration>) -> Duration {
+    let wait = setting.unwrap_or_else(|| usual.min(USUAL_WAIT_MAX));
+    timeout.map_or(wait, |timeout| wait.min(timeout / 4 * 3))
 }
 
 impl Ruling {
@@ -110,8 +166,17 @@ impl Ruling {
     /// The `Retry-After` of a denial in seconds, rounded up so that a client that obeys is not early.
     pub(super) fn retry_after(&self) -> Option<u64> {
         let Decision::Denied { retry_after } = self.decision else { return None };
-        Some((retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0)).max(1))
+        Some(whole_seconds(retry_after).max(1))
     }
+
+    /// The `X-RateLimit-Reset` in seconds: until the bucket is full, or until a denied request would pass.
+    pub(super) fn reset(&self) -> u64 {
+        self.retry_after().unwrap_or_else(|| whole_seconds(self.rate.time_to_fill(self.remaining())))
+    }
+}
+
+fn whole_seconds(span: Duration) -> u64 {
+    span.as_secs().saturating_add(u64::from(span.subsec_nanos() > 0))
 }
 
 #[cfg(test)]
@@ -119,24 +184,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_specific_pattern_or_an_override_applies_and_then_all_shared_rules() {
-        let matching = [
-            ("office", "edge/ip=10.0.*", "500/s", true),
-            ("daily", "edge/ip=10.*", "1000/d", false),
-            ("peak", "edge/ip=10.*", "10/s", false),
-            ("default", "edge/ip=*", "1/s", false),
-            ("total", "*", "9000/s", true),
-        ];
-        let matching = matching.map(|(name, keys, rate, shared)| {
-            let mut rule = LimitRule::new(keys, rate.parse().unwrap());
-            rule.shared = shared;
-            (name.into(), rule.into())
-        });
-        let names = |rate| -> Vec<_> {
-            applicable(matching.to_vec(), rate).iter().map(|(name, _)| name.to_string()).collect()
-        };
-        assert_eq!(names(None), ["peak", "daily", "office", "total"]);
-        assert_eq!(names(Some(Rate::per_hour(1))), [OVERRIDE, "office", "total"]);
+    fn the_wait_is_the_setting_or_the_round_trip_and_ends_before_the_balancer_gives_up() {
+        let ms = Duration::from_millis;
+        for (setting, usual, timeout, expected) in [
+            (None, 120, None, 120),
+            (None, 900, None, 200),
+            (None, 120, Some(20), 15),
+            (Some(500), 120, None, 500),
+            (Some(500), 120, Some(400), 300),
+            (Some(0), 120, None, 0),
+        ] {
+            assert_eq!(wait(setting.map(ms), ms(usual), timeout.map(ms)), ms(expected));
+        }
     }
 
     #[test]

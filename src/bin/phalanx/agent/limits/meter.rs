@@ -7,10 +7,7 @@ use std::{
 };
 
 use metrics::{Counter, counter, describe_counter, describe_gauge, gauge};
-use phalanx::{
-    NodeId,
-    lb::{Decision, Limits},
-};
+use phalanx::{NodeId, lb::Limits};
 use tokio::time::sleep;
 
 const CHECKS: &str = "phalanx_limit_checks_total";
@@ -20,32 +17,43 @@ const OVERFLOWS: &str = "phalanx_limit_overflows_total";
 const RULES_MAX: usize = 64;
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
+#[derive(Clone, Copy)]
+pub(super) enum CheckOutcome {
+    Allowed,
+    Denied,
+    /// A dry run has denied a request that was served.
+    WouldDeny,
+}
+
 pub(super) struct LimitMeter {
     node_id: String,
     unmatched: Counter,
-    /// The denied and the allowed checks of each rule.
-    rules: Mutex<BTreeMap<String, [Counter; 2]>>,
+    /// The checks of each rule, by [`CheckOutcome`].
+    rules: Mutex<BTreeMap<String, [Counter; 3]>>,
 }
 
 impl LimitMeter {
     pub(super) fn new(node_id: &NodeId) -> Self {
-        describe_counter!(CHECKS, "Rate limit checks: allowed, denied, or unmatched by any rule");
+        describe_counter!(
+            CHECKS,
+            "Rate limit checks: allowed, denied, would_deny in a dry run, or unmatched by any rule"
+        );
         describe_gauge!(KEYS, "Rate limit buckets in memory");
         describe_counter!(OVERFLOWS, "Times a table of rate limit buckets was full");
         let unmatched = checks(node_id.as_str(), "", "unmatched");
         Self { node_id: node_id.to_string(), unmatched, rules: Mutex::default() }
     }
 
-    pub(super) fn count(&self, rule: &str, decision: Decision) {
+    pub(super) fn count(&self, rule: &str, outcome: CheckOutcome) {
         let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
         let rule = if rules.len() < RULES_MAX || rules.contains_key(rule) { rule } else { "other" };
         if !rules.contains_key(rule) {
             rules.insert(
                 rule.into(),
-                ["denied", "allowed"].map(|outcome| checks(&self.node_id, rule, outcome)),
+                ["allowed", "denied", "would_deny"].map(|outcome| checks(&self.node_id, rule, outcome)),
             );
         }
-        rules[rule][usize::from(decision.is_allowed())].increment(1);
+        rules[rule][outcome as usize].increment(1);
     }
 
     pub(super) fn count_unmatched(&self) {
@@ -82,7 +90,7 @@ mod tests {
     fn the_number_of_series_is_bounded() {
         let meter = LimitMeter::new(&NodeId::new("lb-1").unwrap());
         for rule in 0..RULES_MAX * 2 {
-            meter.count(&rule.to_string(), Decision::Allowed { remaining: 0 });
+            meter.count(&rule.to_string(), CheckOutcome::Allowed);
         }
         assert_eq!(meter.rules.lock().unwrap().len(), RULES_MAX + 1);
     }

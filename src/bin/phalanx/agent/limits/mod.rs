@@ -11,7 +11,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use phalanx::{
     Cluster,
-    lb::{LimitRules, Limits},
+    lb::{IpNetwork, LimitRules, Limits},
 };
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
@@ -26,6 +26,13 @@ const CONNECTIONS_MAX: usize = 8_192;
 const BACKLOG: u32 = 4_096;
 /// The longest that checks wait for the rules after a start. Without rules, everything is allowed.
 const RULES_WITHIN: Duration = Duration::from_secs(1);
+
+/// The settings of `[agent]` that bear on a check.
+pub(super) struct LimitSettings {
+    /// The longest wait for other nodes. `None` follows the round trip.
+    pub(super) wait: Option<Duration>,
+    pub(super) trusted_proxies: Vec<IpNetwork>,
+}
 
 /// The protocol of a port.
 #[derive(Clone, Copy, Debug)]
@@ -56,10 +63,10 @@ impl Dialect {
         }
     }
 
-    async fn serve(self, stream: TcpStream, limiter: Arc<Limiter>) {
+    async fn serve(self, stream: TcpStream, limiter: Arc<Limiter>, proxies: Arc<[IpNetwork]>) {
         let _ = stream.set_nodelay(true); // best effort
         let served = match self {
-            Self::Http => http::serve(stream, &limiter).await,
+            Self::Http => http::serve(stream, &limiter, &proxies).await,
             #[cfg(feature = "envoy-limits")]
             Self::Envoy => envoy::serve(stream, limiter).await,
             #[cfg(not(feature = "envoy-limits"))]
@@ -76,6 +83,7 @@ pub(super) struct LimitPorts {
     cluster: Cluster,
     rules: LimitRules,
     limits: Limits,
+    settings: LimitSettings,
     sockets: Vec<(Dialect, SocketAddr, TcpSocket)>,
 }
 
@@ -85,6 +93,7 @@ impl LimitPorts {
         cluster: &Cluster,
         rules: &LimitRules,
         ports: impl Iterator<Item = (Dialect, SocketAddr)>,
+        settings: LimitSettings,
     ) -> Result<Option<Self>, String> {
         let sockets = ports.map(|(dialect, address)| Ok((dialect, address, dialect.bind(address)?)));
         let sockets = sockets.collect::<Result<Vec<_>, String>>()?;
@@ -92,36 +101,44 @@ impl LimitPorts {
             return Ok(None);
         }
         let limits = Limits::attach(cluster).map_err(|error| error.to_string())?;
-        Ok(Some(Self { cluster: cluster.clone(), rules: rules.clone(), limits, sockets }))
+        Ok(Some(Self { cluster: cluster.clone(), rules: rules.clone(), limits, settings, sockets }))
     }
 
     /// Listens on all ports. Shutting the returned tasks down closes the ports and their connections.
     pub(super) fn listen(self) -> Result<JoinSet<()>, String> {
-        let Self { cluster, rules, limits, sockets } = self;
+        let Self { cluster, rules, limits, settings, sockets } = self;
         let mut tasks = JoinSet::new();
         let meter = LimitMeter::new(&cluster.node_id());
         tasks.spawn(meter.report_keys(limits.clone()));
-        let limiter = Arc::new(Limiter::new(limits, rules, meter));
+        let limiter = Arc::new(Limiter::new(limits, rules, meter, settings.wait));
+        let proxies: Arc<[IpNetwork]> = settings.trusted_proxies.into();
         for (dialect, address, socket) in sockets {
             let listener = socket.listen(BACKLOG).map_err(|error| dialect.cannot_listen(address, &error))?;
             tracing::info!("{} at {}", dialect.setting(), listener.local_addr().unwrap_or(address));
-            let (cluster, limiter) = (cluster.clone(), Arc::clone(&limiter));
+            let (cluster, limiter, proxies) = (cluster.clone(), Arc::clone(&limiter), Arc::clone(&proxies));
             tasks.spawn(async move {
                 let _ = cluster.wait_synced(RULES_WITHIN).await; // a node that is alone answers too
-                accept(&listener, dialect, &limiter).await;
+                accept(&listener, dialect, &limiter, &proxies).await;
             });
         }
         Ok(tasks)
     }
 }
 
-async fn accept(listener: &TcpListener, dialect: Dialect, limiter: &Arc<Limiter>) {
+async fn accept(
+    listener: &TcpListener,
+    dialect: Dialect,
+    limiter: &Arc<Limiter>,
+    proxies: &Arc<[IpNetwork]>,
+) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(dialect.serve(stream, Arc::clone(limiter)))),
+                Ok((stream, _)) => {
+                    connections.spawn(dialect.serve(stream, Arc::clone(limiter), Arc::clone(proxies)));
+                }
                 Err(error) => {
                     tracing::debug!(%error, "a balancer's connection could not be accepted");
                     sleep(Duration::from_millis(10)).await; // probably out of file descriptors

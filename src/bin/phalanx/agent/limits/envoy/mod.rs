@@ -27,9 +27,8 @@ use tonic_prost::ProstCodec;
 use self::request::{RateLimitDescriptor, RateLimitRequest};
 use super::{
     key,
-    limiter::{Charge, Limiter, Ruling},
+    limiter::{KeyCheck, Limiter, Ruling},
 };
-use crate::agent::clock;
 
 const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 /// Envoy lets a request pass if its check fails, so this is far above the 60 KiB of headers that it accepts by default.
@@ -54,7 +53,9 @@ const UNITS: [(Unit, u64); 7] = [
 /// Serves one connection of an Envoy.
 pub(super) async fn serve(stream: TcpStream, limiter: Arc<Limiter>) -> hyper::Result<()> {
     let service = service_fn(|request: hyper::Request<Incoming>| {
-        let method = ShouldRateLimit(Arc::clone(&limiter));
+        let timeout =
+            request.headers().get("grpc-timeout").and_then(|text| grpc_timeout(text.to_str().ok()?));
+        let method = ShouldRateLimit { limiter: Arc::clone(&limiter), timeout };
         async move {
             if request.uri().path() != METHOD {
                 return Ok(Status::unimplemented(format!("call {METHOD}")).into_http());
@@ -73,38 +74,58 @@ pub(super) async fn serve(stream: TcpStream, limiter: Arc<Limiter>) -> hyper::Re
         .await
 }
 
-struct ShouldRateLimit(Arc<Limiter>);
+/// Reads the header `grpc-timeout`: a number and a unit.
+fn grpc_timeout(text: &str) -> Option<Duration> {
+    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3_600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(count.parse().ok()?)
+}
+
+struct ShouldRateLimit {
+    limiter: Arc<Limiter>,
+    /// The time after which Envoy stops waiting for the answer.
+    timeout: Option<Duration>,
+}
 
 impl UnaryService<RateLimitRequest> for ShouldRateLimit {
     type Response = RateLimitResponse;
     type Future = Pin<Box<dyn Future<Output = Result<Response<RateLimitResponse>, Status>> + Send>>;
 
     fn call(&mut self, request: Request<RateLimitRequest>) -> Self::Future {
-        let limiter = Arc::clone(&self.0);
-        Box::pin(async move { decide(&limiter, request.get_ref()).await.map(Response::new) })
+        let (limiter, timeout) = (Arc::clone(&self.limiter), self.timeout);
+        Box::pin(async move { decide(&limiter, request.get_ref(), timeout).await.map(Response::new) })
     }
 }
 
-async fn decide(limiter: &Limiter, request: &RateLimitRequest) -> Result<RateLimitResponse, Status> {
-    let arrived = clock::now();
+async fn decide(
+    limiter: &Limiter,
+    request: &RateLimitRequest,
+    timeout: Option<Duration>,
+) -> Result<RateLimitResponse, Status> {
     if request.domain.is_empty() || request.descriptors.is_empty() {
         return Err(Status::invalid_argument("give a domain and at least one descriptor"));
     }
-    let mut rulings = Vec::new();
-    for descriptor in &request.descriptors {
-        let charge = charge(request, descriptor);
-        if descriptor.is_negative_hits {
-            limiter.refund(&charge);
-            rulings.push(None);
-        } else {
-            rulings.push(limiter.check(&charge, arrived).await);
-        }
-    }
+    let charges = |is_refund| -> Vec<_> {
+        let chosen = request.descriptors.iter().filter(|it| it.is_negative_hits == is_refund);
+        chosen.map(|descriptor| charge(request, descriptor)).collect()
+    };
+    limiter.refund(&charges(true));
+    let mut decided = limiter.check(&charges(false), timeout).await.into_iter();
+    let ruling = |it: &RateLimitDescriptor| if it.is_negative_hits { None } else { decided.next().flatten() };
+    let rulings: Vec<_> = request.descriptors.iter().map(ruling).collect();
     Ok(response(&rulings))
 }
 
 /// Translates a descriptor. An override with an unknown unit leaves the rules in force.
-fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> Charge {
+fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCheck {
     let entries = descriptor.entries.iter().map(|entry| (entry.key.as_str(), &entry.value));
     let rate = descriptor.limit.and_then(|limit| {
         let (_, seconds) = UNITS.into_iter().find(|(unit, _)| i32::from(*unit) == limit.unit)?;
@@ -112,7 +133,7 @@ fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> Charg
     });
     // Zero means "not set" in the request, but not in a descriptor.
     let cost = descriptor.hits_addend.unwrap_or(request.hits_addend.max(1).into());
-    Charge { key: key::of(&request.domain, entries), cost, rate }
+    KeyCheck { key: key::of(&request.domain, entries), cost, rate }
 }
 
 fn response(rulings: &[Option<Ruling>]) -> RateLimitResponse {
@@ -134,10 +155,7 @@ fn response(rulings: &[Option<Ruling>]) -> RateLimitResponse {
 fn status(ruling: Option<&Ruling>) -> DescriptorStatus {
     let unlimited = DescriptorStatus { code: Code::Ok.into(), ..DescriptorStatus::default() };
     let Some(ruling) = ruling else { return unlimited };
-    let (code, reset) = match ruling.retry_after() {
-        Some(seconds) => (Code::OverLimit, seconds.into()),
-        None => (Code::Ok, seconds_to_refill(ruling.rate, ruling.remaining())),
-    };
+    let code = if ruling.decision.is_allowed() { Code::Ok } else { Code::OverLimit };
     let (requests_per_unit, unit) = per_unit(ruling.rate);
     DescriptorStatus {
         code: code.into(),
@@ -148,16 +166,11 @@ fn status(ruling: Option<&Ruling>) -> DescriptorStatus {
         }),
         limit_remaining: ruling.remaining().try_into().unwrap_or(u32::MAX),
         duration_until_reset: Some(protobuf::Duration {
-            seconds: i32::try_from(reset).unwrap_or(i32::MAX).into(),
+            seconds: i32::try_from(ruling.reset()).unwrap_or(i32::MAX).into(),
             nanos: 0,
         }),
         ..unlimited
     }
-}
-
-fn seconds_to_refill(rate: Rate, remaining: u64) -> u128 {
-    let used = u128::from(rate.burst_size().saturating_sub(remaining));
-    used.saturating_mul(rate.period().as_millis()).div_ceil(u128::from(rate.count().max(1)) * 1_000)
 }
 
 /// Expresses a rate in the shortest unit that covers its period: `20/10s` is 120 a minute.
@@ -167,4 +180,18 @@ fn per_unit(rate: Rate) -> (u32, Unit) {
     let count =
         u128::from(rate.count()) * Duration::from_secs(seconds).as_nanos() / rate.period().as_nanos().max(1);
     (count.try_into().unwrap_or(u32::MAX), unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grpc_timeout_has_a_number_and_a_unit() {
+        for (text, millis) in
+            [("20m", Some(20)), ("2S", Some(2_000)), ("5000u", Some(5)), ("", None), ("20", None)]
+        {
+            assert_eq!(grpc_timeout(text), millis.map(Duration::from_millis), "{text}");
+        }
+    }
 }
