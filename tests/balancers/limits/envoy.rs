@@ -13,14 +13,11 @@ async fn descriptors_costs_and_overrides_are_obeyed() {
         let indented = |lines: &str, by| lines.replace('\n', &format!("\n{:by$}", ""));
         text.replace("routes: [{match: {prefix: /}, route: {cluster: web}}]", &indented(ROUTES, 14))
             .replace("http_filters:", &indented(FILTERS, 10))
-            .replace(
-                "domain: edge",
-                &indented("domain: edge\nenable_x_ratelimit_headers: DRAFT_VERSION_03", 14),
-            )
     };
     let Some(pair) = Pair::start_with(Kind::Envoy, edit).await else { return };
     let fronts = pair.fronts();
     pair.set(&["default", "edge/generic_key=*", "60/d"]).await;
+    pair.set(&["users", "edge/generic_key=api/user=joe", "60/d"]).await;
     pair.set(&["ann", "edge/generic_key=api/user=ann", "14/d"]).await;
     pair.set(&["bob", "edge/generic_key=api/user=bob", "20/10s"]).await;
     pair.set(&["blocked", "edge/remote_address=127.0.0.9", "0/s"]).await;
@@ -38,6 +35,14 @@ async fn descriptors_costs_and_overrides_are_obeyed() {
     }
     assert_eq!(Request::get("/refund").send(fronts[0]).await.status, 200);
     assert_eq!(allowed(&Request::get("/costly"), &fronts, 2).await, 2, "after a refund");
+
+    pair.set(&["total", "edge/*", "6/d", "--shared"]).await;
+    pair.set(&["kim", "edge/generic_key=api/user=kim", "2/d"]).await;
+    assert_eq!(allowed(&user(b"kim"), &fronts, 2).await, 2);
+    // The total counts each request once, and none that was denied. The rule `default` is for one pair, not two.
+    pair.set(&["default", "edge/generic_key=*", "0/s"]).await;
+    assert_eq!(allowed(&user(b"lea"), &fronts, 4).await, 4);
+    pair.order(&["limits", "remove", "total"]);
 
     let reply = user(b"bob").until(fronts[0], 200).await;
     assert_eq!(reply.header("x-ratelimit-limit"), Some(r#"120, 120;w=60;name="bob""#));

@@ -36,7 +36,8 @@ pub(super) fn program(
             "traefik",
             "routes.yaml",
             "--global.checkNewVersion=false --global.sendAnonymousUsage=false --log.filePath=traefik.log \
-             --providers.file.filename=routes.yaml --entryPoints.web.address=@FRONT",
+             --providers.file.filename=routes.yaml --entryPoints.web.address=@FRONT \
+             --entryPoints.web.forwardedHeaders.trustedIPs=127.0.0.7",
         ),
         Kind::Caddy => ("caddy", "Caddyfile", "run --config Caddyfile"),
         Kind::Envoy => {

@@ -41,7 +41,7 @@ impl Pair {
             pair.desk.configure(
                 name,
                 &format!("bind-port = 0\nseeds = {seeds:?}"),
-                &format!("{setting} = '{port}'"),
+                &format!("{setting} = '{port}'\nlimits-trusted-proxies = ['127.0.0.7']"),
             );
             pair.agents.push(pair.desk.start_configured(name).await);
         }

@@ -78,7 +78,10 @@ impl Request {
 
 impl Reply {
     pub(super) fn header(&self, name: &str) -> Option<&str> {
-        self.head.iter().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+        self.head
+            .iter()
+            .find_map(|line| line.split_once(": ").filter(|(it, _)| it.eq_ignore_ascii_case(name)))
+            .map(|(_, value)| value)
     }
 }
 
