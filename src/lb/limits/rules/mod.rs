@@ -135,7 +135,6 @@ impl LimitRule {
 
     /// One request of `key`, for [`Limits::check_all`](super::Limits::check_all). If the rule's rate changes, the bucket
     /// keeps what was used.
-    #[must_use]
     pub fn charge(&self, name: &str, key: &str) -> Charge {
         Charge::new(self.bucket(name, key), self.rate).keeping_use()
     }

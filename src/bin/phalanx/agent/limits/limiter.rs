@@ -38,7 +38,7 @@ pub(super) struct Ruling {
 }
 
 /// A bucket that a request draws on.
-struct Draw {
+struct BucketDraw {
     rule: Arc<str>,
     is_dry_run: bool,
     charge: Charge,
@@ -80,14 +80,14 @@ impl Limiter {
     /// Gives the costs back to the keys' buckets.
     #[cfg(feature = "envoy-limits")]
     pub(super) fn refund(&self, keys: &[KeyCheck]) {
-        for Draw { charge, .. } in self.draws(keys, |_, _| {}) {
+        for BucketDraw { charge, .. } in self.draws(keys, |_, _| {}) {
             self.limits.refund(&charge.key, charge.rate, charge.cost);
         }
     }
 
     /// The buckets of a request. One that several keys lead to is charged once, with the highest of their costs.
     /// `uncharged` gets each unlimited rule, and `None` for each key without a rule.
-    fn draws(&self, keys: &[KeyCheck], uncharged: impl Fn(&str, Option<&str>)) -> Vec<Draw> {
+    fn draws(&self, keys: &[KeyCheck], uncharged: impl Fn(&str, Option<&str>)) -> Vec<BucketDraw> {
         let mut draws = BTreeMap::new();
         for (at, KeyCheck { key, cost, rate }) in keys.iter().enumerate() {
             let mut rules = self.rules.applying(key);
@@ -108,7 +108,7 @@ impl Limiter {
                     OVERRIDE => Charge::new(rule.bucket(&name, key), rule.rate),
                     _ => rule.charge(&name, key),
                 };
-                let draw = draws.entry((charge.key.clone(), charge.rate)).or_insert_with(|| Draw {
+                let draw = draws.entry((charge.key.clone(), charge.rate)).or_insert_with(|| BucketDraw {
                     rule: name,
                     is_dry_run: rule.dry_run,
                     charge: charge.cost(0),
@@ -122,7 +122,7 @@ impl Limiter {
     }
 
     /// Charges all buckets or none, and counts the outcome.
-    async fn take(&self, draws: &[Draw], wait: Duration) -> Vec<Decision> {
+    async fn take(&self, draws: &[BucketDraw], wait: Duration) -> Vec<Decision> {
         if draws.is_empty() {
             return Vec::new();
         }
@@ -131,7 +131,7 @@ impl Limiter {
             draws.iter().map(|draw| draw.charge.clone().cost(draw.charge.cost.max(1))).collect();
         let mut decisions = self.limits.check_all(&charges, wait).await;
         let is_allowed = decisions.iter().all(Decision::is_allowed);
-        for (Draw { rule, is_dry_run, charge, .. }, decision) in draws.iter().zip(&mut decisions) {
+        for (BucketDraw { rule, is_dry_run, charge, .. }, decision) in draws.iter().zip(&mut decisions) {
             match decision {
                 Decision::Denied { .. } if *is_dry_run => self.meter.count(rule, CheckOutcome::WouldDeny),
                 Decision::Denied { .. } => self.meter.count(rule, CheckOutcome::Denied),
