@@ -174,6 +174,7 @@ pub enum Error {
     },
     /// No keeper could be asked about a key's rate limit. Nothing was changed.
     #[error("the key has no keeper: {reason}")]
+    #[non_exhaustive]
     NoKeeper {
         /// The cause, and the remedy.
         reason: &'static str,

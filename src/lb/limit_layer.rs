@@ -2,7 +2,6 @@
 
 use std::{
     fmt, mem,
-    net::{IpAddr, Ipv6Addr},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -125,23 +124,6 @@ where
                 Decision::Denied { retry_after } => Ok(denial(request.headers(), rate, retry_after)),
             }
         })
-    }
-}
-
-/// A client's address as a key. An IPv6 host can use any address of its /64, so the network counts.
-///
-/// # Examples
-/// ```
-/// use phalanx::lb::client_key;
-/// assert_eq!(client_key("::ffff:192.0.2.7".parse()?), "192.0.2.7");
-/// assert_eq!(client_key("2001:db8::7".parse()?), "2001:db8::/64");
-/// # Ok::<(), std::net::AddrParseError>(())
-/// ```
-#[must_use]
-pub fn client_key(address: IpAddr) -> String {
-    match address.to_canonical() {
-        IpAddr::V4(address) => address.to_string(),
-        IpAddr::V6(address) => format!("{}/64", Ipv6Addr::from(address.to_bits() >> 64 << 64)),
     }
 }
 

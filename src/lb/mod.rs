@@ -34,7 +34,7 @@ pub(crate) mod value;
 pub(crate) mod views;
 
 #[cfg(feature = "tower")]
-pub use self::limit_layer::{LimitLayer, RateLimited, client_key};
+pub use self::limit_layer::{LimitLayer, RateLimited};
 pub use self::{
     backends::{Backend, Backends},
     circuit_breaker::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
