@@ -9,7 +9,7 @@ use super::{
     json::readable_as,
 };
 use crate::{
-    lb::{LimitRule, Limits, Rate, Usage, typed_limits},
+    lb::{LimitRule, LimitUsage, Limits, Rate, typed_limits},
     shown,
 };
 
@@ -129,8 +129,8 @@ fn is_used(key: &KeyUsage) -> bool {
     key.rules.iter().any(|row| !row.rule.shared && row.usage.as_ref().is_some_and(|usage| usage.used > 0))
 }
 
-fn of_usage(name: &str, rule: &LimitRule, usage: Option<&Usage>) -> RuleUsage {
-    let row = |usage: &Usage| UsageRow {
+fn of_usage(name: &str, rule: &LimitRule, usage: Option<&LimitUsage>) -> RuleUsage {
+    let row = |usage: &LimitUsage| UsageRow {
         used: usage.used,
         remaining: usage.remaining,
         full_in: u64::try_from(usage.full_in.as_millis()).unwrap_or(u64::MAX),

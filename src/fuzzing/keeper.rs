@@ -23,7 +23,8 @@ pub(super) fn keeper(input: &[u8]) {
         zone: None,
         candidacy: Candidacy { is_seeded: true, is_remote: false, nodes: 2 },
     };
-    let candidates = Candidates { live: vec![candidate(1), candidate(2)], vacant: Vec::new() };
+    let candidates =
+        Candidates { live: vec![candidate(1), candidate(2)], vacant: Vec::new(), is_complete: true };
     courier.set_candidates(Some(1), candidates, Duration::ZERO);
     for now in [1, 2].map(Duration::from_secs) {
         let receipts = courier.answer(Some(2), letter.clone(), now);

@@ -50,8 +50,8 @@ pub use self::{
         Opinion, service_target,
     },
     limits::{
-        Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, Limited,
-        Limits, Rate, Usage, client_key,
+        Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, LimitUsage,
+        Limited, Limits, Rate, client_key,
     },
     live_nodes::ONLOOKER,
     steering::{Evidence, FloorRules, Hold, HoldCause, IpNetwork, MinReady, PoolMargin, PoolMember},

@@ -5,7 +5,7 @@ use std::{
     ffi::{OsStr, OsString},
     fs,
     io::{BufRead as _, BufReader, Write as _},
-    net::{SocketAddr, TcpStream},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
     process::{Command, Stdio},
 };
 
@@ -286,10 +286,11 @@ fn both_versions_take_turns_at_one_authority() {
     }
 }
 
-/// Checks a request of the client 192.0.2.`client`, and returns whether it is allowed.
-fn is_allowed(port: SocketAddr, client: usize) -> bool {
+/// Checks a request of the client with that number, and returns whether it is allowed.
+fn is_allowed(port: SocketAddr, client: u32) -> bool {
+    let client = Ipv4Addr::from_bits(0x0a00_0000 + client);
     let mut stream = TcpStream::connect(port).unwrap();
-    let request = format!("GET /check/api HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 192.0.2.{client}\r\n\r\n");
+    let request = format!("GET /check/api HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: {client}\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
     BufReader::new(stream).lines().next().unwrap().unwrap().contains("200")
 }
@@ -308,6 +309,7 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
     }
     desk.ok(&agents[0], &["join", &agents[1].address, &agents[2].address]);
     run(&desk, &old, "limits set quota api/remote_address=* 30/d --strict", 0);
+    let mut client = 0;
     for (step, name) in NODES.iter().enumerate() {
         agents[step].signal("TERM");
         assert_eq!(agents[step].ended().await, Some(0));
@@ -315,13 +317,13 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
         let has_rule = |agent| desk.json(agent, &["limits"])["rules"][0]["name"] == "quota";
         let is_whole = |agent| desk.status(agent, &NODES) == ["alive"; 3] && has_rule(agent);
         until("all have the rule", || agents.iter().all(is_whole)).await;
-        let mut passed = 0;
-        until("the quota is used", || {
-            passed += ports.iter().cycle().take(30).filter(|port| is_allowed(**port, step)).count();
+        // The new process gets its share after some seconds. The bound holds before that too.
+        until("a client gets nearly all of its quota", || {
+            client += 1;
+            let passed = ports.iter().cycle().take(60).filter(|port| is_allowed(**port, client)).count();
+            assert!(passed <= 30, "{passed} passed with {} new nodes", step + 1);
             passed >= 28
         })
         .await;
-        passed += ports.iter().cycle().take(60).filter(|port| is_allowed(**port, step)).count();
-        assert!(passed <= 30, "{passed} passed with {} new nodes", step + 1);
     }
 }

@@ -57,7 +57,7 @@ impl Charge {
 /// The state of a bucket at its keeper: see [`Limits::usage`](super::Limits::usage).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Usage {
+pub struct LimitUsage {
     /// The tokens that the bucket lacks, rounded up. More than the burst means a debt.
     pub used: u64,
     /// The whole tokens in the bucket.
@@ -69,7 +69,7 @@ pub struct Usage {
 }
 
 /// Asks a bucket's keeper for its state, and has it refill the bucket afterwards if `resets`.
-pub(super) async fn inspect(cluster: &Cluster, charge: &Charge, resets: bool) -> Result<Usage, Error> {
+pub(super) async fn inspect(cluster: &Cluster, charge: &Charge, resets: bool) -> Result<LimitUsage, Error> {
     let (driver, name) = (cluster.driver(), charge.name());
     let mut registrar = Registrar::default();
     registrar.read(driver);
@@ -85,7 +85,7 @@ pub(super) async fn inspect(cluster: &Cluster, charge: &Charge, resets: bool) ->
     let terms = BucketTerms::of(charge.rate.0);
     let (remaining, debt) = (whole(terms.size - used), whole((used - terms.size).round()));
     let lacking = whole(terms.size).saturating_sub(remaining).saturating_add(debt);
-    Ok(Usage { used: lacking, remaining, full_in: terms.time_to_gain(used), keeper })
+    Ok(LimitUsage { used: lacking, remaining, full_in: terms.time_to_gain(used), keeper })
 }
 
 /// Replaces the end of a long key with its hash, since clients choose keys.

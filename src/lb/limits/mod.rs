@@ -32,7 +32,7 @@ use self::{
     service::{LimitService, LimitState},
 };
 pub use self::{
-    charge::{Charge, Usage},
+    charge::{Charge, LimitUsage},
     escrow::buckets::LimitStats,
     limited::Limited,
     rate::{Concurrency, Decision, LimitMode, Rate},
@@ -169,11 +169,11 @@ impl Limits {
         decisions
     }
 
-    /// A wait in which the farthest keeper can answer: two round trips and 15 ms, and a second at most.
+    /// A wait in which the farthest keeper can answer: two round trips and 50 ms for a busy host, and a second at most.
     #[must_use]
     pub fn usual_wait(&self) -> Duration {
         let round_trip = Duration::from_micros(self.state().round_trip.load(Relaxed));
-        (2 * round_trip + Duration::from_millis(15)).min(Duration::from_secs(1))
+        (2 * round_trip + Duration::from_millis(50)).min(Duration::from_secs(1))
     }
 
     /// Puts back the tokens of a request that was allowed but not served.
@@ -190,7 +190,7 @@ impl Limits {
     ///
     /// # Errors
     /// [`Error::NoKeeper`]; [`Error::Direct`] if the keeper does not answer within 5 s.
-    pub async fn usage(cluster: &Cluster, charge: &Charge) -> Result<Usage, Error> {
+    pub async fn usage(cluster: &Cluster, charge: &Charge) -> Result<LimitUsage, Error> {
         charge::inspect(cluster, charge, false).await
     }
 
@@ -199,7 +199,7 @@ impl Limits {
     ///
     /// # Errors
     /// The errors of [`usage`](Self::usage).
-    pub async fn reset(cluster: &Cluster, charge: &Charge) -> Result<Usage, Error> {
+    pub async fn reset(cluster: &Cluster, charge: &Charge) -> Result<LimitUsage, Error> {
         charge::inspect(cluster, charge, true).await
     }
 

@@ -52,6 +52,8 @@ pub(super) const CHANNEL: &str = "phalanx.limits.1";
 const SHARDS: usize = 1_024;
 /// The pause between readings of the seats, for each node: a change makes every node write its seat.
 const READING_PAUSE: Duration = Duration::from_millis(1);
+/// The pause between readings while the node waits for its peers and their seeds, which it does for a limited time.
+const SEEDING_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state that requests and the service share.
 pub(super) struct LimitState {
@@ -246,9 +248,8 @@ impl Worker {
         buckets.sweep(now);
         ledger.sweep(now);
         limited::publish(driver, [ledger.limited(now), buckets.limited(now)].concat());
-        // No event tells that a path has become indirect, or that the wait for seeds is over.
-        self.has_news |=
-            self.courier.misses_a_peer() || self.registrar.candidacy(true).is_remote || !self.is_seeded();
+        // No event tells that a path has become indirect, or direct again.
+        self.has_news |= self.courier.misses_a_peer() || self.registrar.candidacy(true).is_remote;
     }
 
     fn run_id(&self) -> Option<RunId> {
@@ -256,12 +257,16 @@ impl Worker {
     }
 
     fn is_seeded(&self) -> bool {
-        self.seeded_run == self.run_id()
+        self.run_id().is_none_or(|run| self.seeded_run == Some(run))
     }
 
     fn reading_due(&self) -> Option<Moment> {
         let news = self.has_news.then_some(self.next_reading);
-        [news, self.seating.next_timeout(), self.registrar.next_timeout()].into_iter().flatten().min()
+        let seeding = (!self.is_seeded()).then(|| self.next_reading + SEEDING_PAUSE);
+        [news, seeding, self.seating.next_timeout(), self.registrar.next_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn read_seats(&mut self, driver: &Driver) {
@@ -271,10 +276,11 @@ impl Worker {
         let is_synced = roster.is_synced;
         self.broker.set_division(&self.seating.update(roster, now), now);
         self.state.has_old_peers.store(self.registrar.has_old_seats(), Relaxed);
-        self.assign_posts(driver, now);
-        if !self.is_seeded() && is_synced && !self.seating.is_discovering() && self.courier.is_seeded(now) {
+        self.assign_posts(driver, is_synced, now);
+        let knows_peers = is_synced || self.courier.has_waited_for_peers(now);
+        if !self.is_seeded() && knows_peers && !self.seating.is_discovering() && self.courier.is_seeded(now) {
             self.seeded_run = self.run_id();
-            self.assign_posts(driver, now);
+            self.assign_posts(driver, is_synced, now);
         }
         if let Some(_attached) = &*lock(&self.state.inbox) {
             self.registrar.publish(
@@ -289,11 +295,12 @@ impl Worker {
     }
 
     /// Gives the courier the candidates, with this node as it is and not as its record shows it.
-    fn assign_posts(&mut self, driver: &Driver, now: Moment) {
+    fn assign_posts(&mut self, driver: &Driver, is_synced: bool, now: Moment) {
         let (mut candidates, node, config) =
             (self.registrar.candidates().clone(), driver.node_id(), driver.config());
         let me = if config.enabled { self.run_id() } else { Some(0) };
         let candidacy = self.registrar.candidacy(self.is_seeded());
+        candidates.is_complete = is_synced;
         candidates.live.retain(|candidate| candidate.node != node);
         candidates.live.extend(me.map(|run| Candidate { node, run, zone: config.zone.clone(), candidacy }));
         self.courier.set_candidates(me, candidates, now);

@@ -78,7 +78,8 @@ async fn a_key_keeps_its_use_under_a_changed_rule_until_it_is_reset() {
     site.order("limits set all edge/remote_address=* 5/d").await;
     site.allows("2001:db8::3", 2).await;
     let used = || {
-        let shown = site.desk.json(&site.operator, &["limits", "show", key]);
+        let shown = site.desk.ok(&site.operator, &["limits", "show", key, "--json"]);
+        let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
         [0, 1].map(|rule| shown["rules"][rule]["usage"]["used"].as_u64())
     };
     until("both rules show the use", || used() == [Some(5); 2]).await;

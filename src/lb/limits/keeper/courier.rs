@@ -6,9 +6,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::{
-    ledger::{Chore, Ledger, Route, UNDECIDED, Waiting, judge},
-    line::{Line, OpenDraft, Promptness, READINGS_TIMEOUT},
-    message::{BucketName, Draft, Grant, ITEMS_MAX, Letter, Reading, Receipt, SLOTS, StrictShare},
+    ledger::{Chore, Ledger, SlotRoute, UNDECIDED, WaitingRequest, judge},
+    line::{OpenDraft, PeerLine, Promptness, READINGS_TIMEOUT},
+    message::{BucketName, Grant, ITEMS_MAX, Letter, Reading, Receipt, SLOTS, StrictShare, TokenDraft},
     posts::{Candidates, Post, Ranking, RunId},
 };
 use crate::lb::{
@@ -20,6 +20,8 @@ use crate::lb::{
 const ASK_AGAIN: Duration = Duration::from_millis(5);
 /// The time without a seed after which a new node stops waiting for peers that it may be unable to reach.
 const SEEDING_STALLED: Duration = Duration::from_secs(3);
+/// The time after which a node that is not synced keeps fair limits with the peers that it knows.
+const SYNC_WITHIN: Duration = Duration::from_millis(500);
 
 /// A message to send. Its answer, or the lack of one, goes to [`Courier::settle`] with `errand`.
 pub(crate) struct Dispatch {
@@ -46,7 +48,7 @@ struct SlotState {
     /// The node with the highest rank that answers; `None` while no node is seeded.
     decider: Option<RunId>,
     /// The route and the number of nodes, as the ledger has them.
-    route: (Route, usize),
+    route: (SlotRoute, usize),
 }
 
 pub(crate) struct Courier {
@@ -55,7 +57,7 @@ pub(crate) struct Courier {
     me: Option<RunId>,
     candidates: Candidates,
     slots: Vec<SlotState>,
-    lines: BTreeMap<RunId, Line>,
+    lines: BTreeMap<RunId, PeerLine>,
     /// The chores that wait, by the time at which they are due.
     later: BTreeMap<Moment, Vec<Chore>>,
     /// The time of the start, or of the last seed.
@@ -80,13 +82,18 @@ impl Courier {
         self.lines.values().all(|line| line.has_seeded_us) || now >= self.seeded_at + SEEDING_STALLED
     }
 
+    /// Whether this node has waited long enough to be synced. The first node of a cluster is synced only after seconds.
+    pub(crate) fn has_waited_for_peers(&self, now: Moment) -> bool {
+        self.me.is_some() && now >= self.seeded_at + SYNC_WITHIN
+    }
+
     pub(crate) fn misses_a_peer(&self) -> bool {
         self.lines.values().any(|line| line.is_down)
     }
 
     /// The round trip to the farthest peer that answers.
     pub(crate) fn round_trip(&self) -> Duration {
-        self.lines.values().filter(|line| !line.is_down).map(Line::round_trip).max().unwrap_or_default()
+        self.lines.values().filter(|line| !line.is_down).map(PeerLine::round_trip).max().unwrap_or_default()
     }
 
     /// Follows the membership, and seeds the nodes that get new posts.
@@ -188,7 +195,7 @@ impl Courier {
         let Errand { to, sent, cargo } = errand;
         let count = if let Cargo::Drafts(drafts) = &cargo { drafts.len() } else { 0 };
         let receipts = receipts.filter(|receipts| receipts.len() == count);
-        let mut gone = Line::default();
+        let mut gone = PeerLine::default();
         let line = self.lines.get_mut(&to).unwrap_or(&mut gone);
         let before = (line.is_down, line.round_trip().as_millis());
         match receipts {
@@ -228,7 +235,7 @@ impl Courier {
         for run in peers {
             let kept = if is_new_run { None } else { old.remove(&run) };
             newcomers.extend(kept.is_none().then_some(run));
-            self.lines.insert(run, kept.unwrap_or_else(Line::new));
+            self.lines.insert(run, kept.unwrap_or_else(PeerLine::new));
         }
         self.give_up(old.into_values().flat_map(|line| line.drafts).collect(), now);
         newcomers
@@ -236,7 +243,8 @@ impl Courier {
 
     fn update_routes(&mut self) {
         let (ranking, nodes) = (Ranking::new(&self.candidates.live), self.lines.len() + 1);
-        let is_alone = self.lines.is_empty() && self.candidates.vacant.is_empty();
+        let is_alone =
+            self.lines.is_empty() && self.candidates.vacant.is_empty() && self.candidates.is_complete;
         for (number, slot) in self.slots.iter_mut().enumerate() {
             let answers = |run| self.lines.get(&run).is_none_or(|line| !line.is_down);
             let next = || ranking.first(number, answers).map(|of| of.run).or(self.me);
@@ -245,14 +253,14 @@ impl Courier {
             let has_stood_in = slot.decider == self.me && slot.post.keeper != self.me;
             slot.decider = decider;
             let route = match decider.and_then(|run| self.lines.get_mut(&run)) {
-                _ if self.me.is_none() => Route::Closed,
+                _ if self.me.is_none() => SlotRoute::Closed,
                 Some(line) => {
                     line.seeds.extend(has_stood_in.then_some((number, false)));
-                    Route::Peer(line.round_trip())
+                    SlotRoute::Peer(line.round_trip())
                 }
-                None if decider.is_none() => Route::Peer(Duration::ZERO), // requests wait for the first keeper
-                None if is_alone => Route::Alone,
-                None => Route::Here,
+                None if decider.is_none() => SlotRoute::Peer(Duration::ZERO), // requests wait for the first keeper
+                None if is_alone => SlotRoute::Alone,
+                None => SlotRoute::Here,
             };
             if std::mem::replace(&mut slot.route, (route, nodes)) != (route, nodes) {
                 self.ledger.set_route(number, route, nodes);
@@ -266,9 +274,9 @@ impl Courier {
         self.later.entry(Duration::from_millis(due + 1)).or_default().push(chore);
     }
 
-    fn ask(&mut self, waiting: Waiting, now: Moment) {
+    fn ask(&mut self, waiting: WaitingRequest, now: Moment) {
         let slot = &self.slots[waiting.name.slot()];
-        let draft = Draft { name: waiting.name, spent: 0.0, age: 0.0, cost: Some(waiting.cost) };
+        let draft = TokenDraft { name: waiting.name, spent: 0.0, age: 0.0, cost: Some(waiting.cost) };
         let is_strict = waiting.name.limit.mode == LimitMode::Strict;
         if waiting.answer.is_closed() || self.me.is_none() || (is_strict && slot.decider != slot.post.keeper)
         {
@@ -284,7 +292,7 @@ impl Courier {
                 // The request comes after those that this node has allowed by itself. A spare token stays for its retry.
                 let unsent = (!is_strict).then(|| self.ledger.take_unsent(&draft.name, now)).flatten();
                 let spent = unsent.map_or(0.0, |unsent| unsent.tokens);
-                line.drafts.push_back((Draft { spent, ..draft }, Some(waiting)));
+                line.drafts.push_back((TokenDraft { spent, ..draft }, Some(waiting)));
             }
         }
     }
@@ -295,7 +303,7 @@ impl Courier {
         let slot = &self.slots[name.slot()];
         if let Some(line) = slot.decider.and_then(|run| self.lines.get_mut(&run)) {
             let age = (now.saturating_sub(since) + line.round_trip() / 2).as_secs_f32();
-            line.drafts.push_back((Draft { name, spent: unsent.tokens, age, cost: None }, None));
+            line.drafts.push_back((TokenDraft { name, spent: unsent.tokens, age, cost: None }, None));
         } else if unsent.is_news {
             self.lines
                 .values_mut()
@@ -319,7 +327,7 @@ impl Courier {
         }
     }
 
-    fn honour(&self, draft: &Draft, now: Moment) -> Receipt {
+    fn honour(&self, draft: &TokenDraft, now: Moment) -> Receipt {
         let is_strict = draft.name.limit.mode == LimitMode::Strict && draft.cost.is_some_and(|cost| cost > 0);
         self.ledger.honour(draft, if is_strict { self.price(draft.name.slot(), now) } else { Ok(1.0) }, now)
     }
@@ -331,6 +339,7 @@ impl Courier {
         match (share, deputy.map_or(Promptness::Prompt, |line| line.promptness(now))) {
             _ if post.keeper != self.me || self.me.is_none() => Err(Grant::Later),
             (StrictShare::Nothing, _) => Err(Grant::Withheld),
+            _ if !self.candidates.is_complete => Err(Grant::Later),
             // What the deputy has not heard of, it could allow again.
             (_, Promptness::Late) => Err(Grant::Later),
             (StrictShare::Whole, Promptness::Prompt) => Ok(1.0),
@@ -358,7 +367,7 @@ impl Courier {
         }
     }
 
-    fn tell(&mut self, waiting: Waiting, receipt: Receipt, now: Moment) {
+    fn tell(&mut self, waiting: WaitingRequest, receipt: Receipt, now: Moment) {
         let terms = BucketTerms::of(waiting.name.limit);
         let decision = match receipt.grant {
             Grant::Later => return self.postpone(Chore::Ask(waiting), now + ASK_AGAIN, 1),
@@ -384,7 +393,7 @@ impl Courier {
     }
 }
 
-fn pack_drafts(to: RunId, line: &mut Line, now: Moment) -> Dispatch {
+fn pack_drafts(to: RunId, line: &mut PeerLine, now: Moment) -> Dispatch {
     let drafts: Vec<_> = line.drafts.drain(..line.drafts.len().min(ITEMS_MAX)).collect();
     line.note_drafts_sent(now);
     let letter = Letter::Drafts(drafts.iter().map(|(draft, _)| *draft).collect());
@@ -398,7 +407,7 @@ fn pack_drafts(to: RunId, line: &mut Line, now: Moment) -> Dispatch {
 /// Packs what a peer is owed. A peer that is down gets an empty message until it answers.
 fn pack_readings(
     to: RunId,
-    line: &mut Line,
+    line: &mut PeerLine,
     (ledger, slots): (&Ledger, &[SlotState]),
     now: Moment,
 ) -> Dispatch {

@@ -10,8 +10,8 @@ use std::{
 use tokio::sync::oneshot;
 
 use super::{
-    message::{AMOUNT_MAX, BucketName, Draft, Grant, Reading, Receipt, SLOTS},
-    tally::{Queued, Room, Tallies, Tally},
+    message::{AMOUNT_MAX, BucketName, Grant, Reading, Receipt, SLOTS, TokenDraft},
+    tally::{BucketTally, Queued, Room, Tallies},
 };
 use crate::{
     lb::{
@@ -37,7 +37,7 @@ const LIMITED_MAX: usize = 32;
 
 /// The place where the requests of a slot are decided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Route {
+pub(super) enum SlotRoute {
     /// The node does not run, and cannot know what others have allowed.
     #[default]
     Closed,
@@ -53,13 +53,13 @@ pub(super) enum Route {
 #[derive(Debug)]
 pub(super) enum Chore {
     /// A request waits for the keeper.
-    Ask(Waiting),
+    Ask(WaitingRequest),
     /// A tally has had something to send since `since`.
     Send { name: BucketName, since: Moment, due: Moment },
 }
 
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitingRequest {
     pub(super) name: BucketName,
     pub(super) cost: u64,
     pub(super) answer: oneshot::Sender<Decision>,
@@ -88,7 +88,7 @@ struct Denials {
 
 #[derive(Default)]
 struct Shard {
-    route: Route,
+    route: SlotRoute,
     nodes: f64,
     tallies: Tallies,
     limited: Vec<Denials>,
@@ -155,21 +155,21 @@ impl Ledger {
         let is_paid = cost > 0 && unsent <= 0.0;
         let needs_keeper = match route {
             _ if is_paid || !preview(tally, cost).is_allowed() => false,
-            Route::Closed | Route::Alone => false,
-            Route::Here => is_strict,
-            Route::Peer(_) if is_strict => true,
+            SlotRoute::Closed | SlotRoute::Alone => false,
+            SlotRoute::Here => is_strict,
+            SlotRoute::Peer(_) if is_strict => true,
             // All nodes together stay under a quarter of what is left, and of a second's refill.
-            Route::Peer(trip) => {
+            SlotRoute::Peer(trip) => {
                 trip <= wait && unsent.max(1.0) * 4.0 * nodes > tally.level().min(tally.terms.rate)
             }
         };
         if needs_keeper {
             let (answer, answered) = oneshot::channel();
-            self.queue(Chore::Ask(Waiting { name: *name, cost, answer }));
+            self.queue(Chore::Ask(WaitingRequest { name: *name, cost, answer }));
             return Pending::Asked(answered);
         }
         let decision = match preview(tally, cost) {
-            Decision::Allowed { .. } if is_strict && route == Route::Closed && cost > 0 => UNDECIDED,
+            Decision::Allowed { .. } if is_strict && route == SlotRoute::Closed && cost > 0 => UNDECIDED,
             _ => self.take(tally, cost, (route, nodes), now),
         };
         Pending::Decided(shard.count(key, name, cost, decision, seconds))
@@ -237,7 +237,7 @@ impl Ledger {
     pub(crate) fn sweep(&self, now: Moment) {
         for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
             shard.tallies.sweep(&self.room, now.as_secs_f64());
-            let is_due = |tally: &&mut Tally| tally.used <= 0.0 && tally.queued == Queued::No;
+            let is_due = |tally: &&mut BucketTally| tally.used <= 0.0 && tally.queued == Queued::No;
             shard
                 .tallies
                 .iter()
@@ -256,7 +256,7 @@ impl Ledger {
         &self,
         name: &BucketName,
         now: Moment,
-        change: impl FnOnce(&mut Tally, (Route, f64)) -> R,
+        change: impl FnOnce(&mut BucketTally, (SlotRoute, f64)) -> R,
     ) -> Option<R> {
         let shard = &mut *self.shard(name);
         let tally = shard.tallies.open(name, &self.room, now.as_secs_f64())?;
@@ -265,7 +265,7 @@ impl Ledger {
     }
 
     #[inline]
-    fn take(&self, tally: &mut Tally, cost: u64, place: (Route, f64), now: Moment) -> Decision {
+    fn take(&self, tally: &mut BucketTally, cost: u64, place: (SlotRoute, f64), now: Moment) -> Decision {
         tally.refill(now.as_secs_f64());
         let decision = preview(tally, cost);
         if decision.is_allowed() && cost > 0 {
@@ -277,9 +277,9 @@ impl Ledger {
 
     /// Queues what a tally has to send: at once near the limit, in a batch far from it.
     #[inline]
-    fn note(&self, tally: &mut Tally, (route, nodes): (Route, f64), now: Moment) {
+    fn note(&self, tally: &mut BucketTally, (route, nodes): (SlotRoute, f64), now: Moment) {
         let unsent = f64::from(tally.unsent);
-        if matches!(route, Route::Closed | Route::Alone) {
+        if matches!(route, SlotRoute::Closed | SlotRoute::Alone) {
             tally.unsent = 0.0; // a later keeper is seeded with the whole tally
         } else if unsent < 0.0 || unsent * 4.0 * nodes > tally.level() {
             self.send(tally, Queued::Urgent, Duration::ZERO, now);
@@ -289,7 +289,7 @@ impl Ledger {
     }
 
     #[inline]
-    fn send(&self, tally: &mut Tally, urgency: Queued, after: Duration, now: Moment) {
+    fn send(&self, tally: &mut BucketTally, urgency: Queued, after: Duration, now: Moment) {
         if tally.queued < urgency {
             tally.queued = urgency;
             self.queue(Chore::Send { name: tally.name(), since: now, due: now + after });
@@ -312,7 +312,7 @@ impl Ledger {
         std::mem::take(&mut *lock(&self.chores))
     }
 
-    pub(super) fn set_route(&self, slot: usize, route: Route, nodes: usize) {
+    pub(super) fn set_route(&self, slot: usize, route: SlotRoute, nodes: usize) {
         let shard = &mut *lock(&self.shards[slot]);
         (shard.route, shard.nodes) = (route, nodes as f64);
     }
@@ -341,7 +341,7 @@ impl Ledger {
     }
 
     /// Books a draft. A request is granted at `price` times its cost, or gets the other answer.
-    pub(super) fn honour(&self, draft: &Draft, price: Result<f64, Grant>, now: Moment) -> Receipt {
+    pub(super) fn honour(&self, draft: &TokenDraft, price: Result<f64, Grant>, now: Moment) -> Receipt {
         let shard = &mut *self.shard(&draft.name);
         let place = (shard.route, shard.nodes);
         let Some(tally) = shard.tallies.open(&draft.name, &self.room, now.as_secs_f64()) else {
@@ -369,7 +369,7 @@ impl Ledger {
 
     /// Merges another node's figure into a tally, or lets it replace the tally. Returns whether the tally rose.
     pub(super) fn hear(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
-        let merge = |tally: &mut Tally, _| {
+        let merge = |tally: &mut BucketTally, _| {
             let (before, used) = (tally.used, (used + f64::from(tally.unsent)).clamp(0.0, AMOUNT_MAX));
             tally.used = if replaces { used } else { before.max(used) };
             tally.was_empty |= !covers(tally.level(), 1.0);
@@ -408,7 +408,7 @@ impl Ledger {
     /// The buckets of a slot that have been used: all of them, or only the empty ones.
     pub(super) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
         let shard = &mut *lock(&self.shards[slot]);
-        let name = |tally: &mut Tally| {
+        let name = |tally: &mut BucketTally| {
             tally.refill(now.as_secs_f64());
             (tally.sent() > 0.0 && !(only_empty && covers(tally.level(), 1.0))).then(|| tally.name())
         };
@@ -435,7 +435,7 @@ impl Shard {
 }
 
 #[inline]
-fn preview(tally: &Tally, cost: u64) -> Decision {
+fn preview(tally: &BucketTally, cost: u64) -> Decision {
     judge(&tally.terms, tally.used, cost)
 }
 

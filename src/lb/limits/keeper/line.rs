@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    ledger::Waiting,
-    message::{BucketName, Draft},
+    ledger::WaitingRequest,
+    message::{BucketName, TokenDraft},
 };
 use crate::lb::live_nodes::Moment;
 
@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_millis(400);
 pub(super) const READINGS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A draft, and the request that waits for its receipt.
-pub(super) type OpenDraft = (Draft, Option<Waiting>);
+pub(super) type OpenDraft = (TokenDraft, Option<WaitingRequest>);
 
 /// The promptness with which a peer confirms readings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(super) enum Promptness {
 }
 
 #[derive(Default)]
-pub(super) struct Line {
+pub(super) struct PeerLine {
     pub(super) drafts: VecDeque<OpenDraft>,
     /// The buckets whose readings the peer is owed, and whether each was lowered. The ledger's size bounds it.
     pub(super) readings: BTreeMap<BucketName, bool>,
@@ -53,7 +53,7 @@ pub(super) struct Line {
     trips: [Option<Duration>; 2],
 }
 
-impl Line {
+impl PeerLine {
     pub(super) fn new() -> Self {
         Self { owes_greeting: true, ..Self::default() }
     }

@@ -50,7 +50,7 @@ pub(super) const fn slot_of(key: u64) -> usize {
 
 /// A node's message to a keeper about one bucket.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Draft {
+pub(crate) struct TokenDraft {
     pub(super) name: BucketName,
     /// The tokens that the node has used without asking; negative for a refund.
     pub(super) spent: f64,
@@ -60,13 +60,13 @@ pub(crate) struct Draft {
     pub(super) cost: Option<u64>,
 }
 
-impl Draft {
+impl TokenDraft {
     pub(super) fn is_valid(&self) -> bool {
         self.name.is_valid() && is_amount(self.spent.abs()) && is_amount(self.age.into())
     }
 }
 
-/// A keeper's answer to a [`Draft`].
+/// A keeper's answer to a [`TokenDraft`].
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
     pub(super) grant: Grant,
@@ -109,7 +109,7 @@ pub(crate) enum StrictShare {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Letter {
-    Drafts(Vec<Draft>),
+    Drafts(Vec<TokenDraft>),
     Readings {
         readings: Vec<Reading>,
         /// The slots whose readings are now complete.
@@ -136,7 +136,7 @@ impl Letter {
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         rmp_serde::from_slice(bytes).ok().filter(|letter| match letter {
-            Self::Drafts(drafts) => drafts.len() <= ITEMS_MAX && drafts.iter().all(Draft::is_valid),
+            Self::Drafts(drafts) => drafts.len() <= ITEMS_MAX && drafts.iter().all(TokenDraft::is_valid),
             Self::Readings { readings, shares, .. } => {
                 readings.iter().all(Reading::is_valid)
                     && shares.iter().all(|(slot, _)| usize::from(*slot) < SLOTS)

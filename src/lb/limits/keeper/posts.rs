@@ -42,6 +42,8 @@ pub(crate) struct Candidates {
     pub(crate) live: Vec<Candidate>,
     /// The silent nodes whose place no other has taken.
     pub(crate) vacant: Vec<RunId>,
+    /// Whether the member is synced, and so knows all nodes.
+    pub(crate) is_complete: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -35,7 +35,7 @@ pub(super) enum Queued {
 }
 
 #[derive(Debug)]
-pub(super) struct Tally {
+pub(super) struct BucketTally {
     key: u64,
     /// Shared by all keys of the limit, so its count of references is their number.
     pub(super) terms: Arc<BucketTerms>,
@@ -54,7 +54,7 @@ pub(super) struct Tally {
     pub(super) was_empty: bool,
 }
 
-impl Tally {
+impl BucketTally {
     pub(super) fn name(&self) -> BucketName {
         BucketName { key: self.key, limit: self.terms.limit, keeps_use: self.keeps_use }
     }
@@ -128,24 +128,24 @@ impl Room {
 /// The tallies of one slot. A full bucket needs none.
 #[derive(Debug, Default)]
 pub(super) struct Tallies {
-    table: HashTable<Tally>,
+    table: HashTable<BucketTally>,
     /// The keys that were evicted or refused for lack of room.
     pub(super) overflows: u64,
 }
 
 impl Tallies {
-    pub(super) fn iter(&mut self) -> impl Iterator<Item = &mut Tally> {
+    pub(super) fn iter(&mut self) -> impl Iterator<Item = &mut BucketTally> {
         self.table.iter_mut()
     }
 
     #[inline]
-    pub(super) fn find(&mut self, name: &BucketName, room: &Room) -> Option<&mut Tally> {
-        let is_named = |tally: &Tally| tally.key == name.key && tally.terms.limit == name.limit;
+    pub(super) fn find(&mut self, name: &BucketName, room: &Room) -> Option<&mut BucketTally> {
+        let is_named = |tally: &BucketTally| tally.key == name.key && tally.terms.limit == name.limit;
         self.table.find_mut(room.place(name.key), is_named)
     }
 
     /// Finds or makes a bucket's tally. Returns `None` if there is no room.
-    pub(super) fn open(&mut self, name: &BucketName, room: &Room, now: f64) -> Option<&mut Tally> {
+    pub(super) fn open(&mut self, name: &BucketName, room: &Room, now: f64) -> Option<&mut BucketTally> {
         let (place, terms) = match self.find(name, room) {
             Some(tally) => {
                 tally.keeps_use |= name.keeps_use;
@@ -153,7 +153,7 @@ impl Tallies {
             }
             None => (room.place(name.key), room.terms(name.limit)),
         };
-        let is_former = |tally: &Tally| name.keeps_use && tally.key == name.key;
+        let is_former = |tally: &BucketTally| name.keeps_use && tally.key == name.key;
         if let Some(tally) = self.table.find_mut(place, is_former) {
             tally.refill(now);
             // A lowered limit is used up, and not in debt: its requests were within the limit of their time.
@@ -166,7 +166,7 @@ impl Tallies {
             return None;
         }
         room.tallies.fetch_add(1, Relaxed);
-        let tally = Tally {
+        let tally = BucketTally {
             key: name.key,
             terms,
             used: 0.0,
@@ -195,8 +195,8 @@ impl Tallies {
         if terms.limit.mode == LimitMode::Strict {
             return false;
         }
-        let is_own = |tally: &Tally| Arc::ptr_eq(&tally.terms, terms);
-        let refilled = |tally: &mut Tally| {
+        let is_own = |tally: &BucketTally| Arc::ptr_eq(&tally.terms, terms);
+        let refilled = |tally: &mut BucketTally| {
             tally.refill(now);
             tally.used
         };
@@ -215,7 +215,7 @@ impl Tallies {
         true
     }
 
-    fn retain(&mut self, room: &Room, stays: impl FnMut(&mut Tally) -> bool) {
+    fn retain(&mut self, room: &Room, stays: impl FnMut(&mut BucketTally) -> bool) {
         let before = self.table.len();
         self.table.retain(stays);
         room.tallies.fetch_sub(before - self.table.len(), Relaxed);
