@@ -72,7 +72,9 @@ fn checks(fleet: &Fleet) -> Fallible<()> {
         let yardstick =
             RateLimiter::dashmap(Quota::with_period(period).ok_or("no period")?.allow_burst(burst));
         let keys: Vec<_> = (0..keys).map(key).collect();
-        keys.iter().for_each(|key| _ = (limits.check(key, rate), yardstick.check_key(key)));
+        for key in &keys {
+            _ = (limits.check(key, rate), yardstick.check_key(key));
+        }
         let [mut ours, mut theirs] = [f64::MAX; 2];
         for _ in 0..ROUNDS {
             ours = ours.min(mean(&keys, |key| _ = black_box(limits.check(key, rate))));

@@ -120,7 +120,9 @@ impl Courier {
             if new.keeper == Some(me) {
                 let has_copies = |to: &RunId| old.keeper == new.keeper && old.followers().any(|of| of == *to);
                 new.followers().filter(|to| !has_copies(to)).for_each(|to| seed(to, false));
-                newcomers.iter().for_each(|to| seed(*to, true));
+                for to in &newcomers {
+                    seed(*to, true);
+                }
             } else if let Some(keeper) = new.keeper.filter(|_| new.keeper != old.keeper) {
                 seed(keeper, false);
             }
@@ -167,7 +169,9 @@ impl Courier {
                 if !shares.is_empty() {
                     self.seeded_at = now;
                 }
-                readings.iter().for_each(|reading| self.read(reading, from, now));
+                for reading in &readings {
+                    self.read(reading, from, now);
+                }
                 for (slot, share) in shares {
                     let slot = &mut self.slots[usize::from(slot)];
                     if slot.post.keeper != self.me || slot.share == StrictShare::Nothing {
@@ -207,7 +211,9 @@ impl Courier {
             (Cargo::Readings(..), Some(_)) => line.readings_sent = None,
             (Cargo::Readings(readings, slots), None) => {
                 line.readings_sent = None;
-                readings.iter().for_each(|reading| line.owe(reading.name, reading.is_lowered));
+                for reading in &readings {
+                    line.owe(reading.name, reading.is_lowered);
+                }
                 line.seeds.extend(slots.into_iter().map(|slot| (slot, false)));
             }
             (Cargo::Drafts(drafts), Some(receipts)) => {
