@@ -55,37 +55,38 @@ fn checks(fleet: &Fleet) -> Fallible<()> {
     let limits = &fleet.nodes[0].limits;
     // The bucket neither runs low nor fills up, so each key stays cold and stored.
     let cold = Rate::per_hour(1).burst(1 << 30);
-    let before = resident()?;
-    (0..1_000_000).for_each(|number| _ = limits.check(key(number), cold));
-    let (bytes, keys) = (resident()?.saturating_sub(before), limits.stats().cold_keys);
-    println!("{keys} cold keys: {} bytes each, {} messages", bytes / keys, limits.stats().messages);
     let denying = Rate::per_hour(1);
-    for (what, keys, rate) in [
-        ("cold", 1, cold),
-        ("cold", 10_000, cold),
-        ("cold", 1_000_000, cold),
-        ("denied", 1, denying),
-        ("denied", 10_000, denying),
-    ] {
-        let burst = NonZeroU32::new(u32::try_from(rate.burst_size().min(1 << 21))?).ok_or("no burst")?;
-        let period = if rate == cold { Duration::from_secs(60) } else { rate.period() };
-        let yardstick =
-            RateLimiter::dashmap(Quota::with_period(period).ok_or("no period")?.allow_burst(burst));
-        let keys: Vec<_> = (0..keys).map(key).collect();
-        for key in &keys {
-            _ = (limits.check(key, rate), yardstick.check_key(key));
-        }
-        let [mut ours, mut theirs] = [f64::MAX; 2];
-        for _ in 0..ROUNDS {
-            ours = ours.min(mean(&keys, |key| _ = black_box(limits.check(key, rate))));
-            theirs = theirs.min(mean(&keys, |key| _ = black_box(yardstick.check_key(key))));
-        }
-        println!(
-            "check, {} {what} keys: {ours:.0} ns, governor {theirs:.0} ns, ratio {:.2}",
-            keys.len(),
-            ours / theirs
-        );
+    for keys in [1, 10_000] {
+        compare(limits, "cold", keys, cold)?;
+        compare(limits, "denied", keys, denying)?;
     }
+    let before = (resident()?, limits.stats());
+    (0..1_000_000).for_each(|number| _ = limits.check(key(number), cold));
+    let (bytes, after) = (resident()?.saturating_sub(before.0), limits.stats());
+    let (keys, messages) = (after.cold_keys - before.1.cold_keys, after.messages - before.1.messages);
+    println!("{keys} more cold keys: {} bytes each, {messages} messages", bytes / keys);
+    compare(limits, "cold", 1_000_000, cold)
+}
+
+/// Times `check` and `governor`'s keyed limiter in turn, with the same keys.
+fn compare(limits: &Limits, what: &str, keys: u32, rate: Rate) -> Fallible<()> {
+    // Governor counts a burst in nanoseconds, of which 2^30 hours are too many.
+    let burst = NonZeroU32::new(u32::try_from(rate.burst_size().min(1 << 21))?).ok_or("no burst")?;
+    let quota = Quota::with_period(rate.period()).ok_or("no period")?.allow_burst(burst);
+    let (yardstick, keys) = (RateLimiter::dashmap(quota), (0..keys).map(key).collect::<Vec<_>>());
+    for key in &keys {
+        _ = (limits.check(key, rate), yardstick.check_key(key));
+    }
+    let [mut ours, mut theirs] = [f64::MAX; 2];
+    for _ in 0..ROUNDS {
+        ours = ours.min(mean(&keys, |key| _ = black_box(limits.check(key, rate))));
+        theirs = theirs.min(mean(&keys, |key| _ = black_box(yardstick.check_key(key))));
+    }
+    println!(
+        "check, {} {what} keys: {ours:.0} ns, governor {theirs:.0} ns, ratio {:.2}",
+        keys.len(),
+        ours / theirs
+    );
     Ok(())
 }
 
