@@ -144,15 +144,9 @@ async fn compare(nodes: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn three_nodes_decide_as_a_central_bucket() {
-    compare(3).await;
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation; LIMIT_NODES=8,32,64 sets the sizes of the fleets"]
-async fn larger_fleets_decide_as_a_central_bucket() {
-    for nodes in std::env::var("LIMIT_NODES").unwrap_or_else(|_| "8".into()).split(',') {
+#[ignore = "slow without optimisation; LIMIT_NODES=3,8,32,64 sets the sizes of the fleets"]
+async fn fleets_decide_as_a_central_bucket() {
+    for nodes in std::env::var("LIMIT_NODES").unwrap_or_else(|_| "3".into()).split(',') {
         compare(nodes.parse().unwrap()).await;
     }
 }

@@ -78,7 +78,7 @@ impl Dialect {
     }
 }
 
-/// The bound ports, and this node's share of the limits.
+/// The bound ports, and this node's part in the limits.
 pub(super) struct LimitPorts {
     cluster: Cluster,
     rules: LimitRules,
