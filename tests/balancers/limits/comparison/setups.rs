@@ -58,7 +58,7 @@ async fn asking(kind: Kind, limit: Option<u32>) -> Option<Running> {
     let limiter = match kind {
         Kind::Nginx => "auth_request ".."auth_request_set",
         Kind::Traefik => ", middlewares:".." }",
-        Kind::Caddy => "forward_auth".."reverse_proxy",
+        Kind::Caddy => "forward_auth".."route {",
         Kind::Envoy => "- name: ratelimit".."- name: router",
     };
     let edit = |text: String| if limit.is_some() { text } else { replace(&text, limiter.clone(), "") };
