@@ -32,6 +32,7 @@ pub(super) struct KeyCheck {
 
 /// The decision of the rule that denies a key for longest, or else of the rule with the fewest tokens left.
 pub(super) struct Ruling {
+    #[cfg_attr(not(feature = "envoy-limits"), expect(dead_code, reason = "only Envoy is told the rule"))]
     pub(super) rule: Arc<str>,
     pub(super) rate: Rate,
     pub(super) decision: Decision,
