@@ -335,7 +335,7 @@ pub struct RuleUsage {
     pub usage: Option<UsageRow>,
 }
 
-/// A [`Usage`](crate::lb::Usage), with its time in milliseconds.
+/// A [`LimitUsage`](crate::lb::LimitUsage), with its time in milliseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct UsageRow {
