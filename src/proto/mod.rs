@@ -140,7 +140,7 @@ impl Protocol {
         let mut core = Self {
             members: Members::new(me.clone(), hash_key),
             store,
-            retirement: Retirement::default(),
+            retirement: Retirement::new(now),
             me,
             vouch,
             rng,

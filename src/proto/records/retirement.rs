@@ -17,7 +17,7 @@ use crate::{
 /// After a start of the whole cluster, nodes that are not members yet keep their observations for this long.
 const STRAGGLERS: Duration = Duration::from_secs(600);
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(in crate::proto) struct Retirement {
     /// When the last node went away that stayed away for long; `None` until a peer has sent it or this node is synced.
     absence_ms: Option<u64>,
@@ -26,7 +26,13 @@ pub(in crate::proto) struct Retirement {
     /// The store's round at the last retirement.
     round: u64,
     /// The last reading of the clocks that was believed.
-    believed: Option<Now>,
+    believed: Now,
+}
+
+impl Retirement {
+    pub(in crate::proto) fn new(now: Now) -> Self {
+        Self { absence_ms: None, founded: None, round: 0, believed: now }
+    }
 }
 
 impl Protocol {
@@ -52,14 +58,12 @@ impl Protocol {
 
     /// Returns `false` for one wait after the wall clock has jumped ahead by over a day, which would make all entries due.
     pub(in crate::proto) fn believe_clock(&mut self, now: Now) -> bool {
-        let has_jumped = self.retirement.believed.is_some_and(|before| {
-            let (elapsed, by_wall) =
-                (now.time.since(before.time), now.wall_ms.saturating_sub(before.wall_ms));
-            Duration::from_millis(by_wall.saturating_sub(AHEAD_MAX_MS)) > elapsed
-                && elapsed < self.store.retirement_wait()
-        });
+        let before = self.retirement.believed;
+        let (elapsed, by_wall) = (now.time.since(before.time), now.wall_ms.saturating_sub(before.wall_ms));
+        let has_jumped = Duration::from_millis(by_wall.saturating_sub(AHEAD_MAX_MS)) > elapsed
+            && elapsed < self.store.retirement_wait();
         if !has_jumped {
-            self.retirement.believed = Some(now);
+            self.retirement.believed = now;
         }
         !has_jumped
     }
@@ -148,5 +152,19 @@ impl Protocol {
                 self.store.raise_spent(&of, (&dots.source, dots.epoch), *wall_ms, now);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::testing::support::{at, core};
+
+    /// Reduced from seed 1212172 of `simulate run`.
+    #[test]
+    fn a_clock_that_jumps_ahead_before_the_first_sweep_is_not_believed() {
+        let (mut core, now) = (core("a"), at(1_000));
+        assert!(!core.believe_clock(Now { wall_ms: now.wall_ms + 2 * AHEAD_MAX_MS, ..now }));
+        assert!(core.believe_clock(now));
     }
 }
