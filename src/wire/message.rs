@@ -72,6 +72,7 @@ pub(crate) mod kind {
     pub(crate) const WALL_CLOCK: u8 = 169;
     /// Only in a state file: records that seem to have expired, each with its wall time of expiry as `ttl_ms`.
     pub(crate) const LAPSED: u8 = 170;
+    pub(crate) const LEASES: u8 = 171;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(test)]
@@ -565,6 +566,12 @@ pub(crate) struct Retired {
     pub(crate) as_of_ms: (u64, u64),
     /// The node has an old state file, and sends its records only to peers that send this part or are synced.
     pub(crate) is_unchecked: bool,
+}
+
+/// Hashes of the live records that expire, which no digest includes. Follows [`ExchangeOpen`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LeaseHashes {
+    pub(crate) types: Vec<(TypeName, u64)>,
 }
 
 /// The sender's own wall clock. Follows [`ExchangeOpen`].

@@ -351,6 +351,8 @@ fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
         move |(times, as_of_ms, is_unchecked)| Retired { types: types(times), as_of_ms, is_unchecked };
     check(any::<(Vec<(u64, u64)>, (u64, u64), bool)>().prop_map(retired));
     check(number().prop_map(|wall_ms| WallClock { wall_ms }));
+    let of = || TypeName { name: "routes".into(), per_node: false };
+    check(number().prop_map(move |hash| LeaseHashes { types: vec![(of(), hash)] }));
 }
 
 #[test]

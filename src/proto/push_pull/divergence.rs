@@ -18,7 +18,8 @@ use crate::{
     wire::{
         StreamId,
         codec::Packet,
-        message::{Bygone, Dots, RecordBatch, Wants, kind},
+        limits,
+        message::{Bygone, Dots, LeaseHashes, RecordBatch, Wants, kind},
     },
 };
 
@@ -95,6 +96,35 @@ impl Protocol {
                 || known == Some(self.store.ranges(&of, source, epoch)) && self.has_stood_still(sighting)
             {
                 self.notice(peer, of, source, epoch, now);
+            }
+        }
+    }
+
+    /// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its deletion can return like
+    /// any other record, and would otherwise differ unnoticed until its end.
+    pub(super) fn add_leases(&self, packet: &mut Packet, now: Now) {
+        let shared = self.store.types().into_iter().take(limits::TYPES_MAX).filter(|of| !of.is_per_node());
+        let hashes =
+            shared.filter_map(|of| Some(((&of).into(), self.store.lease_hash(&of, now.time + STILL)?)));
+        let types: Vec<_> = hashes.filter(|(_, hash)| *hash != 0).collect();
+        if !types.is_empty() {
+            packet.push(kind::LEASES, &LeaseHashes { types });
+        }
+    }
+
+    /// Detects shared types in which only the records that expire differ from the peer's.
+    pub(super) fn on_leases(&mut self, stream: StreamId, leases: &LeaseHashes, now: Now) {
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let digests: BTreeMap<_, _> = exchange.opened.iter().flat_map(|open| open.types.clone()).collect();
+        for (name, theirs) in leases.types.iter().take(limits::TYPES_MAX) {
+            let of = StateType::from(name);
+            if !of.is_per_node()
+                && digests.get(name) == Some(&self.store.digest(&of))
+                && self.store.lease_hash(&of, now.time + STILL).is_some_and(|mine| mine != *theirs)
+            {
+                self.counters.digests_unexplained += 1;
+                self.sync.divergence.noticed.insert((of.clone(), exchange.peer.clone()));
+                exchange.differing_leases.insert(of);
             }
         }
     }
@@ -301,6 +331,29 @@ impl Protocol {
 mod tests {
     use super::*;
     use crate::proto::testing::lockstep::Lockstep;
+
+    /// Reduced from seeds 2923, 4218 and 4482 of `simulate keys`.
+    #[test]
+    fn a_lease_that_one_node_has_kept_after_its_tombstone_is_deleted() {
+        let of = StateType::shared("routes");
+        let mut cluster = Lockstep::new(2, |config| config.tombstone_ttl = Duration::from_secs(30));
+        let (now, value) = (cluster.now(), crate::Value::encode(&1).unwrap());
+        let lease = crate::Options { ttl: Some(Duration::from_secs(3_600)), ..crate::Options::default() };
+        cluster.cores[0].broadcast(&of, "key", value, lease, now).unwrap();
+        cluster.agree(&[0, 1]);
+        let (batches, _) = cluster.cores[0].store.delta(&of, &Vector::new(), FRAME_LEN, now);
+        cluster.write(0, &of, "key", None);
+        cluster.agree(&[0, 1]);
+        cluster.pass(Duration::from_secs(40));
+        (0..2).for_each(|node| cluster.sweep(node));
+        let now = cluster.now();
+        assert_eq!(cluster.cores[1].store.heal(&batches[0], now, &mut Vec::new()), 1);
+        assert_eq!(cluster.cores[0].store.digest(&of), cluster.cores[1].store.digest(&of));
+        cluster.exchange(0, 1);
+        cluster.pass(Duration::from_secs(1));
+        cluster.cores[1].purge(now);
+        assert!(cluster.cores.iter().all(|core| core.get(&of, "key").is_none()));
+    }
 
     /// Reduced from seed 2614 of `simulate keys`.
     #[test]

@@ -133,6 +133,8 @@ struct Exchange {
     announced_past: bool,
     /// Types for which this node asked for a full comparison.
     compares: BTreeSet<StateType>,
+    /// Types with equal digests that are asked for all the same.
+    differing_leases: BTreeSet<StateType>,
     /// Types in which the peer has yet to apply deletions; `None` until its wants are complete.
     behind: Option<BTreeSet<StateType>>,
     /// Resent records that wait for `behind`.
@@ -367,6 +369,7 @@ impl Exchange {
             future: Vec::new(),
             announced_past: false,
             compares: BTreeSet::new(),
+            differing_leases: BTreeSet::new(),
             behind: None,
             resent: Vec::new(),
             is_covered: false,

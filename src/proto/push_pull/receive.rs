@@ -159,6 +159,7 @@ impl Protocol {
                 kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
                 kind::COLLECTED => self.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => self.on_retired(stream, &codec::decode(&body)?),
+                kind::LEASES => self.on_leases(stream, &codec::decode(&body)?, now),
                 kind::WALL_CLOCK => {
                     self.on_wall_clock(peer, stream, codec::decode::<WallClock>(&body)?.wall_ms, now);
                 }

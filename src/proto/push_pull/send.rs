@@ -188,6 +188,7 @@ impl Protocol {
         self.add_lists(&mut packet);
         self.add_collected(&mut packet);
         self.add_retired(&mut packet, now);
+        self.add_leases(&mut packet, now);
         packet.push(kind::WALL_CLOCK, &WallClock { wall_ms: now.wall_ms });
         let has_past = self.has_past();
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -203,6 +204,7 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         exchange.asked = Some(now);
         exchange.progress.note_asked();
+        let differing_leases = std::mem::take(&mut exchange.differing_leases);
         let Some(open) = &exchange.opened else { return };
         let theirs: BTreeMap<StateType, u64> =
             open.types.iter().map(|(name, digest)| (StateType::from(name), *digest)).collect();
@@ -221,6 +223,7 @@ impl Protocol {
                 && self.signs_alike(of, &peer)
                 && !self.is_purging(of)
                 && (self.store.digest(of) != theirs.get(of).copied().unwrap_or(0)
+                    || differing_leases.contains(of)
                     || is_synced && theirs.contains_key(of) && self.restored.guesses.has_type(of))
         });
         if members_differ {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     NodeId, StateType,
-    proto::Now,
+    proto::{Now, Time},
     wire::message::{Dots, ReadRecord, RecordBatch},
 };
 
@@ -382,6 +382,12 @@ impl Store {
     pub(crate) fn holdings(&self, state_type: &StateType) -> Holdings {
         let table = self.tables.get(state_type);
         table.map(|table| Holdings { dots: table.held_dots(), sums: table.sums() }).unwrap_or_default()
+    }
+
+    /// A hash of a type's live records that expire; `None` if one of them expires before `until`.
+    pub(crate) fn lease_hash(&self, state_type: &StateType, until: Time) -> Option<u64> {
+        let table = self.tables.get(state_type)?;
+        table.next_expiry().is_none_or(|at| at >= until).then(|| table.leases())
     }
 
     /// Compares a page with the vector and holdings of the peer whose id and epoch are `they`. A live record that was

@@ -109,6 +109,8 @@ pub(super) struct RecordTable {
     /// Invariant: the sum of the hashes of the vector's ranges and of the records with `Fate::Stays`. Other records end
     /// at different moments on each node, so only their dots count.
     digest: u64,
+    /// Invariant: the sum of the block hashes of the records with `Fate::Ends`.
+    leases: u64,
     /// Caches `named_digest`. Invariant: emptied whenever `digest` changes.
     named: OnceLock<u64>,
     live: usize,
@@ -245,6 +247,7 @@ impl RecordTable {
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
             digest: 0,
+            leases: 0,
             named: OnceLock::new(),
             live: 0,
         }
@@ -252,6 +255,10 @@ impl RecordTable {
 
     pub(super) fn digest(&self) -> u64 {
         self.digest
+    }
+
+    pub(super) fn leases(&self) -> u64 {
+        self.leases
     }
 
     /// The digest hashed with the name of this table's type. Cached, since every ping and ack needs it.
@@ -695,6 +702,9 @@ impl RecordTable {
         let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
         self.deadlines(fate).map(|(deadlines, at)| deadlines.insert((at, number)));
         self.live += usize::from(!matches!(fate, Fate::Ended(_)));
+        if matches!(fate, Fate::Ends(_)) {
+            self.leases = self.leases.wrapping_add(sum);
+        }
         let entry = &mut self.entries[entry];
         entry.dots.insert(seq, number, sum);
         self.named.take();
@@ -710,6 +720,9 @@ impl RecordTable {
         let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
         self.deadlines(fate).map(|(deadlines, at)| deadlines.remove(&(at, number)));
         self.live -= usize::from(!matches!(fate, Fate::Ended(_)));
+        if matches!(fate, Fate::Ends(_)) {
+            self.leases = self.leases.wrapping_sub(sum);
+        }
         let entry = &mut self.entries[entry];
         entry.dots.remove(seq, number, sum);
         self.named.take();

@@ -8,7 +8,7 @@ impl RecordTable {
     pub(in super::super) fn check(&self) {
         let (mut digest, mut stay, mut ends, mut ended) = (0_u64, 0, 0, 0);
         let (mut sums, mut signers) = (BTreeMap::new(), BTreeMap::new());
-        let mut stays = vec![0_u64; self.entries.len()];
+        let (mut stays, mut leases) = (vec![0_u64; self.entries.len()], 0_u64);
         for (number, held) in self.from(0) {
             self.check_places(number, held);
             let (entry, (hash, sum)) = (held.slot.entry(), Self::hashes(held));
@@ -16,7 +16,7 @@ impl RecordTable {
             stays[entry as usize] = stays[entry as usize].wrapping_add(hash);
             match held.fate() {
                 Fate::Stays => stay += 1,
-                Fate::Ends(_) => ends += 1,
+                Fate::Ends(_) => (ends, leases) = (ends + 1, leases.wrapping_add(sum)),
                 Fate::Ended(_) => ended += 1,
             }
             let block = sums.entry((entry, block_of(held.seq()))).or_insert(0_u64);
@@ -30,6 +30,7 @@ impl RecordTable {
         });
         let digest = ranges.fold(digest, u64::wrapping_add);
         assert_eq!((digest, stay + ends), (self.digest, self.live), "the hash of all, and how many live");
+        assert_eq!(leases, self.leases, "the hash of those that expire");
         // Each record was found in each index, so with as many entries as records there is nothing else in it.
         let (all, dots) = (stay + ends + ended, self.entries.iter().map(|entry| entry.dots.len()).sum());
         let kept = [self.index.len(), dots, self.expiries.len(), self.tombstones.len()];
