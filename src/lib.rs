@@ -105,8 +105,6 @@ mod direct;
 mod doctor;
 mod driver;
 mod durable;
-mod error;
-mod event;
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -117,19 +115,17 @@ mod log_backoff;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 mod net;
-mod node;
 mod proto;
-mod provider;
 mod shown;
 #[cfg(any(test, feature = "sim"))]
 #[cfg_attr(not(all(test, feature = "sim")), allow(dead_code, reason = "what experiments leave, tests use"))]
 #[doc(hidden)]
 pub mod sim;
-mod state;
 mod stats;
 mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod types;
 mod wire;
 
 #[cfg(feature = "authority")]
@@ -145,15 +141,19 @@ pub use self::{
         CloseInfo, ConnectionInfo, DirectMessage, DirectMessages, EventStream, Explanation, Started,
         StateStream, Subscription, Synced,
     },
-    error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
-    event::{ClusterEvent, EventData, EventKind},
     identity::{Identity, Paths, SignatureScheme, SigningKey},
     net::NetStats,
-    node::{ClusterView, LastProbe, NodeId, NodeInfo, NodeStatus, ProbeOutcome, Status},
     proto::{MemberExplanation, ProtoCounters},
-    provider::{Applied, SeedSource, StateProvider},
-    state::{Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions},
     stats::{GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats},
+    types::{
+        error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
+        event::{ClusterEvent, EventData, EventKind},
+        node::{ClusterView, LastProbe, NodeId, NodeInfo, NodeStatus, ProbeOutcome, Status},
+        provider::{Applied, SeedSource, StateProvider},
+        state::{
+            Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions,
+        },
+    },
 };
 
 /// Runs the manual's code as doc tests.

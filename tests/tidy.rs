@@ -611,7 +611,7 @@ mod each_check_fires {
             ("src/net/tls.rs", "use crate::{\n    Error,\n    proto,\n};", "net must not use proto"),
             ("src/net/tls.rs", "use crate::driver;", "net must not use driver "),
             ("src/wire/codec.rs", "use crate::Identity;", "wire must not use identity"),
-            ("src/node.rs", "use crate::wire::limits;", "node must not use wire::limits"),
+            ("src/types/node.rs", "use crate::wire::limits;", "node must not use wire::limits"),
             ("src/lb/health.rs", "use crate::wire::codec;", "lb must not use wire::codec"),
             ("src/lb/health.rs", "use crate::*;", "crate::* is neither"),
             ("src/lb/health.rs", "use crate::made_up::X;", "crate::made_up is neither"),

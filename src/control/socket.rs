@@ -25,7 +25,7 @@ use super::{
     path_lock::PathLock,
     protocol::me,
 };
-use crate::{Error, error::OneLine};
+use crate::{Error, types::error::OneLine};
 
 const CLIENTS_MAX: usize = 64;
 /// Time allowed for a complete request before the connection is closed.

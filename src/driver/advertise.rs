@@ -18,10 +18,10 @@ use crate::{
         routes::{ROUTES_MAX, choose, is_link_local, is_local, is_routable, source},
         running::Running,
     },
-    error::OneLine,
     log_backoff::Repeats,
     proto::{Protocol, time::wall_ms},
     sync::lock,
+    types::error::OneLine,
     wire::limits::HANDSHAKE,
 };
 

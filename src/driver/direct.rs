@@ -25,11 +25,11 @@ use tracing::Instrument as _;
 use crate::{
     DirectFault, Error, NodeId, NodeInfo, NodeStatus, Subscription, clock,
     driver::{Driver, core_clock, log, threads::Threads},
-    error::OneLine,
     log_backoff::Repeats,
     net::{DirectFailure, Peak, Reply, Taker},
     shown::one_line,
     sync::{discard, lock, read, write},
+    types::error::OneLine,
     wire::{
         direct::{Head, Outcome},
         limits::{DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING, DIRECT_WAITING_OF_PEER},

@@ -22,8 +22,8 @@ use crate::{
         bounded_queue::{BoundedQueue, FEED_LEN_MAX, Item},
         threads::Threads,
     },
-    error::OneLine,
     sync::{guarded, read, write},
+    types::error::OneLine,
 };
 
 /// An item that can be published to subscribers.

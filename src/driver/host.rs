@@ -10,10 +10,10 @@ use bytes::Bytes;
 use crate::{
     Error, NodeId, clock,
     driver::{CloseInfo, direct, running::Running},
-    error::OneLine,
     net::{Closed, Link, Reply, Taker, TransportHost, Way},
     proto::Protocol,
     sync::lock,
+    types::error::OneLine,
     wire::{
         CloseCode, Judgement, StreamEvent, StreamId,
         hello::{Introduction, VERSION_MAX, VERSION_MIN},

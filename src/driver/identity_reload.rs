@@ -13,11 +13,10 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use crate::{
     ConfigChange, Error, EventData, EventKind, Identity, IdentityStats, ListStats, NodeId, clock,
     driver::{Driver, Settings},
-    error::OneLine,
     identity::{ListOutcome, NewAuthorities, Policy},
-    node::days_left,
     proto::revocation_lists::{List, ListVerdict},
     sync::{DeferredLogs, lock},
+    types::{error::OneLine, node::days_left},
 };
 
 /// Reload statistics since the handle was created.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tracing::{Span, field::display};
 
-use crate::{ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, error::OneLine};
+use crate::{ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, types::error::OneLine};
 
 /// A probe that has ended.
 pub(super) struct Probed {

@@ -98,7 +98,6 @@ pub(crate) use crate::proto::{Presence, Protocol as Core};
 use crate::{
     ClusterEvent, Config, Error, EventData, EventKind, Identity, NodeId, NodeInfo, NodeStatus, SeedSource,
     StateChange, StateProvider, StateType, Status, clock,
-    error::OneLine,
     identity::Policy,
     proto::{
         self, Now, Protocol,
@@ -108,6 +107,7 @@ use crate::{
         },
     },
     sync::lock,
+    types::error::OneLine,
 };
 
 /// How long `start` waits for a seed to answer.

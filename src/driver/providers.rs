@@ -17,10 +17,10 @@ use crate::{
     ClusterEvent, Error, EventData, EventKind, NodeId, ProviderStats, StateKey, StateProvider, StateType,
     SyncableState, clock,
     driver::{Driver, threads::Threads},
-    error::OneLine,
     log_backoff::Repeats,
     proto::Protocol,
     sync::{guarded, lock, read, write},
+    types::error::OneLine,
     wire::limits,
 };
 

@@ -10,12 +10,12 @@ use crate::{
     Config, ConfigFault, Error, EventData, EventKind, Sign, StateType, Status, Updated,
     config::Checked,
     driver::Driver,
-    error::OneLine,
     proto::{
         ProtocolConfig, Signed,
         config::{CONFIRMATIONS, VERSION_MAX, VERSION_MIN},
     },
     sync::{lock, read, write},
+    types::error::OneLine,
 };
 
 /// A setting that turns the sharing of built-in types on and off.

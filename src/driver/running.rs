@@ -37,11 +37,11 @@ use crate::{
         routes::{self, AddressHints},
         saved_lists::UnsavedLists,
     },
-    error::OneLine,
     identity::{InForce, Policy},
     net::{NetConfig, Transport, TransportHost},
     proto::{CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time, revocation_lists::List},
     sync::{DeferredLogs, lock},
+    types::error::OneLine,
     wire::CloseCode,
 };
 

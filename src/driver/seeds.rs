@@ -26,12 +26,12 @@ use crate::{
         routes::is_local,
         running::{Running, incumbent},
     },
-    error::OneLine,
     log_backoff::Faults,
     net::reach,
     proto::{Protocol, membership::seeds::Answer},
     shown,
     sync::{guarded, lock},
+    types::error::OneLine,
     wire::{CloseCode, limits},
 };
 

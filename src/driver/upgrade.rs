@@ -37,9 +37,9 @@ use crate::{
         runtime,
         state_file::{self, InitialState, SavedState},
     },
-    error::OneLine,
     proto::Protocol,
     shown::one_line,
+    types::error::OneLine,
 };
 
 const GREETING: &str = "phalanx upgrade 1";

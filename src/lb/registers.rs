@@ -9,7 +9,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{Live, LiveNode, Liveness, Moment};
 use crate::{
-    Error, NodeId, Options, StateChange, StateType, SyncableState, Value, error::OneLine, sync::DeferredLogs,
+    Error, NodeId, Options, StateChange, StateType, SyncableState, Value, sync::DeferredLogs,
+    types::error::OneLine,
 };
 
 /// A write that a table requests from the core.

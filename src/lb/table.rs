@@ -33,8 +33,8 @@ use super::{
 use crate::{
     Cluster, Error, NodeId, StateChange, StateStream, StateType, Subscription, clock,
     driver::{Core, Driver, Listening, Publishable, Subscribers, TableInput, Threads, core_clock},
-    error::OneLine,
     sync::{DeferredLogs, lock, read, write},
+    types::error::OneLine,
 };
 
 /// Capacity of the change queues into and out of a table. A joining node sends records faster than a table applies

@@ -21,9 +21,9 @@ use tokio::io::Interest;
 
 use crate::{
     Error,
-    error::OneLine,
     net::shaper::{self, Shapers},
     sync::{lock, read, write},
+    types::error::OneLine,
 };
 
 /// A burst of handshakes or of delegations must fit; the system may cap it lower (`net.core.rmem_max`).

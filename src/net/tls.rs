@@ -20,9 +20,9 @@ use rustls::{
 
 use crate::{
     Error,
-    error::OneLine,
     identity::{self, Device, InForce, Peer, Rejection, RejectionKind, Role},
     net::unix_now,
+    types::error::OneLine,
 };
 
 /// The wire version, as the handshake negotiates it.

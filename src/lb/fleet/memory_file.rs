@@ -9,12 +9,12 @@ use std::{
 
 use crate::{
     Cluster, Error, Subscription, durable,
-    error::OneLine,
     lb::{
         steering::{Memory, Steering},
         table::{AttachedTable, Changes, TableHandle},
     },
     sync::lock,
+    types::error::OneLine,
 };
 
 pub(super) struct MemoryFile {

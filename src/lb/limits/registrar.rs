@@ -17,11 +17,11 @@ use super::{
 use crate::{
     Error, NodeId, NodeStatus, Options, StateType, Value,
     driver::{Core, Driver},
-    error::OneLine,
     lb::{
         live_nodes::{Moment, has_tables},
         registers::decode,
     },
+    types::error::OneLine,
 };
 
 const KEY: &str = "seat";

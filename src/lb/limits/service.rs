@@ -41,9 +41,9 @@ use super::{
 use crate::{
     DirectMessage, DirectMessages, Error, StateStream, clock,
     driver::{Driver, core_clock},
-    error::OneLine,
     lb::live_nodes::Moment,
     sync::lock,
+    types::error::OneLine,
 };
 
 /// The channel of bids. Their fields go by position, so another format takes another number.

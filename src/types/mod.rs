@@ -1,0 +1,7 @@
+//! The data that the API and every room share: nodes, records, events, providers and errors.
+
+pub(crate) mod error;
+pub(crate) mod event;
+pub(crate) mod node;
+pub(crate) mod provider;
+pub(crate) mod state;
