@@ -16,7 +16,7 @@ use crate::{
     config::Seed,
     driver::{Core, Driver, FEED_LEN_MAX},
     lb::value,
-    shown,
+    util::shown,
     wire::limits,
 };
 

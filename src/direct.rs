@@ -8,7 +8,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     Cluster, Error, NodeId, Subscription, Value,
     driver::{DirectMessages, Work},
-    shown,
+    util::shown,
     wire::{direct, limits},
 };
 

@@ -10,11 +10,11 @@ use std::{
 };
 
 use crate::{
-    Config, ConfigFault, Error, Identity, NodeId, TlsConfig, clock,
+    Config, ConfigFault, Error, Identity, NodeId, TlsConfig,
     config::{SEEDS_FILE_LEN_MAX, SeedLine, add_unreported, read_bounded, seeds_in},
     identity::{Phase, examine},
     net::reach::{self, Obstacle},
-    shown,
+    util::{clock, shown},
 };
 
 /// The most seeds checked, and the time allowed for it.

@@ -96,7 +96,6 @@ compile_error!("phalanx needs one of the features `aws-lc-rs` (the default) and 
 pub mod bench;
 #[cfg(any(test, feature = "sim"))]
 mod cases;
-mod clock;
 mod cluster;
 mod config;
 #[cfg(all(feature = "control", unix))]
@@ -104,28 +103,24 @@ pub mod control;
 mod direct;
 mod doctor;
 mod driver;
-mod durable;
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
-mod human;
 mod identity;
 pub mod lb;
-mod log_backoff;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 mod net;
 mod proto;
-mod shown;
 #[cfg(any(test, feature = "sim"))]
 #[cfg_attr(not(all(test, feature = "sim")), allow(dead_code, reason = "what experiments leave, tests use"))]
 #[doc(hidden)]
 pub mod sim;
 mod stats;
-mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod types;
+mod util;
 mod wire;
 
 #[cfg(feature = "authority")]
@@ -155,6 +150,13 @@ pub use self::{
         },
     },
 };
+
+/// Formats that the command shares with the library. Not stable API.
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod for_command {
+    pub use crate::util::{shown, utc};
+}
 
 /// Runs the manual's code as doc tests.
 #[cfg(doctest)]

@@ -48,7 +48,7 @@ use tokio::{
 use crate::{
     Authority, Cluster, Config, Error, NodeId,
     net::memory::{self, Network, Weather},
-    sync::lock,
+    util::sync::lock,
 };
 
 const PORT: u16 = 7946;
@@ -189,7 +189,7 @@ impl TestCluster {
     /// # Panics
     /// After ten minutes of virtual time, with `what` in the message.
     pub async fn until(&self, what: &str, mut is_so: impl FnMut(&[Cluster]) -> bool) -> Duration {
-        let begun: Instant = crate::clock::monotonic();
+        let begun: Instant = crate::util::clock::monotonic();
         while !is_so(&self.nodes) {
             assert!(begun.elapsed() < LIMIT, "condition not met in time: {what}");
             sleep(Duration::from_millis(1)).await;

@@ -67,14 +67,14 @@ const MAY_USE: [(&str, &[&str]); 29] = [
 /// Who may rename files by itself: the second renames several and syncs once, the third writes for this boot only, and what
 /// the last writes is written anew when the agent starts.
 const RENAMES: [&str; 4] = [
-    "src/durable.rs",
+    "src/util/durable.rs",
     "src/identity/file.rs",
     "src/bin/phalanx/agent/notify.rs",
     "src/bin/phalanx/agent/balancers/file.rs",
 ];
 
 /// Where time enters: the library, and the agent, which deals with other programs.
-const CLOCKS: [&str; 2] = ["src/clock.rs", "src/bin/phalanx/agent/clock.rs"];
+const CLOCKS: [&str; 2] = ["src/util/clock.rs", "src/bin/phalanx/agent/clock.rs"];
 
 /// Lines of code, without tests, comments and blank lines, over which a file is spoken of, and refused.
 const LINES_WARN: usize = 600;
@@ -673,7 +673,7 @@ mod each_check_fires {
         ] {
             assert_eq!(faults_in_words(&Source::new("src/net/x.rs", raw)), [""; 0]);
         }
-        assert_eq!(faults_in_words(&Source::new("src/clock.rs", "Instant::now()")), [""; 0]);
+        assert_eq!(faults_in_words(&Source::new("src/util/clock.rs", "Instant::now()")), [""; 0]);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::{
 use crate::{
     ConfigFault, Error, Identity, NodeId, StateType,
     identity::{FilePaths, examine::left_out},
-    shown,
+    util::shown,
     wire::limits,
 };
 

@@ -11,7 +11,7 @@ use std::{
 use toml::de::DeValue;
 
 use super::{Config, Profile, Sign};
-use crate::{human::duration, shown};
+use crate::util::{human::duration, shown};
 
 /// A fault and its remedy.
 pub(super) type FaultAndRemedy = (String, &'static str);

@@ -15,7 +15,7 @@ use super::{
     nearest::{distance, nearest},
     syntax::{self, Source, line_at},
 };
-use crate::{ConfigFault, Error, shown};
+use crate::{ConfigFault, Error, util::shown};
 
 /// The longest configuration file that is read, in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;

@@ -31,7 +31,7 @@ pub(crate) use self::{
     seeds_file::{SEEDS_FILE_LEN_MAX, SeedLine, seeds_in},
 };
 pub use self::{changes::Updated, tls_options::TlsOptions};
-use crate::{Identity, identity::Policy, shown};
+use crate::{Identity, identity::Policy, util::shown};
 
 /// The settings of a node.
 ///

@@ -1,7 +1,7 @@
 //! Parses the seeds file.
 
 use super::Seed;
-use crate::shown;
+use crate::util::shown;
 
 /// The longest file that is read, in bytes.
 pub(crate) const SEEDS_FILE_LEN_MAX: u64 = 1 << 20;

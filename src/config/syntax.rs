@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Profile;
-use crate::shown;
+use crate::util::shown;
 
 /// A TOML text and where it came from.
 pub(super) struct Source<'a> {
@@ -87,7 +87,7 @@ pub(super) fn remedy(line: &str, fault: &str) -> String {
     } else if ["true", "false", "yes", "no", "on", "off"].iter().any(|word| value.eq_ignore_ascii_case(word))
     {
         "write true or false, in lower case"
-    } else if key.ends_with("-ms") && crate::human::duration(value).is_none() {
+    } else if key.ends_with("-ms") && crate::util::human::duration(value).is_none() {
         "use a whole number of milliseconds, or a duration in quotes: \"2s\""
     } else if value.starts_with('[') && !value.contains(['"', '\'']) {
         "put each item in quotes: [\"lb-1:7946\", \"lb-2:7946\"]"

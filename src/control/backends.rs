@@ -24,8 +24,8 @@ use super::{
     targets::{self, Named, OrderTarget, Purpose},
 };
 use crate::{
-    clock,
     lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, backends::EntryField},
+    util::clock,
 };
 
 /// Interval at which a watch checks whether the node has synced, and whether its client is gone.

@@ -13,9 +13,8 @@ use super::{
     targets::{self, OrderTarget},
 };
 use crate::{
-    clock,
     lb::{Backend, backends::EntryField},
-    shown,
+    util::{clock, shown},
 };
 
 /// A node that has just started gets this long to learn an entry before it writes a new one. If only agents of an earlier

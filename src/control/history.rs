@@ -10,9 +10,9 @@ use tokio::sync::watch;
 
 use super::json::{moment, of_event};
 use crate::{
-    Cluster, ClusterEvent, EventKind, Subscription, clock,
+    Cluster, ClusterEvent, EventKind, Subscription,
     lb::{BackendView, Change, Fleet},
-    sync::lock,
+    util::{clock, sync::lock},
 };
 
 const EVENTS_MAX: usize = 500;

@@ -23,9 +23,9 @@ use super::{
     json::{moment, unix_millis},
 };
 use crate::{
-    Cluster, NodeId, Options, StateChange, StateType, Subscription, clock,
+    Cluster, NodeId, Options, StateChange, StateType, Subscription,
     lb::{Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules},
-    shown,
+    util::{clock, shown},
 };
 
 const SIGNATURES: &str = "lb-order";

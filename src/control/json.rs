@@ -8,8 +8,7 @@ use serde::{
 };
 use serde_json::{Map, Number, Value, json};
 
-use super::utc::utc;
-use crate::{ClusterEvent, EventData, NodeId, StateChange, SyncableState};
+use crate::{ClusterEvent, EventData, NodeId, StateChange, SyncableState, util::utc::utc};
 
 /// Serializes a value, with times in UTC (RFC 3339) and durations in milliseconds.
 pub fn plain(value: &impl Serialize) -> Value {

@@ -9,7 +9,7 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{Service, json::millis};
-use crate::{ClusterEvent, Error, EventData, EventKind, NodeId, sync::lock};
+use crate::{ClusterEvent, Error, EventData, EventKind, NodeId, util::sync::lock};
 
 /// Samples kept, across all writers.
 const CHANGES_MAX: usize = 5_000;

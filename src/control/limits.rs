@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     lb::{LimitRule, LimitUsage, Limits, Rate, typed_limits},
-    shown,
+    util::shown,
 };
 
 /// A rule as a request gives it.

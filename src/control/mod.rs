@@ -40,7 +40,6 @@ mod refusal;
 mod socket;
 mod summary;
 mod targets;
-mod utc;
 
 use std::{
     fmt,

@@ -6,8 +6,9 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::answers::AtBalancer;
 use crate::{
-    DirectFault, Error, NodeId, clock,
+    DirectFault, Error, NodeId,
     lb::{BalancerView, Carried, Fleet},
+    util::clock,
 };
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);

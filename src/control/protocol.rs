@@ -9,7 +9,7 @@ pub use super::answers::*;
 use crate::lb::Rate;
 pub use crate::{
     config::located,
-    human::{duration, is_mistyped_ip},
+    util::human::{duration, is_mistyped_ip},
 };
 
 /// The longest request in bytes, including the newline. Fits a 256 KiB value as JSON.

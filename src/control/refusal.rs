@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{Error, lb::PoolMargin, shown};
+use crate::{Error, lb::PoolMargin, util::shown};
 
 /// The choices that a message lists.
 const CHOICES_MAX: usize = 8;

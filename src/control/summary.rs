@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     answers::{BalancerRow, Summary, SummaryLevel as Level},
     balancers::FleetBalancers,
-    utc::utc,
 };
 use crate::{
-    Cluster, ClusterView, NodeInfo, NodeStatus, Status, clock,
+    Cluster, ClusterView, NodeInfo, NodeStatus, Status,
     lb::{BackendState, BalancerCondition, Fleet, HoldCause},
-    shown,
+    util::{clock, shown, utc::utc},
 };
 
 /// Names listed per kind of problem.

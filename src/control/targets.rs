@@ -13,7 +13,7 @@ use super::{Service, refusal::Refusal};
 use crate::{
     config,
     lb::{Backend, Fleet, PoolServer},
-    shown,
+    util::shown,
 };
 
 /// An order is not delayed for longer by a node that does not answer.

@@ -12,16 +12,15 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    LastProbe, NodeId, NodeInfo, ProbeOutcome, clock,
+    LastProbe, NodeId, NodeInfo, ProbeOutcome,
     config::{Advertise, Host},
     driver::{
         routes::{ROUTES_MAX, choose, is_link_local, is_local, is_routable, source},
         running::Running,
     },
-    log_backoff::Repeats,
     proto::{Protocol, time::wall_ms},
-    sync::lock,
     types::error::OneLine,
+    util::{clock, log_backoff::Repeats, sync::lock},
     wire::limits::HANDSHAKE,
 };
 

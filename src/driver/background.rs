@@ -13,7 +13,7 @@ use crate::{
         seeds::{self, SeedOrigin, SeedOutcome},
     },
     identity::FilePaths,
-    sync::lock,
+    util::sync::lock,
 };
 
 #[derive(Clone, Debug, PartialEq)]

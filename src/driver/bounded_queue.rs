@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-use crate::{net::Peak, sync::lock};
+use crate::{net::Peak, util::sync::lock};
 
 /// The default capacity.
 pub(crate) const FEED_LEN_MAX: usize = 1_024;

@@ -9,10 +9,10 @@ use std::{
 use tokio::time::sleep;
 
 use crate::{
-    EventData, EventKind, clock,
+    EventData, EventKind,
     driver::{Driver, running::Running},
     identity::{self, Ending, Phase},
-    sync::lock,
+    util::{clock, sync::lock},
 };
 
 /// The longest time between checks: the wall clock may jump, and a reload changes the certificate.

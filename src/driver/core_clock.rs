@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 
 use crate::{
-    clock::{monotonic, wall_now},
     proto::{self, Now, Time},
+    util::clock::{monotonic, wall_now},
 };
 
 /// The clock of one run. The core's `Time` is zero at its creation.

@@ -8,7 +8,7 @@ use crate::{
     Identity, NodeId,
     identity::{self, InForce},
     proto::{self, ChainTerm, CoreCrypto},
-    sync::lock,
+    util::sync::lock,
 };
 
 pub(super) struct IdentityCrypto {

@@ -23,13 +23,16 @@ use tokio::{
 use tracing::Instrument as _;
 
 use crate::{
-    DirectFault, Error, NodeId, NodeInfo, NodeStatus, Subscription, clock,
+    DirectFault, Error, NodeId, NodeInfo, NodeStatus, Subscription,
     driver::{Driver, core_clock, log, threads::Threads},
-    log_backoff::Repeats,
     net::{DirectFailure, Peak, Reply, Taker},
-    shown::one_line,
-    sync::{discard, lock, read, write},
     types::error::OneLine,
+    util::{
+        clock,
+        log_backoff::Repeats,
+        shown::one_line,
+        sync::{discard, lock, read, write},
+    },
     wire::{
         direct::{Head, Outcome},
         limits::{DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING, DIRECT_WAITING_OF_PEER},

@@ -16,14 +16,17 @@ use futures_core::Stream;
 use tokio::sync::mpsc;
 
 use crate::{
-    ClusterEvent, EventData, EventKind, StateChange, StateType, clock,
+    ClusterEvent, EventData, EventKind, StateChange, StateType,
     driver::{
         Driver,
         bounded_queue::{BoundedQueue, FEED_LEN_MAX, Item},
         threads::Threads,
     },
-    sync::{guarded, read, write},
     types::error::OneLine,
+    util::{
+        clock,
+        sync::{guarded, read, write},
+    },
 };
 
 /// An item that can be published to subscribers.

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use crate::{
     NodeId,
     driver::{ConnectionInfo, Explanation, link_history::LinkHistory, running::Running},
-    sync::lock,
+    util::sync::lock,
 };
 
 /// The most nodes for which the last close and dial error are remembered.

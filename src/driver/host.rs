@@ -8,12 +8,12 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    Error, NodeId, clock,
+    Error, NodeId,
     driver::{CloseInfo, direct, running::Running},
     net::{Closed, Link, Reply, Taker, TransportHost, Way},
     proto::Protocol,
-    sync::lock,
     types::error::OneLine,
+    util::{clock, sync::lock},
     wire::{
         CloseCode, Judgement, StreamEvent, StreamId,
         hello::{Introduction, VERSION_MAX, VERSION_MIN},

@@ -8,11 +8,11 @@ use std::{sync::Weak, time::Duration};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
-    Error, Identity, clock,
+    Error, Identity,
     config::TlsConfig,
     driver::Driver,
     identity::{FilePaths, Files},
-    sync::lock,
+    util::{clock, sync::lock},
 };
 
 /// How long the files must be unchanged before they are loaded, so that their writer has finished.

@@ -11,12 +11,15 @@ use rustls::pki_types::CertificateDer;
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use crate::{
-    ConfigChange, Error, EventData, EventKind, Identity, IdentityStats, ListStats, NodeId, clock,
+    ConfigChange, Error, EventData, EventKind, Identity, IdentityStats, ListStats, NodeId,
     driver::{Driver, Settings},
     identity::{ListOutcome, NewAuthorities, Policy},
     proto::revocation_lists::{List, ListVerdict},
-    sync::{DeferredLogs, lock},
     types::{error::OneLine, node::days_left},
+    util::{
+        clock,
+        sync::{DeferredLogs, lock},
+    },
 };
 
 /// Reload statistics since the handle was created.

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// A peer that has been absent for this long is overdue.
 pub(super) const ABSENT_MAX: Duration = Duration::from_secs(24 * 3_600);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
 
-use crate::{Status, driver::running::Running, sync::lock};
+use crate::{Status, driver::running::Running, util::sync::lock};
 
 #[derive(Default)]
 pub(super) struct Lifecycle {

@@ -97,7 +97,7 @@ pub use self::{
 pub(crate) use crate::proto::{Presence, Protocol as Core};
 use crate::{
     ClusterEvent, Config, Error, EventData, EventKind, Identity, NodeId, NodeInfo, NodeStatus, SeedSource,
-    StateChange, StateProvider, StateType, Status, clock,
+    StateChange, StateProvider, StateType, Status,
     identity::Policy,
     proto::{
         self, Now, Protocol,
@@ -106,8 +106,8 @@ use crate::{
             listeners::{Heard, RecordListeners},
         },
     },
-    sync::lock,
     types::error::OneLine,
+    util::{clock, sync::lock},
 };
 
 /// How long `start` waits for a seed to answer.

@@ -15,12 +15,15 @@ use tokio::sync::mpsc;
 
 use crate::{
     ClusterEvent, Error, EventData, EventKind, NodeId, ProviderStats, StateKey, StateProvider, StateType,
-    SyncableState, clock,
+    SyncableState,
     driver::{Driver, threads::Threads},
-    log_backoff::Repeats,
     proto::Protocol,
-    sync::{guarded, lock, read, write},
     types::error::OneLine,
+    util::{
+        clock,
+        log_backoff::Repeats,
+        sync::{guarded, lock, read, write},
+    },
     wire::limits,
 };
 

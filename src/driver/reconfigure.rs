@@ -14,8 +14,8 @@ use crate::{
         ProtocolConfig, Signed,
         config::{CONFIRMATIONS, VERSION_MAX, VERSION_MIN},
     },
-    sync::{lock, read, write},
     types::error::OneLine,
+    util::sync::{lock, read, write},
 };
 
 /// A setting that turns the sharing of built-in types on and off.

@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, sync::Weak, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
-    ClusterView, clock,
+    ClusterView,
     driver::Driver,
     metrics::{Levels, Queue, Reporter},
-    sync::lock,
+    util::{clock, sync::lock},
 };
 
 const INTERVAL: Duration = Duration::from_secs(5);

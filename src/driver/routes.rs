@@ -5,7 +5,7 @@ use std::{
     sync::Mutex,
 };
 
-use crate::{config::Seed, log_backoff::Repeats};
+use crate::{config::Seed, util::log_backoff::Repeats};
 
 /// The most seed addresses, and the most peer addresses, that are considered. Each costs a route lookup.
 pub(super) const ROUTES_MAX: usize = 32;

@@ -25,7 +25,7 @@ use tokio::{
 use tracing::level_filters::LevelFilter;
 
 use crate::{
-    Error, Holders, Identity, NodeId, ProbeOutcome, StateType, Status, clock,
+    Error, Holders, Identity, NodeId, ProbeOutcome, StateType, Status,
     driver::{
         Driver, Presence, TableInput,
         core_clock::{self, CoreClock},
@@ -40,8 +40,11 @@ use crate::{
     identity::{InForce, Policy},
     net::{NetConfig, Transport, TransportHost},
     proto::{CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time, revocation_lists::List},
-    sync::{DeferredLogs, lock},
     types::error::OneLine,
+    util::{
+        clock,
+        sync::{DeferredLogs, lock},
+    },
     wire::CloseCode,
 };
 

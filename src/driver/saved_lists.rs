@@ -17,7 +17,7 @@ use crate::{
     Identity,
     driver::{Driver, READ_MAX},
     identity::ListOutcome,
-    sync::lock,
+    util::sync::lock,
 };
 
 const MAGIC: &[u8] = b"phalanx lists 1\n";

@@ -19,19 +19,22 @@ use tokio::{
 };
 
 use crate::{
-    Error, NodeId, NodeStatus, SeedSource, clock,
+    Error, NodeId, NodeStatus, SeedSource,
     config::{SEEDS_FILE_LEN_MAX, Seed, SeedLine, read_bounded, seeds_in},
     driver::{
         known_peers::ABSENT_MAX,
         routes::is_local,
         running::{Running, incumbent},
     },
-    log_backoff::Faults,
     net::reach,
     proto::{Protocol, membership::seeds::Answer},
-    shown,
-    sync::{guarded, lock},
     types::error::OneLine,
+    util::{
+        clock,
+        log_backoff::Faults,
+        shown,
+        sync::{guarded, lock},
+    },
     wire::{CloseCode, limits},
 };
 

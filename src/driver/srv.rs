@@ -20,7 +20,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{clock, config::read_bounded};
+use crate::{config::read_bounded, util::clock};
 
 /// Time limit of one query. Two in sequence, for the records and then their hosts, fit a seed's limit.
 const ASK_MAX: Duration = Duration::from_secs(2);

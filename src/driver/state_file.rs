@@ -21,14 +21,13 @@ use tokio::{task::spawn_blocking, time::timeout};
 pub(super) use self::format::{SavedState, parse};
 use self::format::{StateSummary, StateWriter};
 use crate::{
-    EventData, EventKind, NodeId, clock,
+    EventData, EventKind, NodeId,
     driver::{Driver, core_clock, running::Running},
-    durable,
     proto::{
         self, Now, Protocol,
         snapshot::{Refused, Slice, Written},
     },
-    sync::lock,
+    util::{clock, durable, sync::lock},
 };
 
 /// The most damaged files that are kept besides the latest.

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::{GossipStats, MembershipStats, NodeStatus, Stats, Status, ZoneStats, clock, driver::Driver};
+use crate::{
+    GossipStats, MembershipStats, NodeStatus, Stats, Status, ZoneStats, driver::Driver, util::clock,
+};
 
 impl Driver {
     pub(crate) fn stats(&self) -> Stats {

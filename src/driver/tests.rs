@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     Authority, Cluster, Config, Error, Identity, NodeId, NodeStatus, SignatureScheme, SigningKey,
-    StateChange, StateStream, StateType, SyncableState, Validity, clock,
+    StateChange, StateStream, StateType, SyncableState, Validity,
     driver::seeds::{self, SeedOutcome},
     net::memory::{self, Network, Weather},
-    sync::lock,
+    util::{clock, sync::lock},
     wire::limits,
 };
 
@@ -134,7 +134,7 @@ async fn an_epoch_lies_beyond_the_one_that_is_remembered_unless_no_peer_would_le
     let next = |remembered| node.driver().begin_epoch(remembered).unwrap().1;
     assert!(next(now + 48 * 3_600_000) < now + 60_000);
     assert!((now + 3_600_001..now + 3_602_000).contains(&next(now + 3_600_000)));
-    crate::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
+    crate::util::sync::lock(&node.driver().settings).last_epoch = now + 48 * 3_600_000;
     assert!(next(0) < now + 60_000, "an earlier run of this handle had a wrong clock");
 }
 
@@ -144,7 +144,7 @@ async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_the
     let node = world(Weather::default()).node(1).await;
     let remembered = crate::proto::time::wall_ms(clock::wall_now()) + 3_600_000;
     let epochs = [(); 8].map(|()| {
-        crate::sync::lock(&node.driver().settings).last_epoch = 0;
+        crate::util::sync::lock(&node.driver().settings).last_epoch = 0;
         node.driver().begin_epoch(remembered).unwrap().1
     });
     assert!(epochs.iter().any(|epoch| *epoch != epochs[0]), "{epochs:?}");

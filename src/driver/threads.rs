@@ -14,7 +14,11 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::{Error, clock, driver::Driver, sync::lock};
+use crate::{
+    Error,
+    driver::Driver,
+    util::{clock, sync::lock},
+};
 
 /// The pause after a failed spawn, for all queues together.
 const RETRY: Duration = Duration::from_secs(1);

@@ -30,7 +30,7 @@ use std::{
 use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
 
 use crate::{
-    Error, EventData, EventKind, NodeId, Status, clock,
+    Error, EventData, EventKind, NodeId, Status,
     driver::{
         Driver, QUIESCE_MAX, Started,
         running::Running,
@@ -38,8 +38,8 @@ use crate::{
         state_file::{self, InitialState, SavedState},
     },
     proto::Protocol,
-    shown::one_line,
     types::error::OneLine,
+    util::{clock, shown::one_line},
 };
 
 const GREETING: &str = "phalanx upgrade 1";

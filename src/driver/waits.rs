@@ -13,7 +13,7 @@ use crate::{
     Error,
     config::Seed,
     driver::{Driver, Synced, seeds},
-    sync::lock,
+    util::sync::lock,
 };
 
 impl Driver {

@@ -202,7 +202,8 @@ pub(super) fn as_sent(
         let is_missing = |issuer: &Facts| needs(issuer) && !has_issued(issuer, issuer);
         let parsed = known.iter().filter_map(|der| Some((der, x509::facts(der).ok()?)));
         // The CA file may still list an intermediate next to its renewal.
-        let rank = |(_, facts): &(_, Facts)| (facts.not_before <= crate::clock::wall_now(), facts.not_after);
+        let rank =
+            |(_, facts): &(_, Facts)| (facts.not_before <= crate::util::clock::wall_now(), facts.not_after);
         let Some((issuer, _)) = parsed.filter(|(_, facts)| is_missing(facts)).max_by_key(rank) else { break };
         let len = encoded_len(&chain) + encoded_len(std::slice::from_ref(issuer));
         if chain.len() == CHAIN_MAX || len > CHAIN_LEN_MAX {

@@ -17,7 +17,7 @@ use rustls::{
     sign::{Signer, SigningKey as TlsKey},
 };
 
-use crate::{
+use crate::util::{
     clock,
     sync::{guarded, lock},
 };

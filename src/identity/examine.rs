@@ -10,7 +10,7 @@ use super::{
     file::{self, CRL_LEN_MAX, PEM_LEN_MAX, fault, named},
     pem, provider, roots, x509,
 };
-use crate::{Error, shown};
+use crate::{Error, util::shown};
 
 /// A warning for each PEM block that its file is not read for. Several settings may name the same file.
 pub(crate) fn left_out(paths: &FilePaths) -> Vec<String> {

@@ -10,7 +10,10 @@ use zeroize::{Zeroize, Zeroizing};
 
 #[cfg(unix)]
 use super::mode;
-use crate::{Error, durable, shown};
+use crate::{
+    Error,
+    util::{durable, shown},
+};
 
 /// The longest certificate or key file, in bytes: a bundle of hundreds of certificates fits.
 pub(super) const PEM_LEN_MAX: u64 = 1 << 20;

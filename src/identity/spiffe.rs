@@ -8,7 +8,7 @@ use rustls::pki_types::CertificateDer;
 use webpki::EndEntityCert;
 
 use super::x509;
-use crate::{Error, NodeId, shown, wire::limits::ZONE_LEN_MAX};
+use crate::{Error, NodeId, util::shown, wire::limits::ZONE_LEN_MAX};
 
 /// The longest cluster name, in bytes.
 const CLUSTER_LEN_MAX: usize = 255;

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Mutex};
 use rustls::pki_types::{AlgorithmIdentifier, InvalidSignature, SignatureVerificationAlgorithm};
 
 use super::digest;
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Signatures per generation: those of a node's neighbours and of the handshakes in flight, with room to spare.
 const GENERATION: usize = 256;

@@ -14,7 +14,7 @@ use super::{
     list::SharedList,
     table::{AttachedTable, TableLogic},
 };
-use crate::{Cluster, Error, Options, StateType, Subscription, driver::Core, human};
+use crate::{Cluster, Error, Options, StateType, Subscription, driver::Core, util::human};
 
 /// The type of the list's records.
 pub(super) const TYPE: &str = "backend";

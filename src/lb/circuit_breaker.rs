@@ -11,7 +11,7 @@ use super::{
     registers::Register,
     table::{AttachedTable, TableLogic},
 };
-use crate::{Cluster, Error, NodeId, StateType, Subscription, sync::DeferredLogs};
+use crate::{Cluster, Error, NodeId, StateType, Subscription, util::sync::DeferredLogs};
 
 /// Whether requests pass. The order is that of severity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

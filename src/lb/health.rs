@@ -21,8 +21,9 @@ use super::{
     table::{AttachedTable, TableLogic},
 };
 use crate::{
-    Cluster, Error, NodeId, Subscription, clock,
+    Cluster, Error, NodeId, Subscription,
     driver::{Publishable, Subscribers},
+    util::clock,
 };
 
 /// Whether a target is up.

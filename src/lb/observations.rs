@@ -14,7 +14,7 @@ use super::{
     table::{Changes, TableLogic},
     views::Views,
 };
-use crate::{NodeId, StateChange, StateType, sync::DeferredLogs};
+use crate::{NodeId, StateChange, StateType, util::sync::DeferredLogs};
 
 /// Views recomputed in one call, which bounds how long a report waits for the lock.
 const PAGE: usize = 128;

@@ -9,8 +9,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{Live, LiveNode, Liveness, Moment};
 use crate::{
-    Error, NodeId, Options, StateChange, StateType, SyncableState, Value, sync::DeferredLogs,
-    types::error::OneLine,
+    Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine,
+    util::sync::DeferredLogs,
 };
 
 /// A write that a table requests from the core.

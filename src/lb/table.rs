@@ -31,10 +31,13 @@ use super::{
     views::Views,
 };
 use crate::{
-    Cluster, Error, NodeId, StateChange, StateStream, StateType, Subscription, clock,
+    Cluster, Error, NodeId, StateChange, StateStream, StateType, Subscription,
     driver::{Core, Driver, Listening, Publishable, Subscribers, TableInput, Threads, core_clock},
-    sync::{DeferredLogs, lock, read, write},
     types::error::OneLine,
+    util::{
+        clock,
+        sync::{DeferredLogs, lock, read, write},
+    },
 };
 
 /// Capacity of the change queues into and out of a table. A joining node sends records faster than a table applies

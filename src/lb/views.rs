@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, OnceLock, RwLock},
 };
 
-use crate::sync::{read, write};
+use crate::util::sync::{read, write};
 
 /// At 10,000 keys each shard has about 40, so that it seldom grows while somebody reads.
 const SHARDS: usize = 256;

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::{NodeId, sync::lock, wire::limits};
+use crate::{NodeId, util::sync::lock, wire::limits};
 
 /// The most addresses tracked. At the limit, those with a full bucket are forgotten.
 const ADDRESSES_MAX: usize = 4_096;
@@ -262,7 +262,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::clock;
+    use crate::util::clock;
 
     #[test]
     fn a_bucket_gives_its_burst_and_then_its_rate() {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use quinn::{ConnectionError, VarInt};
 
-use crate::{Error, shown::one_line, wire::CloseCode};
+use crate::{Error, util::shown::one_line, wire::CloseCode};
 
 /// QUIC carries TLS alerts as 0x100 + the alert.
 const TLS_ALERT: u64 = 0x100;
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn a_peers_reason_stays_on_one_line() {
         assert_eq!(one_line("a\n\u{1b}[31mb"), "a\\n\\u{1b}[31mb");
-        assert!(one_line(&"\n".repeat(1 << 16)).len() <= 2 * crate::shown::REASON_LEN_MAX);
+        assert!(one_line(&"\n".repeat(1 << 16)).len() <= 2 * crate::util::shown::REASON_LEN_MAX);
         assert_eq!(one_line("it is \"x\""), "it is \"x\"");
     }
 

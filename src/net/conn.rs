@@ -16,9 +16,9 @@ use tokio::{
 };
 
 use crate::{
-    NodeId, clock,
+    NodeId,
     net::{Closed, Link, Shared, budget::Budgets, close, silence::SilenceDetector},
-    sync::lock,
+    util::{clock, sync::lock},
     wire::{
         hello::Introduction,
         limits::{self, DIRECT_BYTES_SENT, DIRECT_OPEN_MAX},

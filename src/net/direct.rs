@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    NodeId, clock,
+    NodeId,
     net::{
         Shared, close,
         conn::{Conn, InFlight},
@@ -26,7 +26,7 @@ use crate::{
         pool::Arrival,
         progress::write_long,
     },
-    sync::lock,
+    util::{clock, sync::lock},
     wire::{
         CloseCode,
         direct::HEAD_LEN_MAX,

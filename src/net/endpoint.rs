@@ -16,9 +16,10 @@ use rustls::{
 };
 
 use crate::{
-    Error, clock,
+    Error,
     identity::{self, Identity},
     net::{first::InitialFilter, tls::Tls},
+    util::clock,
     wire::limits::{DIRECT_OPEN_MAX, STREAMS_OPEN_MAX, UNWELCOMED_MAX},
 };
 

@@ -22,7 +22,7 @@ use tracing::{
 };
 
 use crate::{
-    Error, NodeId, clock,
+    Error, NodeId,
     identity::{self, RejectionKind, Role},
     net::{
         Closed, Shared, close,
@@ -32,7 +32,7 @@ use crate::{
         progress::on_path,
         reach, stream,
     },
-    sync::lock,
+    util::{clock, sync::lock},
     wire::{
         CloseCode, Judgement,
         codec::{self, Malformed},

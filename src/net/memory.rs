@@ -19,7 +19,7 @@ use quinn::{
 };
 use tokio::time::{Instant, Sleep};
 
-use crate::{clock, sync::lock};
+use crate::util::{clock, sync::lock};
 
 thread_local! {
     /// The network that transports of this thread bind to, instead of the machine's.

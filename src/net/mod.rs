@@ -80,10 +80,13 @@ pub(crate) use self::{
     hello::decode as decode_hello,
 };
 use crate::{
-    Error, NodeId, clock,
+    Error, NodeId,
     identity::{InForce, Role},
-    log_backoff::{Faults, Repeats},
-    sync::lock,
+    util::{
+        clock,
+        log_backoff::{Faults, Repeats},
+        sync::lock,
+    },
     wire::{CloseCode, Judgement, StreamEvent, StreamId, hello::Introduction, limits},
 };
 

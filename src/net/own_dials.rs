@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Mutex};
 
 use quinn::Connection;
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 /// Exported keying material (RFC 8446 §7.5).
 type Secret = [u8; 32];

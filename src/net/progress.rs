@@ -11,14 +11,13 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    clock,
     net::{
         Shared,
         conn::Conn,
         frame::{FrameFault, read_body, read_len, write_unlimited},
         shaper,
     },
-    sync::lock,
+    util::{clock, sync::lock},
     wire::limits::{EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, FRAME_STEP, HEADER, PROGRESS},
 };
 

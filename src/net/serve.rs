@@ -12,9 +12,9 @@ use quinn::ConnectionError;
 use tokio::time::Instant;
 
 use crate::{
-    Error, NodeId, clock,
+    Error, NodeId,
     net::{Closed, Shared, Way, budget::Spent, conn::Conn, datagram, endpoint, pool::Inserted, stream},
-    sync::lock,
+    util::{clock, sync::lock},
     wire::{CloseCode, hello::Introduction, limits},
 };
 

@@ -15,7 +15,7 @@ use crate::{
     Error,
     identity::Credentials,
     net::{endpoint, tls::Tls},
-    sync::lock,
+    util::sync::lock,
 };
 
 /// quinn's configurations, which own the tickets.

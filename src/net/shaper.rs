@@ -18,7 +18,10 @@ use std::{
 use quinn::Connection;
 use tokio::time::{Instant, timeout};
 
-use crate::{clock, sync::lock, wire::limits::FRAME};
+use crate::{
+    util::{clock, sync::lock},
+    wire::limits::FRAME,
+};
 
 /// A sample spans at least this long, and this many packets.
 const SAMPLE: (Duration, u64) = (Duration::from_millis(400), 6);

@@ -7,9 +7,8 @@ use quinn::ConnectionStats;
 use tokio::time::Instant;
 
 use crate::{
-    clock,
     net::{Closed, Shared, endpoint},
-    sync::lock,
+    util::{clock, sync::lock},
     wire::CloseCode,
 };
 

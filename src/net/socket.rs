@@ -22,8 +22,8 @@ use tokio::io::Interest;
 use crate::{
     Error,
     net::shaper::{self, Shapers},
-    sync::{lock, read, write},
     types::error::OneLine,
+    util::sync::{lock, read, write},
 };
 
 /// A burst of handshakes or of delegations must fit; the system may cap it lower (`net.core.rmem_max`).

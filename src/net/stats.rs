@@ -10,7 +10,7 @@ use std::{
 
 use serde::Serialize;
 
-use crate::sync::lock;
+use crate::util::sync::lock;
 
 macro_rules! counters {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {

@@ -20,7 +20,7 @@ use tokio::{
 use tracing::{Instrument as _, field::Empty};
 
 use crate::{
-    NodeId, clock,
+    NodeId,
     net::{
         Closed, Shared, Way, close,
         conn::Conn,
@@ -31,7 +31,7 @@ use crate::{
         },
         progress::{Inflow, Outflow, on_path, while_delivering, write_long},
     },
-    sync::lock,
+    util::{clock, sync::lock},
     wire::{
         CloseCode, StreamEvent, StreamId, codec,
         limits::{EXCHANGE_AGE, EXCHANGE_RATE, FRAME, FRAME_LEN_MAX, HEADER, PROGRESS, STILL},

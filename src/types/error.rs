@@ -10,7 +10,7 @@ use std::{
 };
 
 pub use self::kind::ErrorKind;
-use crate::{NodeId, NodeStatus, shown};
+use crate::{NodeId, NodeStatus, util::shown};
 
 /// The cause of an error, kept for `source()`.
 pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;

@@ -14,7 +14,7 @@ use std::{
 
 use serde::{Deserialize, Serialize, de};
 
-use crate::{Error, shown};
+use crate::{Error, util::shown};
 
 /// A node's name: 1 to 128 characters of `A-Z a-z 0-9 . _ -`, but not `.` or `..`.
 ///

@@ -327,7 +327,7 @@ impl SyncableState {
         version: u64,
         source_node: NodeId,
     ) -> Self {
-        let timestamp = crate::clock::wall_now();
+        let timestamp = crate::util::clock::wall_now();
         Self {
             state_type: state_type.into(),
             key: key.into(),

@@ -12,18 +12,14 @@ mod node;
 mod options;
 mod report;
 mod rotate;
-#[allow(dead_code, reason = "it is the library's, which uses all of it")]
-#[path = "../../shown.rs"]
-mod shown;
 #[cfg(test)]
 #[path = "../../../tests/common/skip.rs"]
 mod skip;
-#[path = "../../control/utc.rs"]
-mod utc;
 
 use std::{env, process::ExitCode};
 
 use clap::Parser;
+use phalanx::for_command::{shown, utc};
 
 use self::{
     options::{Ca, Cli, CliCommand, Crl, NodeCommand, Rotate},

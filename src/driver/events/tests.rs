@@ -8,7 +8,7 @@ use std::{
 use futures_util::{FutureExt, StreamExt};
 
 use super::*;
-use crate::{driver::bounded_queue::FEED_LEN_MAX, sync::lock};
+use crate::{driver::bounded_queue::FEED_LEN_MAX, util::sync::lock};
 
 fn event(kind: EventKind) -> ClusterEvent {
     ClusterEvent::new(kind, None, clock::wall_now(), EventData::None)

@@ -7,8 +7,9 @@ use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
 
 use crate::{
-    Error, clock,
+    Error,
     identity::{crypto::provider, file::fault, x509},
+    util::clock,
 };
 
 pub(super) const DAY: Duration = Duration::from_secs(86_400);

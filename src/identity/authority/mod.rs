@@ -40,7 +40,10 @@ use super::{
     spiffe::{check_cluster_name, zone_fault},
     x509,
 };
-use crate::{Error, NodeId, clock, shown};
+use crate::{
+    Error, NodeId,
+    util::{clock, shown},
+};
 
 const NO_RECORD: &str = "this authority has no record of a certificate for it";
 

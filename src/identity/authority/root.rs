@@ -16,7 +16,7 @@ use super::{
     make::{AUTHORITY_LIFE, DAY, distinguished_name, moment, new_key, parameters, refused, seconds, uri},
 };
 use crate::{
-    Error, clock,
+    Error,
     identity::{
         crl::{self, RevocationList},
         crypto::provider,
@@ -24,6 +24,7 @@ use crate::{
         spiffe::check_cluster_name,
         x509::{self, unix_time},
     },
+    util::clock,
 };
 
 pub(super) struct Root {

@@ -10,11 +10,12 @@ use super::{
     root::Root,
 };
 use crate::{
-    Error, NodeId, clock,
+    Error, NodeId,
     identity::{
         file::{self, PEM_LEN_MAX, fault, named},
         pem, x509,
     },
+    util::clock,
 };
 
 /// How many certificates an error names.

@@ -3,7 +3,7 @@
 
 use zeroize::Zeroizing;
 
-use crate::shown::is_random;
+use crate::util::shown::is_random;
 
 /// A line of this many base64 characters must be part of a block.
 const LOOSE_MIN: usize = 60;

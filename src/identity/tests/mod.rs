@@ -29,7 +29,7 @@ use rcgen::{
 use rustls::AlertDescription;
 
 use super::{trust::Rejection, x509::unix_time, *};
-use crate::clock;
+use crate::util::clock;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);

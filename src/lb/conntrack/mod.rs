@@ -20,8 +20,9 @@ use super::{
     table::{AttachedTable, TableLogic as _},
 };
 use crate::{
-    Cluster, Error, NodeId, Subscription, clock,
+    Cluster, Error, NodeId, Subscription,
     driver::{Publishable, Subscribers},
+    util::clock,
 };
 
 /// How a [`Conntrack`] shares flows.

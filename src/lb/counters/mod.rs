@@ -20,7 +20,7 @@ use super::{
     table::{AttachedTable, Changes, TableLogic},
     views::Views,
 };
-use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, sync::DeferredLogs};
+use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, util::sync::DeferredLogs};
 
 /// One node's part of a counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::CounterPart;
-use crate::{lb::live_nodes::Moment, sync::lock};
+use crate::{lb::live_nodes::Moment, util::sync::lock};
 
 /// Buckets per window. The window slides, and changes are shared, once per bucket.
 const BUCKETS: u32 = 10;

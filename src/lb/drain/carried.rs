@@ -14,7 +14,7 @@ use std::{
 use super::evidence::{BalancerCondition, BalancerView, Carried, DrainAnswer, PoolServer};
 use crate::{
     lb::{failures::Failures, views::Views},
-    sync::{read, write},
+    util::sync::{read, write},
 };
 
 /// The name under which the embedding program is listed among the balancers.

@@ -34,7 +34,7 @@ use super::{
     views::Views,
 };
 use crate::{
-    Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, clock, driver::Core,
+    Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, driver::Core, util::clock,
 };
 
 /// The least time that is left to a repeated order.
@@ -481,7 +481,7 @@ impl Drains {
             .get(node)
             .and_then(|at| at.held.as_ref().or(at.unknown.as_ref()))
         {
-            Some(held) => format!("{node} ({})", crate::shown::one_line(held)),
+            Some(held) => format!("{node} ({})", crate::util::shown::one_line(held)),
             None => node.to_string(),
         };
         let names: Vec<_> = view.waiting_for.iter().map(name).collect();

@@ -9,7 +9,7 @@ use std::{
 use arc_swap::ArcSwap;
 use hashbrown::HashTable;
 
-use crate::{clock, sync::lock};
+use crate::util::{clock, sync::lock};
 
 /// A change copies a shard: at 10,000 backends that are down it has about 40.
 const SHARDS: usize = 256;

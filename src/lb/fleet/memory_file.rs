@@ -8,13 +8,13 @@ use std::{
 };
 
 use crate::{
-    Cluster, Error, Subscription, durable,
+    Cluster, Error, Subscription,
     lb::{
         steering::{Memory, Steering},
         table::{AttachedTable, Changes, TableHandle},
     },
-    sync::lock,
     types::error::OneLine,
+    util::{durable, sync::lock},
 };
 
 pub(super) struct MemoryFile {

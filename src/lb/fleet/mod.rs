@@ -33,7 +33,7 @@ use super::{
 use crate::{
     Cluster, ClusterView, Error, Status, Subscription,
     driver::{Core, Driver, Threads},
-    sync::lock,
+    util::sync::lock,
 };
 
 /// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others are local.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::gate::{Exclusion, Marks, RequestGate};
 use crate::{
-    NodeId, clock,
+    NodeId,
     driver::{Subscribers, Threads},
     lb::{
         Backend, Backends, Change, CircuitBreakers, CircuitState, CircuitView, DrainState, DrainView, Drains,
@@ -26,7 +26,7 @@ use crate::{
         table::{AttachedTable, ROOM, TableHandle},
         views::Views,
     },
-    sync::lock,
+    util::{clock, sync::lock},
 };
 
 /// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained, down, broken.

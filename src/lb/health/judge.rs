@@ -18,7 +18,7 @@ use crate::{
         registers::Register,
         views::Views,
     },
-    sync::{DeferredLogs, guarded},
+    util::sync::{DeferredLogs, guarded},
 };
 
 /// The health rules, with the counts needed for failing open.

@@ -6,8 +6,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::{
     Error,
-    human::{UNITS, duration},
-    shown,
+    util::{
+        human::{UNITS, duration},
+        shown,
+    },
 };
 
 const SECOND: u64 = 1_000;

@@ -39,11 +39,11 @@ use super::{
     registrar::{self, Registrar, seat_type},
 };
 use crate::{
-    DirectMessage, DirectMessages, Error, StateStream, clock,
+    DirectMessage, DirectMessages, Error, StateStream,
     driver::{Driver, core_clock},
     lb::live_nodes::Moment,
-    sync::lock,
     types::error::OneLine,
+    util::{clock, sync::lock},
 };
 
 /// The channel of bids. Their fields go by position, so another format takes another number.

@@ -4,7 +4,7 @@ use futures_util::{FutureExt as _, future::join_all};
 use tokio::time::sleep;
 
 use super::{escrow::tests::traffic::BoundChecker, *};
-use crate::{Config, clock, testing::TestCluster};
+use crate::{Config, testing::TestCluster, util::clock};
 
 const WAIT: Duration = Duration::from_millis(200);
 

@@ -58,7 +58,7 @@ impl FromStr for MinReady {
             Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::percent),
             None => text.trim().parse().ok().map(Self::count),
         };
-        let (what, value) = ("min-ready".into(), crate::shown::quoted(text));
+        let (what, value) = ("min-ready".into(), crate::util::shown::quoted(text));
         parsed.ok_or_else(|| Error::InvalidReport { what, value, fault: VALID.into() })
     }
 }

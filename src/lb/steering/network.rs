@@ -51,7 +51,7 @@ impl FromStr for IpNetwork {
         };
         parse().ok_or_else(|| Error::InvalidReport {
             what: "the network".into(),
-            value: crate::shown::quoted(text),
+            value: crate::util::shown::quoted(text),
             fault: "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8".into(),
         })
     }

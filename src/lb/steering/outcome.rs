@@ -115,7 +115,7 @@ fn pool_named(pool: &str) -> String {
     if pool.is_empty() {
         "the pool without a name".into()
     } else {
-        format!("pool {}", crate::shown::bare(pool))
+        format!("pool {}", crate::util::shown::bare(pool))
     }
 }
 

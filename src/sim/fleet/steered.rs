@@ -14,7 +14,7 @@ use crate::{
         table::{Changes, TableLogic as _},
         views::Views,
     },
-    sync::lock,
+    util::sync::lock,
 };
 
 /// The pool of each backend. The last three are those that only some balancers have.

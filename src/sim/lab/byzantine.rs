@@ -7,12 +7,12 @@ use super::{
     table::{Table, percentile, sorted},
 };
 use crate::{
-    clock,
     proto::ProtoCounters,
     sim::{
         byzantine::scenario::{LiarOptions, LiarOutcome, run_with_liar},
         fault_kinds::Lie,
     },
+    util::clock,
 };
 
 pub(super) const COMMAND: Command = Command {

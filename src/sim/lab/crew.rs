@@ -11,7 +11,7 @@ use std::{
 };
 
 use super::{Failure, report::command_line};
-use crate::{clock, sim::World};
+use crate::{sim::World, util::clock};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 

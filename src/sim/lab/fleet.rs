@@ -7,12 +7,12 @@ use std::{
 
 use super::{Args, Command, Failure, crew, table::Table};
 use crate::{
-    clock,
     lb::MinReady,
     sim::{
         World,
         fleet::{FleetStats, SimFleet},
     },
+    util::clock,
 };
 
 pub(super) const COMMAND: Command = Command {

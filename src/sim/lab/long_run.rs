@@ -10,8 +10,8 @@ use super::{
     table::{Table, percentile, sorted},
 };
 use crate::{
-    clock,
     sim::{fault_kinds::Trouble, storm},
+    util::clock,
 };
 
 pub(super) const COMMAND: Command = Command {

@@ -9,7 +9,7 @@ use super::{
     report::{ExperimentPage, command_line},
     table::Table,
 };
-use crate::{StateType, clock, sim::World};
+use crate::{StateType, sim::World, util::clock};
 
 pub(super) const COMMAND: Command = Command {
     name: "scale",

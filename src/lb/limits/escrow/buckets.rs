@@ -27,7 +27,7 @@ use crate::{
         limits::rate::{Allowance, Decision, PERIOD_MAX},
         live_nodes::Moment,
     },
-    sync::lock,
+    util::sync::lock,
 };
 
 /// The most hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores every peer's position.

@@ -21,7 +21,7 @@ use crate::{
         },
         live_nodes::Moment,
     },
-    sync::lock,
+    util::sync::lock,
 };
 
 /// The time for which requests far from their limit are collected for one report.

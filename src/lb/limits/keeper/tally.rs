@@ -16,7 +16,7 @@ use crate::{
         rate::{Allowance, LimitMode},
         terms::BucketTerms,
     },
-    sync::{read, write},
+    util::sync::{read, write},
 };
 
 /// The most tallies of a node. A limit stops growing at as many as are still free, so one alone gets half, and a limit with

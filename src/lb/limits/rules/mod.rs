@@ -26,8 +26,10 @@ use crate::{
         list::{ListEntry, ReadEntry, SharedList},
         table::{AttachedTable, TableLogic},
     },
-    shown,
-    sync::{read, write},
+    util::{
+        shown,
+        sync::{read, write},
+    },
 };
 
 /// The type of the rules' records.

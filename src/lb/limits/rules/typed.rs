@@ -4,7 +4,7 @@ use super::{
     address::{AddressBlock, CLIENT},
     pattern::{joined, segments},
 };
-use crate::shown;
+use crate::util::shown;
 
 const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";
 

@@ -6,7 +6,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use crate::{clock, log_backoff::Faults, shown::one_line};
+use crate::util::{clock, log_backoff::Faults, shown::one_line};
 
 /// Ignores poisoning: all checks precede the first change, so a panic leaves the data consistent.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -33,7 +33,7 @@ pub(crate) fn guarded<R>(what: &'static str, call: impl FnOnce() -> R) -> Option
             let said = said.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default();
             let times = lock(&PANICS).note((what, one_line(&said)), clock::monotonic());
             if let Some(times) = times {
-                tracing::warn!(said, times, "{what} panicked; it is called again the next time");
+                tracing::warn!(target: "phalanx::sync", said, times, "{what} panicked; it is called again the next time");
             }
             discard(payload);
             None

@@ -80,7 +80,7 @@ impl<K: Ord> Faults<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
+    use crate::util::clock;
 
     #[test]
     fn a_lasting_fault_is_worth_a_line_at_once_and_then_ever_more_rarely() {

@@ -31,12 +31,12 @@ pub(crate) fn one_line(text: &str) -> String {
 }
 
 /// A value, quoted and escaped.
-pub(crate) fn quoted(text: &str) -> String {
+pub fn quoted(text: &str) -> String {
     brief(text, |text| format!("{text:?}"))
 }
 
 /// A value escaped but not quoted, for use in a suggested command or line.
-pub(crate) fn bare(text: &str) -> String {
+pub fn bare(text: &str) -> String {
     brief(text, |text| text.escape_debug().to_string())
 }
 
@@ -58,12 +58,12 @@ pub(crate) fn beginning(text: &str, max: usize) -> String {
 }
 
 /// The whole text, unless it may be a key.
-pub(crate) fn whole(text: String) -> String {
+pub fn whole(text: String) -> String {
     if may_be_key(&text) { HIDDEN.into() } else { text }
 }
 
 /// A path, unless it may be a pasted key.
-pub(crate) fn path(path: &Path) -> String {
+pub fn path(path: &Path) -> String {
     let text = path.display().to_string();
     if may_be_key(&text) {
         return HIDDEN.into();
@@ -116,13 +116,13 @@ fn hex_runs(text: &str) -> Vec<Vec<u8>> {
 }
 
 /// Whether a text is PEM of any kind, or a bare private key.
-pub(crate) fn is_pem(text: &str) -> bool {
+pub fn is_pem(text: &str) -> bool {
     text.contains("-----BEGIN ") || is_key(text)
 }
 
 /// Whether a text may be all or part of a key: any PEM, or random-looking base64 or hexadecimal. A false positive
 /// only hides a value.
-pub(crate) fn may_be_key(text: &str) -> bool {
+pub fn may_be_key(text: &str) -> bool {
     let is_dump = text.contains("Private-Key:"); // the output of `openssl pkey -text`
     // The `d` of a JWK for a curve of 256, 384 or 521 bits.
     let is_scalar = |word: &str| matches!(word.len(), 43 | 64 | 88) && is_random(word.as_bytes());
