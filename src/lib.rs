@@ -91,31 +91,20 @@
 #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
 compile_error!("phalanx needs one of the features `aws-lc-rs` (the default) and `ring`");
 
-#[cfg(feature = "bench")]
-#[doc(hidden)]
-pub mod bench;
-#[cfg(any(test, feature = "sim"))]
-mod cases;
 mod cluster;
 mod config;
 #[cfg(all(feature = "control", unix))]
 pub mod control;
+mod dev;
 mod direct;
 mod doctor;
 mod driver;
-#[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
-#[doc(hidden)]
-pub mod fuzzing;
 mod identity;
 pub mod lb;
 #[cfg(feature = "metrics")]
 pub mod metrics;
 mod net;
 mod proto;
-#[cfg(any(test, feature = "sim"))]
-#[cfg_attr(not(all(test, feature = "sim")), allow(dead_code, reason = "what experiments leave, tests use"))]
-#[doc(hidden)]
-pub mod sim;
 mod stats;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -123,6 +112,15 @@ mod types;
 mod util;
 mod wire;
 
+#[cfg(feature = "bench")]
+#[doc(hidden)]
+pub use self::dev::bench;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub use self::dev::fuzzing;
+#[cfg(feature = "sim")]
+#[doc(hidden)]
+pub use self::dev::sim;
 #[cfg(feature = "authority")]
 pub use self::identity::{
     Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest,

@@ -661,7 +661,7 @@ mod tests {
     fn the_newest_version_is_never_lost_nor_overtaken_by_an_older_one() {
         use proptest::prelude::*;
         let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);
-        proptest!(crate::cases::proptest(32), |(steps in steps)| {
+        proptest!(crate::dev::cases::proptest(32), |(steps in steps)| {
             let (mut pending, mut version) = (Pending::default(), 0);
             let (mut written, mut heard) = (HashMap::new(), HashMap::<String, u64>::new());
             let mut hear = |batch: Vec<SyncableState>| for record in batch {

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use super::{Source, none, sources};
 
 /// Paths that are hidden from the library's documentation.
-const HIDDEN: [&str; 5] = ["src/bin/", "src/bench", "src/fuzzing/", "src/sim/", "src/control/protocol.rs"];
+const HIDDEN: [&str; 5] =
+    ["src/bin/", "src/dev/bench", "src/dev/fuzzing/", "src/dev/sim/", "src/control/protocol.rs"];
 
 #[test]
 fn frozen_types_keep_their_fields_and_all_others_can_grow() {

@@ -12,12 +12,12 @@ mod machine;
 mod options;
 mod plan;
 // As the library's own experiments write them.
-#[path = "../../../src/sim/lab/plot.rs"]
+#[path = "../../../src/dev/sim/lab/plot.rs"]
 mod plot;
 mod pressure;
 mod report;
 mod systems;
-#[path = "../../../src/sim/lab/table.rs"]
+#[path = "../../../src/dev/sim/lab/table.rs"]
 mod table;
 mod works;
 

@@ -174,7 +174,7 @@ fn a_restarted_node_resumes_its_latest_claim_in_any_arrival_order() {
 }
 
 proptest! {
-    #![proptest_config(crate::cases::proptest(256))]
+    #![proptest_config(crate::dev::cases::proptest(256))]
 
     #[test]
     fn health_ends_the_same_at_all_under_every_rule(steps in steps(), of in 0_usize..5) {

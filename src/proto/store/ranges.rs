@@ -285,7 +285,7 @@ mod tests {
     fn received_ranges_must_ascend_without_overlapping() {
         // Mostly ascending, with a fault now and then.
         let step = (0..12_u64, prop_oneof![8 => 0..6_u64, 1 => Just(u64::MAX)]);
-        proptest!(crate::cases::proptest(1_024), |(
+        proptest!(crate::dev::cases::proptest(1_024), |(
             steps in prop::collection::vec(step, 0..8),
             start in prop_oneof![Just(0), Just(1), Just(u64::MAX - 40)],
         )| {

@@ -45,7 +45,7 @@ fn is_well(a: &mut Protocol) {
 fn no_bytes_make_the_core_panic() {
     let (_, messages) = talk();
     assert!(messages.len() > 5);
-    proptest!(crate::cases::proptest(2_000), |(
+    proptest!(crate::dev::cases::proptest(2_000), |(
         which in 0..messages.len(),
         cut in any::<prop::sample::Index>(),
         flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),

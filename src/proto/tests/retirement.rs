@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use proptest::prelude::*;
 
 use crate::{
-    Options, StateType, Value, cases,
+    Options, StateType, Value,
+    dev::cases,
     proto::{Signed, testing::lockstep::Lockstep},
     wire::message::{Absence, Dots, SpentDates},
 };

@@ -9,7 +9,8 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    NodeId, NodeStatus, Options, StateType, Value, cases,
+    NodeId, NodeStatus, Options, StateType, Value,
+    dev::cases,
     proto::{Now, Output, Protocol, membership::members::rank, testing::support::*},
     wire::{
         CloseCode, StreamEvent, StreamId,

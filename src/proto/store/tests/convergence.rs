@@ -313,7 +313,7 @@ impl World {
 #[test]
 #[ignore = "slow without optimisation"]
 fn each_store_keeps_the_greatest_known_record_despite_loss_and_repeats() {
-    proptest!(crate::cases::proptest(1_024), |(steps in steps())| {
+    proptest!(crate::dev::cases::proptest(1_024), |(steps in steps())| {
         let mut world = World::new();
         for step in steps {
             world.step(&step);

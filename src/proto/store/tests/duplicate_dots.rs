@@ -35,7 +35,7 @@ fn lie() -> impl Strategy<Value = (RecordBatch, u8)> {
 
 #[test]
 fn stores_converge_despite_duplicate_dots() {
-    proptest!(crate::cases::proptest(512), |(lies in prop::collection::vec(lie(), 0..12), order: u64)| {
+    proptest!(crate::dev::cases::proptest(512), |(lies in prop::collection::vec(lie(), 0..12), order: u64)| {
         let mut world = GcWorld::new();
         let ends = lies.iter().any(|(batch, _)| batch.records.iter().any(|record| record.ttl_ms.is_some()));
         for (batch, to) in lies {

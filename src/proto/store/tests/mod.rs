@@ -635,7 +635,7 @@ fn settle(stores: &mut [Store]) {
 
 #[test]
 fn deltas_converge_in_any_order_and_with_any_losses() {
-    proptest!(crate::cases::proptest(512), |(steps in steps())| {
+    proptest!(crate::dev::cases::proptest(512), |(steps in steps())| {
         let mut stores: Vec<_> = ["a", "b", "c", "d"].into_iter().map(store).collect();
         run(&mut stores, steps);
         settle(&mut stores);
@@ -661,7 +661,7 @@ fn deltas_converge_in_any_order_and_with_any_losses() {
 
 #[test]
 fn an_accepted_version_is_applied_once() {
-    proptest!(crate::cases::proptest(128), |(steps in steps())| {
+    proptest!(crate::dev::cases::proptest(128), |(steps in steps())| {
         let mut stores: Vec<_> = ["a", "b", "c", "d"].into_iter().map(store).collect();
         run(&mut stores, steps);
         let mut reader = store("e");

@@ -157,7 +157,7 @@ fn any_batch() -> impl Strategy<Value = RecordBatch> {
 
 #[test]
 fn a_merge_keeps_the_greatest_record_of_each_key_and_knows_each_dot_once() {
-    proptest!(crate::cases::proptest(1_024), |(batches in prop::collection::vec(any_batch(), 0..16))| {
+    proptest!(crate::dev::cases::proptest(1_024), |(batches in prop::collection::vec(any_batch(), 0..16))| {
         let mut store = store("a");
         let (mut dots, mut records) = (BTreeSet::new(), Vec::<ModelRecord>::new());
         for batch in batches {

@@ -237,7 +237,7 @@ impl GcWorld {
 #[test]
 #[ignore = "slow without optimisation"]
 fn stores_converge_without_resurrection_or_loss_whenever_tombstones_are_collected() {
-    proptest!(crate::cases::proptest(500), |(steps in steps(), order: u64)| {
+    proptest!(crate::dev::cases::proptest(500), |(steps in steps(), order: u64)| {
         let mut world = GcWorld::new();
         for step in steps {
             world.step(&step);

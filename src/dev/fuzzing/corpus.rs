@@ -1,0 +1,80 @@
+//! Replays the regressions and the corpus in `fuzz`, and checks the size of the corpus.
+
+use std::{fs, path::PathBuf};
+
+use super::{Mutator, TARGETS, seeds, target};
+use crate::dev::cases;
+
+/// The largest corpus that the repository may carry, in bytes.
+const CORPUS_MAX: usize = 800 * 1024;
+
+fn kept(folder: &str, target: &str) -> Vec<(PathBuf, Vec<u8>)> {
+    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz").join(folder).join(target);
+    let mut paths: Vec<_> =
+        fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    paths.into_iter().map(|path| (path.clone(), fs::read(path).unwrap())).collect()
+}
+
+/// Prints the input's path when a target panics.
+struct Naming<'a>(&'a PathBuf);
+
+impl Drop for Naming<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("on the input {}", self.0.display());
+        }
+    }
+}
+
+fn replay(folder: &str) {
+    for (name, target) in TARGETS {
+        for (path, input) in kept(folder, name) {
+            let _naming = Naming(&path);
+            target(&input);
+        }
+    }
+}
+
+#[test]
+fn every_regression_input_passes() {
+    replay("regressions");
+}
+
+#[test]
+fn every_corpus_input_passes() {
+    replay("corpus");
+}
+
+#[test]
+fn every_target_has_inputs_and_they_stay_small() {
+    let mut bytes = 0;
+    for (name, _) in TARGETS {
+        let inputs = kept("corpus", name);
+        assert!(inputs.len() >= 3, "{name} has {} inputs", inputs.len());
+        bytes += inputs.iter().map(|(_, input)| input.len()).sum::<usize>();
+    }
+    assert!(bytes < CORPUS_MAX, "{bytes} bytes are kept: minimise them as fuzz/README.md says");
+}
+
+#[test]
+#[ignore = "takes several seconds"]
+fn every_seed_passes() {
+    for (name, target) in TARGETS {
+        let seeds = seeds(name);
+        assert!(seeds.len() >= 3, "{name}");
+        for seed in seeds.iter().step_by(if cases::all() { 1 } else { 4 }) {
+            target(seed);
+        }
+    }
+    assert!(target("nothing").is_none());
+}
+
+#[test]
+#[ignore = "takes several seconds"]
+fn the_mutator_runs_every_target() {
+    let mut mutator = Mutator::new(7, seeds);
+    for number in 0..TARGETS.len() {
+        assert!(mutator.run(number, 20).is_ok());
+    }
+}

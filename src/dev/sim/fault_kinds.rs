@@ -1,0 +1,209 @@
+//! The kinds of faults: those that are counted, those that are scheduled, and the lies of a Byzantine member.
+
+use crate::{NodeId, dev::sim::link::LinkSettings, proto::testing::footprint::SavedSlices};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum FaultKind {
+    Loss,
+    Duplicate,
+    Reorder,
+    Cut,
+    Partition,
+    Heal,
+    /// A link with its own delay or loss.
+    BadLink,
+    /// A host with a bandwidth limit.
+    SlowLink,
+    Crash,
+    Restart,
+    Pause,
+    /// A process that takes long for each input.
+    Lag,
+    Join,
+    Leave,
+    Twin,
+    Forget,
+    /// A host that loses many packets in both directions.
+    HalfConnected,
+    Nat,
+    OldFile,
+    ClockJump,
+    ClockDrift,
+    /// A datagram was dropped at the full inbox of a paused or slow process.
+    Overflow,
+}
+
+/// A kind of scheduled fault. The names are the values of `--troubles`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Trouble {
+    /// Every link loses, duplicates and reorders packets.
+    BadNetwork,
+    /// Single links are lossy, slow or jittery in one direction.
+    BadLinks,
+    /// A link goes down and up repeatedly.
+    Flapping,
+    OneWayCuts,
+    /// A sees B, B sees C, A and C do not see one another.
+    PartialCuts,
+    Partitions,
+    HalfConnected,
+    Crashes,
+    /// Many processes restart one after the other.
+    RestartStorms,
+    /// Processes restart with their clock set back, and so with a lower epoch.
+    LostEpochs,
+    Pauses,
+    Lags,
+    ClockDrift,
+    ClockJumps,
+    Joins,
+    Leaves,
+    /// A second process with an id that is in use.
+    Twins,
+    /// An operator removes a dead member.
+    Forgets,
+    /// Nodes can dial, and cannot be dialled.
+    Nats,
+    /// A wall clock is hours or years ahead for some seconds, in some cases from a boot on.
+    ClockSteps,
+    /// Processes restart with a state file that was written a while ago.
+    OldFiles,
+    /// A host's link carries 16 to 250 kB/s.
+    SlowLinks,
+}
+
+/// All kinds, with the mean number of seconds between two occurrences.
+pub(super) const TROUBLES: [(Trouble, u64); 22] = [
+    (Trouble::BadNetwork, 60),
+    (Trouble::BadLinks, 10),
+    (Trouble::Flapping, 20),
+    (Trouble::OneWayCuts, 15),
+    (Trouble::PartialCuts, 20),
+    (Trouble::Partitions, 40),
+    (Trouble::HalfConnected, 40),
+    (Trouble::Crashes, 10),
+    (Trouble::RestartStorms, 60),
+    (Trouble::LostEpochs, 30),
+    (Trouble::Pauses, 10),
+    (Trouble::Lags, 20),
+    (Trouble::ClockDrift, 30),
+    (Trouble::ClockJumps, 30),
+    (Trouble::Joins, 30),
+    (Trouble::Leaves, 20),
+    (Trouble::Twins, 60),
+    (Trouble::Forgets, 30),
+    (Trouble::Nats, 40),
+    (Trouble::ClockSteps, 40),
+    (Trouble::OldFiles, 30),
+    (Trouble::SlowLinks, 40),
+];
+
+impl Trouble {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        TROUBLES.into_iter().map(|(trouble, _)| trouble)
+    }
+}
+
+/// An entry of the fault schedule.
+#[derive(Clone, Debug)]
+pub(crate) enum Planned {
+    Strike(Trouble),
+    /// A cut or bad link works again.
+    RestoreLink(NodeId, NodeId),
+    Flap {
+        from: NodeId,
+        to: NodeId,
+        left: u32,
+    },
+    Heal,
+    RestoreHost(NodeId),
+    RemoveNat(NodeId),
+    RestoreBandwidth(NodeId),
+    /// Sets a wall clock back by these milliseconds.
+    SetClockBack(NodeId, i64),
+    /// Restarts a node with this state file.
+    Restore(NodeId, SavedSlices),
+    KeepUp(NodeId),
+    RestoreClock(NodeId),
+    Restart(NodeId),
+    /// Restarts a running process.
+    Bounce(NodeId),
+    StopTwin(usize),
+    /// Restores the default link settings.
+    GoodNetwork(LinkSettings),
+    End,
+}
+
+/// A kind of misbehaviour. The names are the values of `--lies`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Lie {
+    /// Drops some messages; in some runs, all hand-offs.
+    Silence,
+    /// Sends a message twice, much later, or to another peer.
+    Echoes,
+    /// Flips bits and truncates.
+    Noise,
+    /// Changes record values, differently for each peer.
+    Alterations,
+    /// Claims to have moved, left or returned, under any epoch and incarnation.
+    OwnClaims,
+    /// Different claims under one epoch and incarnation.
+    TwoClaims,
+    /// Others' claims: old, forged, without certificates.
+    OthersClaims,
+    /// Accusations of any member, in any member's name.
+    Accusations,
+    Forgets,
+    /// Pings with false digests, unsolicited answers, and indirect ping requests.
+    Probes,
+    /// Own records with gaps, extreme numbers and extreme times to live.
+    OwnRecords,
+    /// Different records under one dot.
+    TwoContents,
+    /// Records in others' names: old, altered, invented.
+    OthersRecords,
+    /// Reports dots falsely as known or superseded.
+    Coverage,
+    /// Reports records falsely as deleted long ago.
+    Bygone,
+    Gossip,
+    /// Hand-offs with random ranges, and replayed ones.
+    Spreads,
+    /// Revocation lists and certificates.
+    Papers,
+    /// Malformed or misplaced parts.
+    Nonsense,
+}
+
+const LIES: [Lie; 19] = [
+    Lie::Silence,
+    Lie::Echoes,
+    Lie::Noise,
+    Lie::Alterations,
+    Lie::OwnClaims,
+    Lie::TwoClaims,
+    Lie::OthersClaims,
+    Lie::Accusations,
+    Lie::Forgets,
+    Lie::Probes,
+    Lie::OwnRecords,
+    Lie::TwoContents,
+    Lie::OthersRecords,
+    Lie::Coverage,
+    Lie::Bygone,
+    Lie::Gossip,
+    Lie::Spreads,
+    Lie::Papers,
+    Lie::Nonsense,
+];
+
+impl Lie {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        LIES.into_iter()
+    }
+
+    /// Whether this lie corrupts the core's output rather than forging a message.
+    pub(super) fn is_spoiling(self) -> bool {
+        matches!(self, Self::Silence | Self::Echoes | Self::Noise | Self::Alterations)
+    }
+}

@@ -1,0 +1,209 @@
+//! Injects faults into links, processes and clocks. Each is counted, since a run without faults proves nothing.
+
+use std::{net::SocketAddr, time::Duration};
+
+use crate::{
+    NodeId,
+    dev::sim::{FaultKind, LinkSettings, Pid, Step, World},
+    proto::{Protocol, testing::footprint::SavedSlices},
+};
+
+impl World {
+    /// Packets from `from` to `to` are lost; the other direction stays.
+    pub(crate) fn cut(&mut self, from: &NodeId, to: &NodeId) {
+        let (from, to) = (self.address_of(from), self.address_of(to));
+        self.cuts.insert((from, to));
+        self.fault(FaultKind::Cut);
+    }
+
+    /// Restores the link from `from` to `to`.
+    pub(crate) fn restore_link(&mut self, from: &NodeId, to: &NodeId) {
+        let link = (self.address_of(from), self.address_of(to));
+        self.cuts.remove(&link);
+        self.links.remove(&link);
+    }
+
+    /// Overrides the settings of the link from `from` to `to`.
+    pub(crate) fn bad_link(&mut self, from: &NodeId, to: &NodeId, link: LinkSettings) {
+        self.links.insert((self.address_of(from), self.address_of(to)), link);
+        self.note(from, &format!("its link to {to} turns bad: {link:?}"));
+        self.fault(FaultKind::BadLink);
+    }
+
+    /// No packet passes between nodes of different groups. A node in no group reaches everybody.
+    pub(crate) fn partition(&mut self, groups: &[&[NodeId]]) {
+        for (index, group) in groups.iter().enumerate() {
+            for other in groups.iter().skip(index + 1) {
+                for (a, b) in group.iter().flat_map(|a| other.iter().map(move |b| (a, b))) {
+                    let (a, b) = (self.address_of(a), self.address_of(b));
+                    self.cuts.insert((a, b));
+                    self.cuts.insert((b, a));
+                }
+            }
+        }
+        let sizes: Vec<_> = groups.iter().map(|group| group.len()).collect();
+        self.note(&"world", &format!("partition {sizes:?}"));
+        self.fault(FaultKind::Partition);
+    }
+
+    /// Removes all cuts.
+    pub(crate) fn heal(&mut self) {
+        if !self.cuts.is_empty() {
+            self.cuts.clear();
+            self.note(&"world", "healed");
+            self.fault(FaultKind::Heal);
+        }
+    }
+
+    /// Puts a node behind a NAT of its own, and ends its connections. It can dial, and nobody can dial it.
+    pub(crate) fn put_behind_nat(&mut self, node: &NodeId) {
+        self.behind_nat.insert(self.address_of(node));
+        self.forget_connections(node);
+        self.note(node, "is behind NAT");
+        self.fault(FaultKind::Nat);
+    }
+
+    pub(crate) fn remove_nat(&mut self, node: &NodeId) {
+        self.behind_nat.remove(&self.address_of(node));
+    }
+
+    /// Makes the node's host lose this share of its packets, in and out.
+    pub(crate) fn half_connect(&mut self, node: &NodeId, loss: f64) {
+        let address = self.address_of(node);
+        self.lossy.insert(address, loss);
+        self.note(node, &format!("loses {loss} of its packets"));
+        self.fault(FaultKind::HalfConnected);
+    }
+
+    pub(crate) fn jump_clock(&mut self, node: &NodeId, by_ms: i64) {
+        *self.wall_offsets.entry(node.clone()).or_default() += by_ms;
+        self.note(node, &format!("its clock jumps by {by_ms} ms"));
+        if self.is_up(node) {
+            self.command(self.pid_of(node), Protocol::handle_clock_step);
+        }
+        self.fault(FaultKind::ClockJump);
+    }
+
+    /// Sets the drift of the node's monotonic clock; negative is slow.
+    pub(crate) fn drift_clock(&mut self, node: &NodeId, fast_ppm: i64) {
+        let (pid, now) = (self.pid_of(node), self.now);
+        self.procs[pid].clock.drift(now, fast_ppm);
+        self.procs[pid].wake_at = None;
+        self.wake(pid);
+        self.note(node, &format!("its clock runs {fast_ppm} ppm fast"));
+        self.fault(FaultKind::ClockDrift);
+    }
+
+    /// Sets the time that the process takes for each input.
+    pub(crate) fn lag(&mut self, node: &NodeId, cost: Duration) {
+        let pid = self.pid_of(node);
+        self.procs[pid].cost = cost;
+        self.note(node, &format!("takes {cost:?} for each input"));
+        self.fault(FaultKind::Lag);
+    }
+
+    /// Stops the process without notifying its peers. Its host is silent too, as after a power loss.
+    pub(crate) fn crash(&mut self, node: &NodeId) {
+        let pid = self.pid_of(node);
+        self.note(node, "crashes");
+        self.stop_process(pid);
+        self.checks.crashed(node, self.procs[pid].core.local_node().epoch);
+        self.fault(FaultKind::Crash);
+    }
+
+    /// Starts a new process with the node's id and address and a new epoch. It has no state, unless the node has a disk.
+    pub(crate) fn restart(&mut self, node: &NodeId) {
+        if self.has_disk.contains(node) {
+            let file = self.state_file(node);
+            return self.restart_from(node, &file);
+        }
+        self.restart_empty(node);
+    }
+
+    /// The state file that the node's latest process would write now.
+    pub(crate) fn state_file(&self, node: &NodeId) -> SavedSlices {
+        self.process(node).core.save(self.now_of(self.pid_of(node)))
+    }
+
+    /// Restarts a node with a state file of any age.
+    pub(crate) fn restart_from(&mut self, node: &NodeId, file: &SavedSlices) {
+        self.restart_empty(node);
+        self.command(self.pid_of(node), |core, now| core.load(file, now));
+        // A wrong clock lets a restored tombstone be collected early, and a peer may then send it again.
+        for of in self.types.clone() {
+            self.checks.relearns(self.pid_of(node), &of);
+        }
+        self.fault(FaultKind::OldFile);
+    }
+
+    fn restart_empty(&mut self, node: &NodeId) {
+        let pid = self.pid_of(node);
+        if self.procs[pid].is_running() {
+            self.crash(node);
+        }
+        let (address, seeds) = (self.procs[pid].address, self.seed_addresses());
+        self.restart_with(node, seeds.into_iter().filter(|seed| *seed != address).collect());
+    }
+
+    /// Restarts a stopped node with the given seeds.
+    pub(crate) fn restart_with(&mut self, node: &NodeId, seeds: Vec<SocketAddr>) {
+        let address = self.address_of(node);
+        self.fault(FaultKind::Restart);
+        self.checks.restarted(node);
+        self.start_process(node.clone(), address, seeds);
+    }
+
+    /// Suspends the process: its inputs queue up and its timers fire late.
+    pub(crate) fn pause(&mut self, node: &NodeId, span: Duration) {
+        let pid = self.pid_of(node);
+        self.procs[pid].paused = true;
+        self.note(node, "pauses");
+        self.fault(FaultKind::Pause);
+        self.at(span, Step::Resume(pid));
+    }
+
+    /// Blocks or unblocks the node's sending and receiving while its timers run, as in the Lifeguard paper.
+    pub(crate) fn block(&mut self, node: &NodeId, blocked: bool) {
+        let pid = self.pid_of(node);
+        if blocked {
+            self.procs[pid].held.get_or_insert_default();
+            self.fault(FaultKind::Pause);
+        } else if let Some(held) = self.procs[pid].held.take() {
+            for (to, bytes) in held {
+                self.send(pid, &to, bytes);
+            }
+            self.work_on(pid);
+        }
+    }
+
+    /// Makes the node leave. Its process stops once the core reports that the leave has spread.
+    pub(crate) fn leave(&mut self, node: &NodeId) {
+        let pid = self.pid_of(node);
+        self.note(node, "leaves");
+        self.fault(FaultKind::Leave);
+        self.checks.leaves(node);
+        self.procs[pid].leaving = true;
+        self.command(pid, Protocol::leave);
+    }
+
+    pub(crate) fn fault(&mut self, fault: FaultKind) {
+        *self.faults.entry(fault).or_default() += 1;
+    }
+
+    pub(crate) fn count(&self, fault: FaultKind) -> u64 {
+        self.faults.get(&fault).copied().unwrap_or(0)
+    }
+
+    /// Resumes a paused process: timers first, as in the driver, then queued inputs.
+    pub(crate) fn resume(&mut self, pid: Pid) {
+        if !std::mem::replace(&mut self.procs[pid].paused, false) || !self.procs[pid].running {
+            return;
+        }
+        let name = self.procs[pid].id.clone();
+        self.note(&name, "resumes");
+        self.wake(pid);
+        for input in std::mem::take(&mut self.procs[pid].inbox) {
+            self.feed(pid, input);
+        }
+    }
+}

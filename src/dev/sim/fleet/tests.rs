@@ -1,0 +1,113 @@
+//! Tests that each fleet checker fires for a defective balancer, and none for a correct fleet.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    time::Duration,
+};
+
+use super::{BACKENDS, Condition, Defect, SimFleet, steered::FLOOR};
+use crate::{
+    dev::sim::{World, seeds},
+    lb::{MinReady, table::Changes},
+};
+
+const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
+
+/// The violation reported for a fleet of three with a defective balancer and an optional fault.
+fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> String {
+    let mut world = World::new(1);
+    let mut fleet = SimFleet::start_of(&mut world, 3, 1, FLOOR);
+    fleet.run(&mut world, secs(30));
+    fleet.inject(1, defect);
+    if defect == Defect::NeverChecks {
+        (0..3).for_each(|host| fleet.inject(host, defect));
+    }
+    fleet.backends[0][0] = Condition::Hangs;
+    // A connection that outlasts those of the others at the backend that is drained, whatever the seed.
+    let balancer = fleet.hosts[1].balancer.as_mut().expect("it runs");
+    balancer.open[1].push(world.now + 100_000_000);
+    // Those of the others end just after the fault.
+    for other in [0, 2] {
+        fleet.hosts[other].balancer.as_mut().expect("it runs").open[1] = vec![world.now + 3_000_000];
+    }
+    assert!(fleet.order(&mut world, 1));
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        if let Some(befalls) = befalls {
+            fleet.run(&mut world, secs(2));
+            befalls(&mut fleet, &mut world);
+        }
+        fleet.run(&mut world, secs(400));
+    }));
+    let panic = outcome.expect_err("nobody complains");
+    panic.downcast_ref::<String>().cloned().unwrap_or_default()
+}
+
+#[test]
+#[ignore = "takes several seconds"]
+fn each_check_fires() {
+    let hangs: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.pause(world, 1, secs(50));
+    let dies: fn(&mut SimFleet, &mut World) = |fleet, world| world.crash(&fleet.hosts[2].id);
+    let trips: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.trip(world, 0, secs(30));
+    for (defect, befalls, complains) in [
+        (Defect::IgnoresHealth, None, "it is in use, and was found dead"),
+        (Defect::SendsNothing, None, "it is out of use, and all have found it well"),
+        (Defect::NeverChecks, None, "nobody has checked it"),
+        (Defect::HidesConnections, None, "it is drained, and a balancer that is there has"),
+        (Defect::HidesConnections, Some(hangs), "it is drained, and a balancer that may come back has"),
+        (Defect::IsNeverDone, None, "it still drains"),
+        (Defect::TakesClients, None, "owners after"),
+        (Defect::SeesNobodyGo, Some(dies), "it has the part of a balancer that is gone"),
+        (Defect::IgnoresCircuits, Some(trips), "a circuit is closed with"),
+        (Defect::NeverClosesCircuits, Some(trips), "after its period"),
+    ] {
+        let complaint = complaint(defect, befalls);
+        assert!(complaint.contains(complains), "{defect:?}: {complaint}");
+    }
+}
+
+/// The violation reported for a fleet of three in which only one balancer, of this kind, still reaches the backends.
+fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<String> {
+    let mut world = World::new(1);
+    let mut fleet = SimFleet::start_of(&mut world, 3, 1, floor);
+    for (index, host) in fleet.hosts.iter_mut().enumerate() {
+        let balancer = host.balancer.as_mut().expect("it runs");
+        (host.is_blind, balancer.has_own_checks) = (index > 0, index > 0 || defect.is_some());
+        for name in BACKENDS {
+            balancer.tables.health.withdraw(name, &mut Changes::new(false)); // it may have taken turns so far
+        }
+        balancer.defect = defect.filter(|_| index == 0);
+    }
+    let panic = catch_unwind(AssertUnwindSafe(|| fleet.run(&mut world, secs(60)))).err()?;
+    panic.downcast_ref::<String>().cloned()
+}
+
+#[test]
+fn the_checker_of_the_floor_fires_when_the_floor_is_switched_off() {
+    assert_eq!(complaint_of_survivor(FLOOR, None), None);
+    assert!(complaint_of_survivor(MinReady::NONE, None).unwrap().contains("below its floor"));
+    let doubts = complaint_of_survivor(MinReady::NONE, Some(Defect::DoubtsOwnChecks));
+    assert!(doubts.unwrap().contains("than with the balancer alone"));
+}
+
+/// Two checkers that disagree write in the same instant, and then the one that finds the backend healthy leaves.
+#[test]
+#[ignore = "takes several seconds"]
+fn reports_of_equal_versions_are_settled() {
+    let mut world = World::for_counting(952);
+    let mut fleet = SimFleet::start(&mut world);
+    fleet.trouble(&mut world);
+    fleet.run(&mut world, secs(1_750));
+    assert!(fleet.seen.dead > 0);
+}
+
+#[test]
+fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
+    seeds(0..12, |world| {
+        let mut fleet = SimFleet::start(world);
+        fleet.trouble(world);
+        fleet.run(world, secs(600));
+        assert!(fleet.seen.troubles > 0 && fleet.seen.dead + fleet.seen.drained > 0);
+    });
+}

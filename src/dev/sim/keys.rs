@@ -1,0 +1,134 @@
+//! The scenario of `simulate keys`: through all faults, no key is lost and no deleted key returns.
+//!
+//! Each key is written once, and removed at most once. Most nodes restart without state or with an old state file, so a
+//! write counts only from when the *witness* has it: the first node, whose disk always works. In two of three runs a day
+//! is 30 s, so that faults outlast tombstones and the memory of ended epochs.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use crate::{
+    NodeId, Options, StateType, Value,
+    dev::sim::{World, Zones, fault_kinds::Trouble, micros},
+};
+
+const SHORT_DAY: Duration = Duration::from_secs(30);
+/// A lease outlasts the run, but not a boot with a wrong clock.
+const LEASE: Duration = Duration::from_secs(10 * 3_600);
+/// The number of keys above which one is removed for each new one.
+const KEYS: usize = 8;
+/// A value of this length takes seconds on a slow link.
+const LARGE: usize = 40_000;
+const AGREE_WITHIN: Duration = Duration::from_secs(300);
+/// Kinds that make a node write its records again under new dots, or leave clocks apart by many short days. Behind a cut
+/// that outlasts a tombstone, either is allowed to bring a key back.
+const BEYOND_SHORT_DAYS: [Trouble; 3] = [Trouble::ClockJumps, Trouble::LostEpochs, Trouble::Twins];
+
+/// The keys by the witness's knowledge.
+#[derive(Debug, Default)]
+pub(crate) struct KeyLedger {
+    pub(crate) written: usize,
+    /// Keys that it has had, and that nobody has removed.
+    pub(crate) kept: BTreeSet<String>,
+    /// Keys that were removed, and that it still has.
+    removed: BTreeSet<String>,
+    pub(crate) deleted: BTreeSet<String>,
+}
+
+impl KeyLedger {
+    /// Takes note of the witness's keys. It may lack `excused` ones for the moment.
+    pub(crate) fn see(
+        &mut self,
+        held: BTreeSet<String>,
+        is_excused: impl Fn(&str) -> bool,
+    ) -> Result<(), String> {
+        if let Some(key) = held.intersection(&self.deleted).next() {
+            return Err(format!("the deleted key {key} has returned"));
+        }
+        if let Some(key) = self.kept.difference(&held).find(|key| !is_excused(key)) {
+            return Err(format!("the key {key} is lost"));
+        }
+        let is_gone = |key: &String| !held.contains(key) && !is_excused(key);
+        let (gone, pending): (BTreeSet<_>, _) =
+            std::mem::take(&mut self.removed).into_iter().partition(is_gone);
+        self.removed = pending;
+        self.deleted.extend(gone);
+        self.kept.extend(held.into_iter().filter(|key| !self.removed.contains(key)));
+        Ok(())
+    }
+}
+
+fn routes() -> StateType {
+    StateType::shared("routes")
+}
+
+/// Runs `nodes` nodes through `span` of faults.
+///
+/// # Panics
+/// If a key is lost or returns, or the nodes do not agree in the end.
+pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyLedger {
+    world.checked = false; // the checkers of each step assume that no record is learnt twice
+    let is_short = !world.seed.is_multiple_of(3);
+    if is_short {
+        (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (SHORT_DAY, SHORT_DAY * 2);
+    }
+    world.zones = Zones::drawn(world.seed, world.link);
+    let witness = world.start(nodes).swap_remove(0);
+    world.has_disk.insert(witness.clone());
+    world.run_to_agreement(Duration::from_secs(60));
+    let mut troubles: BTreeSet<_> = Trouble::all().filter(|_| world.rng.u32(..100) < 35).collect();
+    troubles.extend([
+        Trouble::OldFiles,
+        Trouble::ClockSteps,
+        Trouble::Nats,
+        Trouble::SlowLinks,
+        Trouble::Joins,
+    ]);
+    troubles.retain(|trouble| !is_short || !BEYOND_SHORT_DAYS.contains(trouble));
+    world.plan(&troubles, span);
+    world.joins_left = 2;
+    let (mut ledger, end) = (KeyLedger::default(), world.now + micros(span));
+    while world.now < end {
+        write(world, &mut ledger);
+        for _ in 0..world.rng.u32(1..8) {
+            world.run(Duration::from_millis(500));
+            look(world, &witness, &mut ledger, |key| key.starts_with("lease"));
+        }
+    }
+    // The members of a lost zone would stay suspect.
+    for node in world.names.clone() {
+        if !world.is_up(&node) {
+            world.restart(&node);
+        }
+    }
+    world.run(Duration::from_secs(10)); // until the last clock is set back
+    world.run_to_agreement(AGREE_WITHIN);
+    look(world, &witness, &mut ledger, |_| false);
+    ledger
+}
+
+/// Leases are excused during faults: after a boot with a wrong clock they are absent until a peer answers.
+fn look(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger, is_excused: fn(&str) -> bool) {
+    let held = world.process(witness).core.states(&routes()).into_iter().map(|record| record.key);
+    let seen = ledger.see(held.collect(), is_excused);
+    world.require(witness.as_str(), seen);
+}
+
+fn write(world: &mut World, ledger: &mut KeyLedger) {
+    let live = world.live();
+    let Some(writer) = world.rng.choice(live) else { return };
+    if ledger.kept.len() > KEYS {
+        if let Some(key) = world.rng.choice(&ledger.kept).cloned()
+            && world.remove(&writer, &routes(), &key).is_some()
+        {
+            ledger.kept.remove(&key);
+            ledger.removed.insert(key);
+        }
+        return;
+    }
+    ledger.written += 1;
+    let ttl = (world.rng.u32(..4) == 0).then_some(LEASE);
+    let key = format!("{}-{}", if ttl.is_some() { "lease" } else { "key" }, ledger.written);
+    let len = if world.rng.u32(..16) == 0 { LARGE } else { 1 };
+    let value = Value::encode(&"x".repeat(len)).expect("a text can be encoded");
+    world.broadcast_with(&writer, &routes(), &key, value, Options { ttl, ..Options::default() });
+}

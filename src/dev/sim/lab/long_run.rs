@@ -1,0 +1,178 @@
+//! `simulate run`: runs the fault scenario over many seeds with all checks on, and reports costs and failures.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::{
+    Args, Command, Failure, crew,
+    table::{Table, percentile, sorted},
+};
+use crate::{
+    dev::sim::{fault_kinds::Trouble, storm},
+    util::clock,
+};
+
+pub(super) const COMMAND: Command = Command {
+    name: "run",
+    about: "clusters under faults drawn from each seed, with every check on",
+    options: &[
+        ("seeds", "0..8", "sim seeds, a range or one"),
+        ("nodes", "32", "cluster size"),
+        ("kept", "16", "`kept-connections`"),
+        ("span", "10m", "virtual duration of the faults, such as 90s or 1h"),
+        ("troubles", "drawn", "by each seed; or `all`, or a list such as Crashes,Twins"),
+        ("threads", "2", "simulations run in parallel"),
+        ("csv", "", "a file for one line of numbers per seed"),
+        ("trace", "no", "yes prints every step"),
+    ],
+    run,
+};
+
+/// The smallest run in which partitions and other faults can occur.
+const NODES_MIN: usize = 3;
+const SPAN_MIN: Duration = Duration::from_secs(1);
+
+/// The result and cost of one seed.
+struct Run {
+    seed: u64,
+    outcome: Result<storm::StormOutcome, String>,
+    taken: Duration,
+    lived: Duration,
+    steps: u64,
+    inputs: u64,
+    messages: u64,
+    bytes: u64,
+    node_seconds: f64,
+    faults: u64,
+}
+
+fn run(args: &Args) -> Result<(), Failure> {
+    let kept = args.get("kept")?;
+    let seeds: Vec<u64> = args.seeds()?.collect();
+    let (nodes, span, trace) = (args.get("nodes")?, args.span("span")?, args.text("trace") == "yes");
+    if seeds.is_empty() || nodes < NODES_MIN || span < SPAN_MIN {
+        return Err(
+            format!("a run needs a seed, {NODES_MIN} nodes and {} s at least", SPAN_MIN.as_secs()).into()
+        );
+    }
+    let kinds = args.kinds("troubles", Trouble::all().collect())?;
+    if !trace {
+        std::panic::set_hook(Box::new(|_| {})); // failures are reported once, at the end
+    }
+    let begun = clock::monotonic();
+    let runs = crew::work("seeds", args.get("threads")?, &seeds, |seed| {
+        run_seed(*seed, (nodes, kept), span, kinds.as_ref(), trace)
+    });
+    let taken = begun.elapsed();
+    println!("{}", summary(&runs, taken));
+    if !args.text("csv").is_empty() {
+        series(&runs).write_csv(args.text("csv").as_ref())?;
+    }
+    let command = format!("run {}", args.quote(&["nodes", "kept", "span", "troubles"]));
+    crew::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
+}
+
+fn run_seed(
+    seed: u64,
+    (nodes, kept): (usize, usize),
+    span: Duration,
+    kinds: Option<&BTreeSet<Trouble>>,
+    trace: bool,
+) -> Run {
+    let begun = clock::monotonic();
+    let (world, outcome) = crew::run_checked(seed, trace, |world| {
+        world.settings.kept_connections = kept;
+        storm::storm(world, nodes, span, kinds)
+    });
+    let counters: Vec<_> = world.procs.iter().map(|process| process.core.counters()).collect();
+    let lived = Duration::from_micros(world.now);
+    #[expect(clippy::cast_precision_loss, reason = "a cluster has few nodes")]
+    let node_seconds = lived.as_secs_f64() * nodes as f64;
+    Run {
+        seed,
+        outcome,
+        taken: begun.elapsed(),
+        lived,
+        steps: world.steps,
+        inputs: world.inputs,
+        messages: counters.iter().map(|counters| counters.messages_sent).sum(),
+        bytes: counters.iter().map(|counters| counters.bytes_sent).sum(),
+        node_seconds,
+        faults: world.injected(),
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
+fn summary(runs: &[Run], taken: Duration) -> String {
+    let sum = |of: fn(&Run) -> u64| runs.iter().map(of).sum::<u64>() as f64;
+    let core_seconds: f64 = runs.iter().map(|run| run.taken.as_secs_f64()).sum();
+    let lived: f64 = runs.iter().map(|run| run.lived.as_secs_f64()).sum();
+    let node_seconds: f64 = runs.iter().map(|run| run.node_seconds).sum();
+    let good: Vec<_> = runs.iter().filter_map(|run| run.outcome.as_ref().ok()).collect();
+    let agreed = sorted(good.iter().map(|outcome| outcome.agreed_after.as_secs_f64()).collect());
+    let mut drawn: BTreeMap<Trouble, u64> = BTreeMap::new();
+    for trouble in good.iter().flat_map(|outcome| &outcome.troubles) {
+        *drawn.entry(*trouble).or_default() += 1;
+    }
+    let mut table = Table::new(&["of all worlds", ""]);
+    let mut row = |what: &str, value: String| table.row(vec![what.into(), value]);
+    row("seeds, failed", format!("{}, {}", runs.len(), runs.len() - good.len()));
+    row("virtual time", format!("{:.1} h", lived / 3_600.0));
+    row("taken", format!("{:.1} s, {core_seconds:.1} s of cores", taken.as_secs_f64()));
+    row("virtual to real, on one core", format!("{:.0}", lived / core_seconds));
+    row("steps per second of one core", format!("{:.0}", sum(|run| run.steps) / core_seconds));
+    row("inputs to cores", format!("{:.0}", sum(|run| run.inputs)));
+    row("messages per node and second", format!("{:.2}", sum(|run| run.messages) / node_seconds));
+    row("bytes per node and second", format!("{:.0}", sum(|run| run.bytes) / node_seconds));
+    row("faults injected", format!("{:.0}", sum(|run| run.faults)));
+    row("writes", good.iter().map(|outcome| outcome.writes).sum::<u64>().to_string());
+    row(
+        "agreement after the troubles",
+        format!(
+            "median {:.2} s, p99 {:.2} s, worst {:.2} s",
+            percentile(&agreed, 50.0),
+            percentile(&agreed, 99.0),
+            percentile(&agreed, 100.0)
+        ),
+    );
+    let drawn: Vec<_> = drawn.iter().map(|(trouble, count)| format!("{trouble:?} {count}")).collect();
+    format!("{}\nworlds with each trouble: {}", table.markdown(), drawn.join(", "))
+}
+
+fn series(runs: &[Run]) -> Table {
+    let mut table = Table::new(&[
+        "seed",
+        "failed",
+        "virtual s",
+        "real s",
+        "steps",
+        "messages",
+        "bytes",
+        "faults",
+        "agreed after s",
+        "troubles",
+    ]);
+    for run in runs {
+        let (agreed, troubles) = match &run.outcome {
+            Ok(outcome) => {
+                (format!("{:.3}", outcome.agreed_after.as_secs_f64()), format!("{:?}", outcome.troubles))
+            }
+            Err(_) => (String::new(), String::new()),
+        };
+        table.row(vec![
+            run.seed.to_string(),
+            run.outcome.as_ref().err().cloned().unwrap_or_default(),
+            format!("{:.1}", run.lived.as_secs_f64()),
+            format!("{:.3}", run.taken.as_secs_f64()),
+            run.steps.to_string(),
+            run.messages.to_string(),
+            run.bytes.to_string(),
+            run.faults.to_string(),
+            agreed,
+            troubles,
+        ]);
+    }
+    table
+}

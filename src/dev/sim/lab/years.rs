@@ -1,0 +1,38 @@
+//! `simulate years`: runs the scenario of a long-lived fleet, and prints its sizes by month.
+
+use super::{Args, Command, Failure, table::Table};
+use crate::dev::sim::{
+    World,
+    years::{self, DAY_SIZES},
+};
+
+pub(super) const COMMAND: Command = Command {
+    name: "years",
+    about: "a fleet whose nodes are replaced daily; nothing may grow, be lost or come back",
+    options: &[
+        ("seed", "0", "sim seed"),
+        ("nodes", "100", "size of the cluster"),
+        ("days", "365", "days of one virtual minute each"),
+        ("connections", "16", "`kept-connections`"),
+    ],
+    run,
+};
+
+const MONTH: usize = 30;
+
+fn run(args: &Args) -> Result<(), Failure> {
+    let (nodes, days) = (args.get("nodes")?, args.get("days")?);
+    if nodes < 6 || nodes * days > 60_000 {
+        return Err("there must be six nodes at least, and 60,000 restarts at most".into());
+    }
+    let mut world = World::for_counting(args.get("seed")?);
+    world.settings.kept_connections = args.get("connections")?;
+    let sizes = years::live(&mut world, nodes, days);
+    let mut table = Table::new(&[&["most until day"], &DAY_SIZES[..]].concat());
+    for (month, days) in sizes.chunks(MONTH).enumerate() {
+        let cells = [month * MONTH + days.len()].into_iter().chain(years::most(days));
+        table.row(cells.map(|cell| cell.to_string()).collect());
+    }
+    println!("{}", table.markdown());
+    Ok(years::stays_flat(&sizes)?)
+}

@@ -1,0 +1,191 @@
+//! The state of the simulated network: links, zones, dials, connections and streams.
+
+use std::{
+    collections::VecDeque,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    NodeId,
+    dev::sim::process::Pid,
+    wire::{CloseCode, StreamId, hello::Introduction, limits},
+};
+
+pub(super) const DIAL_LIMIT: Duration = Duration::from_secs(3);
+
+/// The behaviour of a link. Loss, duplication and reordering are probabilities per datagram.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LinkSettings {
+    pub(crate) delay: Duration,
+    /// Variation of the delay in both directions; at most 100.
+    pub(crate) jitter_percent: u64,
+    pub(crate) loss: f64,
+    pub(crate) duplicate: f64,
+    pub(crate) reorder: f64,
+}
+
+/// A reason why port probes on one path do not show the truth.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PortFault {
+    /// Every probe is refused: by a forger, a firewall, a NAT, or a host that answers for another.
+    Refusing,
+    /// Every probe is answered, as by another QUIC server that took the port.
+    Answering,
+    /// No refusal arrives: ICMP is filtered, or a silent program took the port.
+    Filtered,
+    /// The host refuses one probe a second, the next at this world time.
+    RateLimited { next: u64 },
+}
+
+/// Zones, to which nodes are assigned round-robin, and the traffic between them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Zones {
+    pub(crate) count: usize,
+    /// The link between any two zones.
+    pub(crate) far: LinkSettings,
+    /// Whether nodes are configured with their zone.
+    pub(crate) are_named: bool,
+    /// Bytes of datagrams and frames that left for another zone.
+    pub(crate) bytes: u64,
+    /// Packets with hand-offs that left for another zone.
+    pub(crate) copies: u64,
+}
+
+impl Zones {
+    /// Gives every fourth sim seed two to four zones, with a round trip of 40 ms between them.
+    pub(super) fn drawn(seed: u64, near: LinkSettings) -> Option<Self> {
+        let far = LinkSettings { delay: Duration::from_millis(20), ..near };
+        let count = 2 + usize::try_from(seed / 4 % 3).unwrap_or_default();
+        (seed % 4 == 3).then_some(Self { count, far, are_named: true, bytes: 0, copies: 0 })
+    }
+
+    /// The zone of the node at `address`.
+    pub(super) fn number(&self, address: SocketAddr) -> usize {
+        let IpAddr::V4(ip) = address.ip() else { return 0 };
+        let [.., high, low] = ip.octets();
+        (usize::from(high) * 256 + usize::from(low)) % self.count
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum DialReason {
+    /// The core needs a connection to this member.
+    Wanted(NodeId),
+    /// This member may have come back.
+    Call(NodeId),
+    /// Contacts the seed with this number.
+    Seed(u64),
+}
+
+impl DialReason {
+    pub(super) fn peer(&self) -> Option<&NodeId> {
+        match self {
+            Self::Wanted(peer) | Self::Call(peer) => Some(peer),
+            Self::Seed(_) => None,
+        }
+    }
+
+    pub(super) fn limit(&self) -> Duration {
+        if matches!(self, Self::Call(_)) { limits::ANSWER } else { DIAL_LIMIT }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Dial {
+    pub(super) from: Pid,
+    pub(super) why: DialReason,
+    pub(super) address: SocketAddr,
+    pub(super) started: u64,
+    pub(super) asked_incumbent: bool,
+    pub(super) accepted: Option<(usize, Box<Introduction>)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EndState {
+    /// Waits for the welcome.
+    Pending,
+    Open,
+    Closed,
+}
+
+/// A connection, with the dialler at end 0.
+#[derive(Debug)]
+pub(crate) struct SimConn {
+    pub(super) pids: [Pid; 2],
+    pub(super) ends: [EndState; 2],
+    /// When each end last received a packet.
+    pub(super) heard: [u64; 2],
+    /// Whether a NAT on the path has dropped its mapping, so that no packet passes.
+    pub(super) forgotten: bool,
+    pub(super) code: Option<CloseCode>,
+    /// Datagrams that overtook the welcome.
+    pub(super) early: Vec<Bytes>,
+    pub(super) streams: Vec<SimStream>,
+}
+
+impl SimConn {
+    /// A connection that the acceptor has admitted, with the welcome in flight.
+    pub(super) fn new(pids: [Pid; 2], now: u64) -> Self {
+        Self {
+            pids,
+            ends: [EndState::Pending, EndState::Open],
+            heard: [now; 2],
+            forgotten: false,
+            code: None,
+            early: Vec::new(),
+            streams: Vec::new(),
+        }
+    }
+
+    pub(super) fn end_of(&self, pid: Pid) -> usize {
+        usize::from(self.pids[1] == pid)
+    }
+
+    /// The processes at that end and at the other.
+    pub(super) fn seen_from(&self, end: usize) -> [Pid; 2] {
+        [self.pids[end], self.pids[1 - end]]
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SimStream {
+    pub(super) ids: [Option<StreamId>; 2],
+    /// Whether each end has finished sending.
+    pub(super) finished: [bool; 2],
+    pub(super) peer_finished: [bool; 2],
+}
+
+/// Connection, sending end, and 0 for the message stream or a stream's index plus one.
+pub(crate) type LaneKey = (usize, usize, u64);
+
+/// The data in flight in one direction of one stream.
+#[derive(Debug, Default)]
+pub(crate) struct StreamLane {
+    pub(super) parcels: VecDeque<Parcel>,
+    pub(super) last_due: u64,
+    /// When each queued parcel will have been transmitted, in order.
+    pub(super) handed: VecDeque<u64>,
+}
+
+#[derive(Debug)]
+pub(super) enum Parcel {
+    Message(Bytes),
+    Open,
+    Frame(Bytes),
+    /// This many bytes of the next frame or message have arrived.
+    Part(usize),
+    Finish,
+    Reset,
+}
+
+impl Parcel {
+    pub(super) fn len(&self) -> usize {
+        match self {
+            Self::Message(bytes) | Self::Frame(bytes) => bytes.len().max(1),
+            Self::Open | Self::Part(_) | Self::Finish | Self::Reset => 1,
+        }
+    }
+}

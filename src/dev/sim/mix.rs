@@ -1,0 +1,346 @@
+//! Draws a fault schedule from the sim seed: first a subset of the kinds, so that rare combinations occur (swarm
+//! testing, Groce et al., 2012), then their times, and their victims when they strike.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::fault_kinds::{Planned, TROUBLES, Trouble};
+use crate::{
+    NodeId, NodeStatus,
+    dev::sim::{LinkSettings, Step, World},
+};
+
+/// Kinds with which a leave may go unnoticed, and look like a death.
+const HIDING_LEAVES: [Trouble; 12] = [
+    Trouble::BadNetwork,
+    Trouble::BadLinks,
+    Trouble::Flapping,
+    Trouble::OneWayCuts,
+    Trouble::PartialCuts,
+    Trouble::Partitions,
+    Trouble::HalfConnected,
+    Trouble::Crashes,
+    Trouble::Pauses,
+    Trouble::Lags,
+    Trouble::Nats,
+    Trouble::SlowLinks,
+];
+
+const JOINS_MAX: usize = 8;
+
+impl World {
+    /// Draws kinds of faults and schedules them over `span`. At its end, cuts, bad links, lags and drift are removed.
+    pub(crate) fn draw_troubles(&mut self, span: Duration) -> BTreeSet<Trouble> {
+        let mut drawn = BTreeSet::new();
+        while drawn.len() < 2 {
+            let chance = self.rng.u32(15..60);
+            drawn = Trouble::all().filter(|_| self.rng.u32(..100) < chance).collect();
+        }
+        self.plan(&drawn, span);
+        drawn
+    }
+
+    pub(crate) fn plan(&mut self, drawn: &BTreeSet<Trouble>, span: Duration) {
+        if HIDING_LEAVES.iter().any(|trouble| drawn.contains(trouble)) {
+            self.checks.may_lose_goodbyes();
+        }
+        let end = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+        for (trouble, seconds) in TROUBLES.into_iter().filter(|(trouble, _)| drawn.contains(trouble)) {
+            // Each kind occurs at least once, in the first quarter.
+            let mut at = self.rng.u64(..end / 4);
+            while at < end {
+                self.at(Duration::from_millis(at), Step::Fault(Planned::Strike(trouble)));
+                at += self.rng.u64(1..seconds * 2_000);
+            }
+        }
+        (self.calm, self.joins_left) = (false, JOINS_MAX);
+        self.note(&"world", &format!("troubles: {drawn:?}"));
+        self.at(span, Step::Fault(Planned::End));
+    }
+
+    pub(crate) fn carry_out(&mut self, planned: Planned) {
+        match planned {
+            Planned::Strike(_)
+            | Planned::Flap { .. }
+            | Planned::Restart(_)
+            | Planned::Bounce(_)
+            | Planned::Restore(..)
+                if self.calm => {}
+            Planned::Strike(trouble) => self.strike(trouble),
+            Planned::RestoreLink(from, to) => self.restore_link(&from, &to),
+            Planned::Flap { from, to, left } => self.flap(&from, &to, left),
+            Planned::Heal => self.heal(),
+            Planned::RestoreHost(node) => self.half_connect(&node, 0.0),
+            Planned::RemoveNat(node) => self.remove_nat(&node),
+            Planned::SetClockBack(node, by_ms) => self.jump_clock(&node, -by_ms),
+            Planned::Restore(node, file) => {
+                if !self.process(&node).leaving {
+                    self.restart_from(&node, &file);
+                }
+            }
+            Planned::RestoreBandwidth(node) => self.set_bandwidth(&node, None),
+            Planned::KeepUp(node) => self.lag(&node, Duration::ZERO),
+            Planned::RestoreClock(node) => self.drift_clock(&node, 0),
+            Planned::Restart(node) => {
+                if !self.is_up(&node) {
+                    self.restart(&node);
+                }
+            }
+            Planned::Bounce(node) => {
+                if self.is_up(&node) && !self.process(&node).leaving {
+                    self.restart(&node);
+                }
+            }
+            Planned::StopTwin(pid) => {
+                if self.procs[pid].is_running() {
+                    self.stop_process(pid);
+                }
+            }
+            Planned::GoodNetwork(link) => self.link = link,
+            Planned::End => self.end_troubles(),
+        }
+    }
+
+    fn strike(&mut self, trouble: Trouble) {
+        let live = self.live();
+        let many = live.len() * 2 > self.names.len() && live.len() > 2;
+        let Some((a, b)) = self.any_two(&live) else { return };
+        match trouble {
+            Trouble::Crashes | Trouble::LostEpochs | Trouble::Leaves if many => self.strike_down(trouble, a),
+            Trouble::Pauses | Trouble::Lags | Trouble::ClockDrift | Trouble::ClockJumps => {
+                self.strike_slow(trouble, a);
+            }
+            Trouble::BadNetwork => self.turn_network_bad(),
+            Trouble::BadLinks => {
+                let link = self.any_bad_link();
+                self.bad_link(&a, &b, link);
+                self.soon(1..40_000, Planned::RestoreLink(a, b));
+            }
+            Trouble::Flapping => {
+                let left = self.rng.u32(3..20);
+                self.flap(&a, &b, left);
+            }
+            Trouble::OneWayCuts => {
+                self.cut(&a, &b);
+                self.soon(500..40_000, Planned::RestoreLink(a, b));
+            }
+            Trouble::PartialCuts => {
+                self.cut(&a, &b);
+                self.cut(&b, &a);
+                let (from, to) = (b.clone(), a.clone());
+                self.soon(500..60_000, Planned::RestoreLink(a, b));
+                self.soon(500..60_000, Planned::RestoreLink(from, to));
+            }
+            Trouble::Partitions if self.cuts.is_empty() => {
+                let mut names = self.names.clone();
+                self.rng.shuffle(&mut names);
+                let at = self.rng.usize(1..names.len());
+                self.partition(&[&names[..at], &names[at..]]);
+                self.soon(2_000..60_000, Planned::Heal);
+            }
+            Trouble::HalfConnected => {
+                let loss = f64::from(self.rng.u32(20..95)) / 100.0;
+                self.half_connect(&a, loss);
+                self.soon(1_000..60_000, Planned::RestoreHost(a));
+            }
+            Trouble::Nats => {
+                self.put_behind_nat(&a);
+                self.soon(5_000..120_000, Planned::RemoveNat(a));
+            }
+            Trouble::SlowLinks => {
+                let rate = self.rng.u64(16_000..250_000);
+                self.set_bandwidth(&a, Some(rate));
+                self.soon(5_000..120_000, Planned::RestoreBandwidth(a));
+            }
+            Trouble::ClockSteps => self.step_clock(a),
+            Trouble::OldFiles if !self.has_disk.contains(&a) => {
+                let file = self.state_file(&a);
+                self.soon(1_000..300_000, Planned::Restore(a, file));
+            }
+            Trouble::RestartStorms => {
+                for node in live {
+                    if self.rng.u32(..10) < 7 {
+                        self.soon(0..5_000, Planned::Bounce(node));
+                    }
+                }
+            }
+            Trouble::Joins if self.joins_left > 0 => {
+                self.joins_left -= 1;
+                self.start(1);
+                self.fault(super::FaultKind::Join);
+            }
+            Trouble::Twins => {
+                let twin = self.start_twin(&a);
+                self.fault(super::FaultKind::Twin);
+                self.soon(1_000..30_000, Planned::StopTwin(twin));
+            }
+            Trouble::Forgets => {
+                let dead = self
+                    .names
+                    .iter()
+                    .find(|name| !self.is_up(name) && self.status(&a, name) == Some(NodeStatus::Dead));
+                if let Some(dead) = dead.cloned() {
+                    self.forget(&a, &dead);
+                    self.fault(super::FaultKind::Forget);
+                }
+            }
+            Trouble::Partitions
+            | Trouble::Crashes
+            | Trouble::LostEpochs
+            | Trouble::Joins
+            | Trouble::OldFiles
+            | Trouble::Leaves => {}
+        }
+    }
+}
+
+/// Faults of one process.
+impl World {
+    fn strike_down(&mut self, trouble: Trouble, a: NodeId) {
+        match trouble {
+            Trouble::Crashes => {
+                self.kill_or_crash(&a);
+                if self.rng.u32(..10) > 0 {
+                    self.soon(100..60_000, Planned::Restart(a));
+                }
+            }
+            Trouble::LostEpochs => {
+                self.crash(&a);
+                let behind = self.rng.i64(1..7_200_000);
+                self.jump_clock(&a, -behind);
+                self.soon(100..20_000, Planned::Restart(a));
+            }
+            _ => {
+                self.leave(&a);
+                if self.rng.bool() {
+                    self.soon(3_000..60_000, Planned::Restart(a));
+                }
+            }
+        }
+    }
+
+    fn step_clock(&mut self, a: NodeId) {
+        const TEN_YEARS_MS: i64 = 3_650 * 24 * 3_600_000;
+        // Hours are parts of a day, which some scenarios shorten.
+        let hour_ms = i64::try_from(self.settings.tombstone_ttl.as_millis() / 24).unwrap_or(0);
+        let (is_boot, by_ms) = match self.rng.u32(..3) {
+            0 => (true, 12 * hour_ms),
+            1 => (false, 2 * hour_ms),
+            _ => (false, TEN_YEARS_MS),
+        };
+        // Steps of hours must not add up to more than the day by which clocks may differ.
+        if self.wall_offsets.get(&a).is_some_and(|offset| *offset > hour_ms) {
+            return;
+        }
+        self.checks.forgotten(&a); // an epoch that it begins meanwhile may go back
+        let file = is_boot.then(|| self.state_file(&a));
+        self.jump_clock(&a, by_ms);
+        if let Some(file) = file {
+            self.restart_from(&a, &file);
+        }
+        self.soon(500..5_000, Planned::SetClockBack(a, by_ms));
+    }
+
+    fn strike_slow(&mut self, trouble: Trouble, a: NodeId) {
+        match trouble {
+            Trouble::Pauses => {
+                let span = if self.rng.u32(..4) == 0 { 20_000 } else { 3_000 };
+                let span = Duration::from_millis(self.rng.u64(50..span));
+                self.pause(&a, span);
+            }
+            Trouble::Lags => {
+                let cost = Duration::from_micros(self.rng.u64(500..30_000));
+                self.lag(&a, cost);
+                self.soon(1_000..20_000, Planned::KeepUp(a));
+            }
+            Trouble::ClockDrift => {
+                let ppm = if self.rng.u32(..4) == 0 { 100_000 } else { 500 };
+                let ppm = self.rng.i64(-ppm..ppm);
+                self.drift_clock(&a, ppm);
+                self.soon(1_000..120_000, Planned::RestoreClock(a));
+            }
+            _ => {
+                let by = self.rng.i64(-3_600_000..3_600_000);
+                self.jump_clock(&a, by);
+            }
+        }
+    }
+}
+
+impl World {
+    fn turn_network_bad(&mut self) {
+        let before = self.link;
+        let percent = |world: &mut Self, most: u32| f64::from(world.rng.u32(..most)) / 100.0;
+        self.link = LinkSettings {
+            delay: Duration::from_micros(self.rng.u64(100..20_000)),
+            jitter_percent: self.rng.u64(..100),
+            loss: percent(self, 15),
+            duplicate: percent(self, 10),
+            reorder: percent(self, 20),
+        };
+        self.note(&"world", &format!("the network turns bad: {:?}", self.link));
+        self.fault(super::FaultKind::BadLink);
+        self.soon(2_000..60_000, Planned::GoodNetwork(before));
+    }
+
+    fn any_bad_link(&mut self) -> LinkSettings {
+        let percent = f64::from(self.rng.u32(..100)) / 100.0;
+        let mut link = self.link;
+        match self.rng.u32(..4) {
+            0 => link.loss = percent,
+            1 => link.delay = Duration::from_millis(self.rng.u64(1..400)),
+            2 => (link.delay, link.jitter_percent) = (Duration::from_millis(self.rng.u64(1..100)), 100),
+            _ => (link.duplicate, link.reorder) = (percent, percent),
+        }
+        link
+    }
+
+    /// Toggles a link, and schedules `left` more toggles.
+    fn flap(&mut self, from: &NodeId, to: &NodeId, left: u32) {
+        if left.is_multiple_of(2) {
+            self.restore_link(from, to);
+        } else {
+            self.cut(from, to);
+        }
+        if left > 0 {
+            let next = Planned::Flap { from: from.clone(), to: to.clone(), left: left - 1 };
+            self.soon(20..4_000, next);
+        }
+    }
+
+    /// Schedules `planned` after a random number of milliseconds from `span`.
+    fn soon(&mut self, span: std::ops::Range<u64>, planned: Planned) {
+        let wait = Duration::from_millis(self.rng.u64(span));
+        self.at(wait, Step::Fault(planned));
+    }
+
+    fn any_two(&mut self, names: &[NodeId]) -> Option<(NodeId, NodeId)> {
+        if names.len() < 2 {
+            return None;
+        }
+        let first = self.rng.usize(..names.len());
+        let second = (first + self.rng.usize(1..names.len())) % names.len();
+        Some((names[first].clone(), names[second].clone()))
+    }
+
+    fn end_troubles(&mut self) {
+        self.note(&"world", "troubles end");
+        self.calm = true;
+        self.heal();
+        self.links.clear();
+        self.lossy.clear();
+        self.behind_nat.clear();
+        for pid in 0..self.procs.len() {
+            let name = self.procs[pid].id.clone();
+            if self.pid_of(&name) != pid && self.procs[pid].is_running() {
+                self.stop_process(pid); // a twin
+            }
+        }
+        for name in self.names.clone() {
+            self.set_bandwidth(&name, None);
+            if self.is_up(&name) {
+                self.lag(&name, Duration::ZERO);
+                self.drift_clock(&name, 0);
+            }
+        }
+    }
+}

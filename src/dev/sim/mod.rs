@@ -1,0 +1,369 @@
+//! A deterministic simulator of many nodes on one thread, with virtual time and one event queue. All randomness comes
+//! from one sim seed, so every failure can be replayed.
+//!
+//! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar` and `trace`.
+//! - Behaviour: `host` runs the cores, `admission`, `network`, `bandwidth` and `ports` connect them, `view` serves tests.
+//! - Faults: `faults`, scheduled by `mix`; `byzantine`. Invariants: `check`, `arrivals`.
+//! - Scenarios: `storm`, `keys`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command, with long runs and experiments.
+
+mod admission;
+mod arrivals;
+mod bandwidth;
+mod byzantine;
+mod check;
+mod clock;
+mod fault_kinds;
+mod faults;
+pub(crate) mod fleet;
+#[cfg(feature = "sim")]
+mod formed;
+mod host;
+mod keys;
+#[cfg(feature = "sim")]
+mod lab;
+mod liar;
+mod link;
+mod mix;
+mod network;
+mod ports;
+mod process;
+mod queue;
+mod rollout;
+mod storm;
+#[cfg(test)]
+mod tests;
+mod trace;
+mod view;
+mod years;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    net::SocketAddr,
+    ops::Range,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
+    time::Duration,
+};
+
+#[cfg(feature = "sim")]
+pub use self::lab::simulate;
+use self::{
+    bandwidth::Lines,
+    check::Checker,
+    clock::micros,
+    fault_kinds::{FaultKind, Lie},
+    liar::Liar,
+    link::{Dial, LaneKey, LinkSettings, PortFault, SimConn, StreamLane, Zones},
+    process::{Pid, Process},
+    queue::{Step, StepQueue},
+    trace::{Trace, TraceLine},
+};
+use crate::{NodeId, StateType, SyncableState, dev::cases, proto::ProtocolConfig, wire::CloseCode};
+
+/// The virtual wall clock at the world's beginning: 2026-01-01.
+const WALL_BASE_MS: u64 = 1_767_225_600_000;
+
+/// The simulated nodes, their network, and the record of the run.
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
+pub(crate) struct World {
+    pub(crate) seed: u64,
+    pub(crate) rng: fastrand::Rng,
+    /// Microseconds since the world's beginning.
+    pub(crate) now: u64,
+    queue: StepQueue,
+    secret: u64,
+    /// Whether everything is recorded and checked; experiments only count.
+    checked: bool,
+    /// Whether nodes have `lb` tables, which receive every change.
+    pub(crate) has_tables: bool,
+    /// Steps taken, and inputs that cores were fed.
+    pub(crate) steps: u64,
+    pub(crate) inputs: u64,
+    /// The configuration of new nodes; id, address and epoch are set for each.
+    pub(crate) settings: ProtocolConfig,
+    pub(crate) link: LinkSettings,
+    /// How far nodes' wall clocks are off, by name.
+    pub(crate) wall_offsets: BTreeMap<NodeId, i64>,
+
+    /// Every name that was started, in order.
+    pub(crate) names: Vec<NodeId>,
+    current: BTreeMap<NodeId, Pid>,
+    at_address: BTreeMap<SocketAddr, Pid>,
+    pub(crate) procs: Vec<Process>,
+    conns: Vec<SimConn>,
+    dials: Vec<Dial>,
+    lanes: BTreeMap<LaneKey, StreamLane>,
+    lines: Lines,
+    cuts: BTreeSet<(SocketAddr, SocketAddr)>,
+    /// Nodes that restart with a state file of their last moment.
+    pub(crate) has_disk: BTreeSet<NodeId>,
+    /// Addresses behind NAT: they can dial, and cannot be dialled.
+    behind_nat: BTreeSet<SocketAddr>,
+    /// Whether the nodes of a zone share their NAT, and so can dial one another.
+    is_nat_shared: bool,
+    /// Addresses whose host is up although the process has ended.
+    closed_ports: BTreeSet<SocketAddr>,
+    /// Faults of port probes, by prober and target.
+    port_faults: BTreeMap<(SocketAddr, SocketAddr), PortFault>,
+    /// The chance that a host loses a packet, in or out, besides what the network loses.
+    lossy: BTreeMap<SocketAddr, f64>,
+    /// Functions that rewrite the outgoing packets of a node.
+    pub(crate) alters: BTreeMap<NodeId, fn(&NodeId, &bytes::Bytes) -> bytes::Bytes>,
+    liar: Option<Liar>,
+    lies_sent: BTreeMap<Lie, u64>,
+    /// The node whose certificate is revoked.
+    revoked: Arc<OnceLock<NodeId>>,
+    /// How often each node's certificate was renewed.
+    renewals: BTreeMap<NodeId, Arc<AtomicU64>>,
+    pub(crate) zones: Option<Zones>,
+    /// Overrides of `link`, by direction.
+    links: BTreeMap<(SocketAddr, SocketAddr), LinkSettings>,
+    /// Refused dials: the dialler's id and process, the address, and the close code.
+    pub(crate) refused: Vec<(NodeId, Pid, SocketAddr, CloseCode)>,
+    /// Messages dropped for lack of a connection.
+    pub(crate) unsent: u64,
+    /// Times a node redialled because it considered an open connection dead.
+    pub(crate) redials: u64,
+
+    faults: BTreeMap<FaultKind, u64>,
+    /// Whether this is a rolling restart: seeds are fixed addresses, and each `synced` is checked.
+    is_rollout: bool,
+    /// Whether the fault schedule has ended.
+    calm: bool,
+    /// The nodes that the fault schedule may still add.
+    joins_left: usize,
+    checks: Checker,
+    trace: Trace,
+    types: BTreeSet<StateType>,
+}
+
+impl World {
+    pub(crate) fn new(seed: u64) -> Self {
+        let mut rng = fastrand::Rng::with_seed(seed ^ 0x7068_616c_616e_7801);
+        let secret = rng.u64(..);
+        let delay = Duration::from_micros(250);
+        Self {
+            seed,
+            rng,
+            now: 0,
+            queue: StepQueue::default(),
+            secret,
+            checked: true,
+            has_tables: false,
+            steps: 0,
+            inputs: 0,
+            settings: ProtocolConfig::of_defaults("n00", WALL_BASE_MS),
+            link: LinkSettings { delay, jitter_percent: 20, loss: 0.0, duplicate: 0.0, reorder: 0.0 },
+            wall_offsets: BTreeMap::new(),
+            names: Vec::new(),
+            current: BTreeMap::new(),
+            at_address: BTreeMap::new(),
+            procs: Vec::new(),
+            conns: Vec::new(),
+            dials: Vec::new(),
+            lanes: BTreeMap::new(),
+            lines: Lines::default(),
+            cuts: BTreeSet::new(),
+            has_disk: BTreeSet::new(),
+            behind_nat: BTreeSet::new(),
+            is_nat_shared: false,
+            closed_ports: BTreeSet::new(),
+            port_faults: BTreeMap::new(),
+            lossy: BTreeMap::new(),
+            alters: BTreeMap::new(),
+            liar: None,
+            lies_sent: BTreeMap::new(),
+            revoked: Arc::default(),
+            renewals: BTreeMap::new(),
+            zones: None,
+            links: BTreeMap::new(),
+            refused: Vec::new(),
+            unsent: 0,
+            redials: 0,
+            faults: BTreeMap::new(),
+            is_rollout: false,
+            calm: true,
+            joins_left: 0,
+            checks: Checker::default(),
+            trace: Trace::new(),
+            types: BTreeSet::new(),
+        }
+    }
+
+    /// Lets virtual time pass.
+    pub(crate) fn run(&mut self, span: Duration) {
+        let end = self.now + micros(span);
+        while self.step_before(end) {}
+        self.now = end;
+    }
+
+    /// Runs until `done`, and returns the time taken. Panics after `limit`.
+    pub(crate) fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&Self) -> bool) -> Duration {
+        let (begin, end) = (self.now, self.now + micros(limit));
+        // `done` may inspect every node, which is too expensive for each step.
+        let mut next_look = self.now;
+        loop {
+            if self.now >= next_look {
+                if done(self) {
+                    return Duration::from_micros(self.now - begin);
+                }
+                next_look = self.now + if self.now - begin < 1_000_000 { 500 } else { 20_000 };
+            }
+            if !self.step_before(end) {
+                self.now = end;
+                if done(self) {
+                    return limit;
+                }
+                let differ = self.disagreement().unwrap_or_else(|| "all agree, though".into());
+                panic!("not within {limit:?}; {differ}");
+            }
+        }
+    }
+
+    fn step_before(&mut self, end: u64) -> bool {
+        let Some((at, step)) = self.queue.pop_by(end) else { return false };
+        self.now = at;
+        self.steps += 1;
+        // A wake-up that has been moved does nothing. Thousands of nodes that start together leave many at one instant.
+        if matches!(step, Step::Wake(pid) if self.procs[pid].wake_at != Some(at)) {
+            return true;
+        }
+        let checked = self.checks.step(at);
+        self.require("world", checked);
+        match step {
+            Step::Wake(pid) => {
+                let process = &mut self.procs[pid];
+                process.wake_at = None;
+                // A slow process handles its timers with its next input.
+                if process.inbox.is_empty() || process.held.is_some() {
+                    self.wake(pid);
+                }
+            }
+            Step::Resume(pid) => self.resume(pid),
+            Step::Work(pid) => self.work(pid),
+            Step::Input(pid, input) => self.feed(pid, input),
+            Step::AskSeed(pid, number) => self.ask_seed(pid, number),
+            Step::Datagram { conn, to, bytes } => self.datagram_arrives(conn, to, bytes),
+            Step::Parcel(key) => self.parcel_arrives(&key),
+            Step::Packet(line) => self.pass_packet(line),
+            Step::Dial(dial) => self.dial_arrives(dial),
+            Step::Welcome(dial) => self.welcome_arrives(dial),
+            Step::Closed { conn, end, code } => self.close_arrives(conn, end, code),
+            Step::StatelessReset { conn, end } => self.lose_end(conn, end),
+            Step::KeepAlive(conn) => self.keep_alive(conn),
+            Step::Fault(planned) => self.carry_out(planned),
+            Step::Lie => self.lie(),
+            Step::Say(pid, to, bytes) => self.transmit(pid, &to, bytes),
+        }
+        true
+    }
+
+    fn at(&mut self, delay: Duration, step: Step) {
+        self.at_micros(self.now + micros(delay), step);
+    }
+
+    fn at_regular(&mut self, delay: Duration, step: Step) {
+        self.queue.push_regular(self.now + micros(delay), step);
+    }
+
+    fn at_micros(&mut self, at: u64, step: Step) {
+        self.queue.push(at.max(self.now), step);
+    }
+
+    fn note(&mut self, who: &dyn Display, what: &str) {
+        self.trace.add(self.now, TraceLine::Text(format!("{who}: {what}")));
+    }
+
+    /// Traces a record, but only if the trace is printed: formatting every record is slow.
+    fn note_record(&mut self, who: &NodeId, what: &str, record: &SyncableState) {
+        if self.trace.is_whole() {
+            let SyncableState { state_type, key, version, source_node, value, .. } = record;
+            let value = if record.deleted { "removed".into() } else { format!("{value:?}") };
+            self.note(
+                who,
+                &format!("{what} {state_type}/{key} of {source_node}, version {version}: {value}"),
+            );
+        }
+    }
+
+    /// Ends the run if a check has failed.
+    fn require(&mut self, who: &str, checked: Result<(), String>) {
+        if let Err(fault) = checked {
+            self.note(&who, &fault);
+            panic!("{who}: {fault}");
+        }
+    }
+
+    /// Ends the run if a check of a process has failed.
+    fn require_of(&mut self, pid: Pid, checked: Result<(), String>) {
+        if checked.is_err() {
+            self.require(self.procs[pid].id.clone().as_str(), checked);
+        }
+    }
+
+    /// A world for experiments: it has no trace, and skips the expensive checks.
+    pub(crate) fn for_counting(seed: u64) -> Self {
+        let mut world = Self::new(seed);
+        world.checked = false;
+        world.trace.turn_off();
+        world
+    }
+
+    /// How many faults were injected.
+    pub(crate) fn injected(&self) -> u64 {
+        self.faults.values().sum()
+    }
+
+    pub(crate) fn print_trace(&mut self) {
+        self.trace.print_all();
+    }
+
+    pub(crate) fn last_lines(&self) -> String {
+        self.trace.tail()
+    }
+
+    pub(crate) fn trace_hash(&self) -> u64 {
+        self.trace.hash()
+    }
+}
+
+/// Runs `test` for the first sim seed of `band`, or for each with `PHALANX_ALL_CASES=1`. `PHALANX_SIM_SEED=7` and
+/// `PHALANX_SIM_SEEDS=0..200` override the band.
+pub(crate) fn seeds(band: Range<u64>, test: impl Fn(&mut World)) {
+    let band = if cases::all() { band } else { band.start..band.end.min(band.start + 1) };
+    for seed in band_asked_for().unwrap_or(band) {
+        let mut world = World::new(seed);
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(&mut world))) {
+            report(&world);
+            resume_unwind(panic);
+        }
+    }
+}
+
+#[expect(clippy::print_stderr, reason = "a failed run prints how to replay it")]
+fn report(world: &World) {
+    let thread = std::thread::current();
+    let name = thread.name().unwrap_or("sim");
+    let at = Duration::from_micros(world.now);
+    eprintln!(
+        "sim seed {} failed at {at:?} of virtual time; the last lines:\n{}\nfaults: {:?}\n\
+         replay: PHALANX_SIM_SEED={}{} cargo test --lib {name} -- --include-ignored",
+        world.seed,
+        world.trace.tail(),
+        world.faults,
+        world.seed,
+        if cases::all() { " PHALANX_ALL_CASES=1" } else { "" },
+    );
+}
+
+fn band_asked_for() -> Option<Range<u64>> {
+    if let Ok(seed) = std::env::var("PHALANX_SIM_SEED") {
+        let seed: u64 = seed.parse().expect("PHALANX_SIM_SEED is a number");
+        return Some(seed..seed + 1);
+    }
+    let band = std::env::var("PHALANX_SIM_SEEDS").ok()?;
+    let (from, to) = band.split_once("..").expect("PHALANX_SIM_SEEDS is a range such as 0..200");
+    let number = |text: &str| text.parse().expect("PHALANX_SIM_SEEDS is a range of numbers");
+    Some(number(from)..number(to))
+}

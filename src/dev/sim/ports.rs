@@ -1,0 +1,63 @@
+//! Simulates port probes, which a process, its host, a middlebox or a forger may answer.
+
+use std::net::SocketAddr;
+
+use crate::{
+    NodeId,
+    dev::sim::{Pid, Step, World, link::PortFault, process::CoreInput},
+};
+
+/// The interval between refusals under `PortFault::RateLimited`, in microseconds.
+const REFUSAL_EVERY: u64 = 1_000_000;
+
+impl World {
+    /// Crashes a process whose host stays up, and refuses packets to its port.
+    pub(crate) fn kill(&mut self, node: &NodeId) {
+        self.crash(node);
+        self.closed_ports.insert(self.address_of(node));
+    }
+
+    /// Ends a process by `kill` or by `crash`, at random.
+    pub(crate) fn kill_or_crash(&mut self, node: &NodeId) {
+        if self.rng.bool() { self.kill(node) } else { self.crash(node) }
+    }
+
+    /// Falsifies the answers to some nodes' probes of another's port.
+    pub(crate) fn falsify_port(&mut self, probers: &[NodeId], target: &NodeId, fault: PortFault) {
+        for prober in probers {
+            self.port_faults.insert((self.address_of(prober), self.address_of(target)), fault);
+        }
+    }
+
+    pub(super) fn probe_port(&mut self, pid: Pid, of: NodeId, address: SocketAddr, probe: u64) {
+        let from = self.procs[pid].address;
+        let Some(is_open) = self.port_answer(from, address) else { return };
+        let mut at = self.now;
+        for (from, to) in [(from, address), (address, from)] {
+            if self.is_drawn(self.loss_between(from, to)) {
+                return;
+            }
+            at += self.one_way(&self.link_between(from, to));
+        }
+        self.at_micros(at, Step::Input(pid, CoreInput::Port { of, probe, is_open }));
+    }
+
+    /// Whether the port appears open; `None` is silence.
+    fn port_answer(&mut self, from: SocketAddr, to: SocketAddr) -> Option<bool> {
+        let truth = match self.at_address.get(&to) {
+            _ if !self.can_dial(from, to) => None,
+            Some(pid) => (!self.procs[*pid].paused).then_some(true),
+            None => self.closed_ports.contains(&to).then_some(false),
+        };
+        match self.port_faults.get_mut(&(from, to)) {
+            Some(PortFault::Refusing) => Some(false),
+            Some(PortFault::Answering) => Some(true),
+            Some(PortFault::Filtered) => truth.filter(|is_open| *is_open),
+            Some(PortFault::RateLimited { next }) if truth == Some(false) => (*next <= self.now).then(|| {
+                *next = self.now + REFUSAL_EVERY;
+                false
+            }),
+            _ => truth,
+        }
+    }
+}

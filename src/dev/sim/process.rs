@@ -1,0 +1,135 @@
+//! The state of one simulated process, and the inputs to its core. `host` drives it.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    ClusterEvent, Holders, NodeId, Spread, StateChange, SyncableState,
+    dev::sim::clock::DriftClock,
+    proto::{Protocol, Time, membership::seeds::Answer},
+    wire::{CloseCode, StreamEvent, StreamId, hello::Introduction},
+};
+
+/// A process's index in `World::procs`; never reused.
+pub(crate) type Pid = usize;
+
+/// An input to a core.
+#[derive(Debug)]
+pub(crate) enum CoreInput {
+    Datagram {
+        from: NodeId,
+        bytes: Bytes,
+    },
+    /// On the peer's message stream.
+    Message {
+        from: NodeId,
+        bytes: Bytes,
+    },
+    /// More bytes of an incomplete message have arrived.
+    PartOfMessage {
+        from: NodeId,
+    },
+    Stream {
+        peer: NodeId,
+        stream: StreamId,
+        input: StreamEvent,
+    },
+    Connected {
+        peer: NodeId,
+        introduction: Box<Introduction>,
+        remote: SocketAddr,
+        rtt: Duration,
+    },
+    Disconnected {
+        peer: NodeId,
+        code: CloseCode,
+        by_peer: bool,
+    },
+    DialFailed {
+        peer: NodeId,
+        refused: Option<CloseCode>,
+    },
+    Port {
+        of: NodeId,
+        probe: u64,
+        is_open: bool,
+    },
+    Seed {
+        number: u64,
+        answer: Answer,
+    },
+}
+
+/// The outputs of a core, in order.
+#[derive(Debug, Default)]
+pub(crate) struct OutputLog {
+    /// Events with their world time.
+    pub(crate) events: Vec<(u64, ClusterEvent)>,
+    pub(crate) applied: Vec<SyncableState>,
+    pub(crate) changes: Vec<StateChange>,
+    /// Changes for the `lb` tables, if there are any, each with its record's epoch.
+    pub(crate) stored: Vec<(StateChange, u64)>,
+    pub(crate) failed: Vec<NodeId>,
+    pub(crate) wrong_clocks: Vec<NodeId>,
+    pub(crate) asked_providers: u64,
+    pub(crate) confirmed: BTreeMap<u64, (u64, Spread)>,
+    /// The answers to each confirmed write in detail.
+    pub(crate) holders: BTreeMap<u64, Holders>,
+    pub(crate) synced: Option<usize>,
+    pub(crate) leave_spread: bool,
+    pub(crate) closes: Vec<(NodeId, CloseCode, &'static str)>,
+}
+
+/// One run of a node.
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
+pub(crate) struct Process {
+    pub(crate) id: NodeId,
+    pub(crate) epoch: u64,
+    /// World time of the start, in microseconds.
+    pub(super) started: u64,
+    pub(crate) address: SocketAddr,
+    pub(crate) core: Protocol,
+    pub(crate) record: OutputLog,
+    pub(crate) running: bool,
+    pub(crate) paused: bool,
+    /// Outgoing messages, queued while the process is blocked. Its timers still run.
+    pub(super) held: Option<Vec<(NodeId, Bytes)>>,
+    pub(crate) leaving: bool,
+    pub(super) clock: DriftClock,
+    /// Processing time per input; zero unless the process lags.
+    pub(super) cost: Duration,
+    /// Whether a `Step::Work` is scheduled.
+    pub(super) working: bool,
+    pub(super) wake_at: Option<u64>,
+    pub(super) inbox: VecDeque<CoreInput>,
+    pub(super) seeds: Vec<SocketAddr>,
+    pub(super) conns: BTreeMap<NodeId, usize>,
+    /// Pending dials, and the messages queued for them.
+    pub(super) dialling: BTreeMap<NodeId, (usize, Vec<Bytes>)>,
+    /// Streams by this side's number: connection and lane.
+    pub(super) streams: BTreeMap<StreamId, (usize, u64)>,
+    pub(super) last_stream: u64,
+    /// Hash of the member table when it was last checked.
+    pub(super) checked_hash: u64,
+}
+
+impl Process {
+    pub(crate) fn is_running(&self) -> bool {
+        self.running
+    }
+
+    /// Converts a time of this process's clock to world time.
+    pub(crate) fn world_time(&self, time: Time) -> u64 {
+        self.clock.when(time.as_micros())
+    }
+
+    /// Whether inputs must be queued.
+    pub(super) fn is_behind(&self) -> bool {
+        self.paused || self.held.is_some() || !self.cost.is_zero() || !self.inbox.is_empty()
+    }
+}

@@ -1,0 +1,275 @@
+//! The rolling-restart scenario: nodes leave or crash and restart while users write, with every choice of seeds. One
+//! synced node always stays up, so no acknowledged write may be lost and no node may report `synced` early.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use crate::{
+    NodeId, NodeStatus, StateType,
+    dev::sim::{Pid, World, check, micros},
+};
+
+/// The seeds with which each node restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Choice {
+    /// The first node, even for itself.
+    First,
+    /// All nodes, including itself.
+    All,
+    /// The first two nodes.
+    Two,
+    /// Only itself, as in a cluster that was joined by hand.
+    Itself,
+    Next,
+    Nobody,
+}
+
+const CHOICES: [Choice; 6] =
+    [Choice::First, Choice::All, Choice::Two, Choice::Itself, Choice::Next, Choice::Nobody];
+/// Time-out of a write's confirmation.
+const LIMIT: Duration = Duration::from_secs(5);
+/// Time for a restarted node to sync.
+const SYNCED_WITHIN: Duration = Duration::from_secs(60);
+/// Interval at which restarted nodes are polled, in microseconds.
+const LOOK: u64 = 10_000;
+const OF: StateType = StateType::DRAIN;
+
+#[derive(Debug)]
+pub(crate) struct RolloutOutcome {
+    pub(crate) choice: Choice,
+    pub(crate) acknowledged: usize,
+    /// Time from each restart until the node and all others knew one another, and until it was synced.
+    pub(crate) met_after: Vec<Duration>,
+    pub(crate) synced_after: Vec<Duration>,
+}
+
+/// A write that awaits its acknowledgement.
+struct Pending {
+    pid: Pid,
+    ticket: u64,
+    key: String,
+}
+
+/// A restarted node.
+struct Watched {
+    id: NodeId,
+    begun: u64,
+    is_met: bool,
+}
+
+struct Rollout<'a> {
+    world: &'a mut World,
+    outcome: RolloutOutcome,
+    /// Mean interval between writes, in milliseconds.
+    pace: u64,
+    next_write: u64,
+    written: u64,
+    /// Nodes that are not synced yet.
+    watched: Vec<Watched>,
+    pending: Vec<Pending>,
+    /// Keys that were acknowledged, and by when.
+    acknowledged: BTreeMap<String, u64>,
+}
+
+/// Restarts nodes for `span`.
+///
+/// # Panics
+/// If an invariant is violated.
+pub(crate) fn roll_out(world: &mut World, nodes: usize, span: Duration) -> RolloutOutcome {
+    let choice = CHOICES[world.rng.usize(..CHOICES.len())];
+    world.start(nodes); // all join through the first, whatever their later seeds
+    world.run_to_agreement(Duration::from_secs(60));
+    world.run_until(Duration::from_secs(60), |world| world.names.iter().all(|id| world.is_in_sync(id)));
+    world.is_rollout = true;
+    // Some clusters are restarted all the time, others now and then, as in a rollout.
+    let rest = [3_000, 60_000, 600_000][world.rng.usize(..3)];
+    let pace = world.rng.u64(10..1_000) * rest / 3_000;
+    let outcome = RolloutOutcome { choice, acknowledged: 0, met_after: Vec::new(), synced_after: Vec::new() };
+    let (next_write, end) = (world.now, world.now + micros(span));
+    let mut rollout = Rollout {
+        world,
+        outcome,
+        pace,
+        next_write,
+        written: 0,
+        watched: Vec::new(),
+        pending: Vec::new(),
+        acknowledged: BTreeMap::new(),
+    };
+    while rollout.world.now < end {
+        rollout.restart_some();
+        let pause = rollout.world.rng.u64(..rest);
+        rollout.write_for(Duration::from_millis(pause));
+        rollout.check();
+    }
+    rollout.outcome.acknowledged = rollout.acknowledged.len();
+    rollout.outcome
+}
+
+impl Rollout<'_> {
+    /// Restarts one node or several, and waits until all are in sync again.
+    fn restart_some(&mut self) {
+        let mut names = self.world.names.clone();
+        self.world.rng.shuffle(&mut names);
+        // At least one node stays up. Usually only one restarts.
+        let most = if self.world.rng.u32(..4) == 0 { names.len() - 1 } else { 1 };
+        names.truncate(self.world.rng.usize(1..=most));
+        for name in &names {
+            if self.world.rng.bool() {
+                self.world.leave(name);
+                self.world.run_until(Duration::from_secs(5), |world| !world.is_up(name));
+            } else {
+                self.world.kill_or_crash(name);
+            }
+            let gap = self.world.rng.u64(..300);
+            self.write_for(Duration::from_millis(gap));
+        }
+        for id in names {
+            let down = self.downtime();
+            self.write_for(down);
+            let seeds = self.seeds_of(&id);
+            self.world.restart_with(&id, seeds);
+            self.watched.push(Watched { id, begun: self.world.now, is_met: false });
+        }
+        let last = self.world.now;
+        while let Some(Watched { id, is_met, .. }) = self.watched.first() {
+            let waited = Duration::from_micros(self.world.now - last);
+            let choice = self.outcome.choice;
+            assert!(
+                waited < SYNCED_WITHIN,
+                "{id}, with seeds by {choice:?}, is not back; met by all: {is_met}"
+            );
+            self.write_for(Duration::from_millis(100));
+        }
+    }
+
+    /// Records which restarted nodes are known to all others, and which are synced.
+    fn look_after_restarts(&mut self) {
+        let (world, outcome) = (&self.world, &mut self.outcome);
+        self.watched.retain_mut(|node| {
+            let after = Duration::from_micros(world.now - node.begun);
+            if !node.is_met && world.is_met_by_all(&node.id) {
+                node.is_met = true;
+                outcome.met_after.push(after);
+            }
+            let is_done = node.is_met && world.is_in_sync(&node.id);
+            outcome.synced_after.extend(is_done.then_some(after));
+            !is_done
+        });
+    }
+
+    /// Draws a downtime: usually that of a process start, sometimes that of a slow upgrade.
+    fn downtime(&mut self) -> Duration {
+        let most = match self.world.rng.u32(..10) {
+            0 => 300_000,
+            1 => 20_000,
+            _ => 1_000,
+        };
+        Duration::from_millis(self.world.rng.u64(20..most))
+    }
+
+    fn seeds_of(&self, name: &NodeId) -> Vec<SocketAddr> {
+        let names = &self.world.names;
+        let at = names.iter().position(|other| other == name).unwrap_or(0);
+        let seeds: Vec<_> = match self.outcome.choice {
+            Choice::First => vec![&names[0]],
+            Choice::All => names.iter().collect(),
+            Choice::Two => names.iter().take(2).collect(),
+            Choice::Itself => vec![name],
+            Choice::Next => vec![&names[(at + 1) % names.len()]],
+            Choice::Nobody => Vec::new(),
+        };
+        seeds.into_iter().map(|seed| self.world.address_of(seed)).collect()
+    }
+
+    /// Lets time pass while users write, each key once.
+    fn write_for(&mut self, span: Duration) {
+        let end = self.world.now + micros(span);
+        while self.world.now < end {
+            let look = if self.watched.is_empty() { end } else { end.min(self.world.now + LOOK) };
+            let next = look.min(self.next_write);
+            self.world.run(Duration::from_micros(next.saturating_sub(self.world.now)));
+            self.look_after_restarts();
+            if self.world.now >= self.next_write {
+                self.write();
+                self.next_write = self.world.now + self.world.rng.u64(1..2 * self.pace) * 1_000;
+            }
+        }
+    }
+
+    fn write(&mut self) {
+        self.take_acknowledgements();
+        let live = self.world.live();
+        let writer = live[self.world.rng.usize(..live.len())].clone();
+        self.written += 1;
+        let key = format!("w{}", self.written);
+        self.world.broadcast(&writer, &OF, &key, "on");
+        let (pid, ticket) = (self.world.pid_of(&writer), self.written);
+        self.world.command(pid, |core, now| core.confirm(&OF, &key, LIMIT, ticket, now));
+        self.pending.push(Pending { pid, ticket, key });
+    }
+
+    /// Collects acknowledgements, including those of processes that have since crashed.
+    fn take_acknowledgements(&mut self) {
+        let (world, acknowledged) = (&self.world, &mut self.acknowledged);
+        self.pending.retain(|pending| {
+            let process = &world.procs[pending.pid];
+            let Some((at, spread)) = process.record.confirmed.get(&pending.ticket) else {
+                return process.is_running();
+            };
+            if spread.missing.is_empty() {
+                acknowledged.insert(pending.key.clone(), *at);
+            }
+            false
+        });
+    }
+
+    /// Checks that every synced node has every acknowledged write.
+    fn check(&mut self) {
+        self.take_acknowledgements();
+        for name in self.world.live() {
+            if self.world.is_in_sync(&name) {
+                let stored = self.world.stored_at(self.world.pid_of(&name));
+                let checked = check::acknowledged(&self.acknowledged, &stored, self.world.now);
+                self.world.require(name.as_str(), checked);
+            }
+        }
+    }
+}
+
+impl World {
+    pub(crate) fn is_in_sync(&self, id: &NodeId) -> bool {
+        self.is_up(id) && self.process(id).record.synced.is_some()
+    }
+
+    /// Whether a node and all other live nodes see one another alive in their current epochs.
+    pub(super) fn is_met_by_all(&self, id: &NodeId) -> bool {
+        let knows = |observer: &NodeId, member: &NodeId| {
+            let epoch = self.process(member).core.local_node().epoch;
+            self.info(observer, member)
+                .is_some_and(|info| info.status == NodeStatus::Alive && info.epoch == epoch)
+        };
+        self.live().iter().all(|other| knows(id, other) && knows(other, id))
+    }
+
+    /// The keys that a process stores, with the world time at which each was written.
+    pub(super) fn stored_at(&self, pid: Pid) -> BTreeMap<String, u64> {
+        let written = |record: &crate::SyncableState| {
+            let ms = crate::proto::time::wall_ms(record.timestamp);
+            (record.key.clone(), ms.saturating_sub(super::WALL_BASE_MS) * 1_000)
+        };
+        self.procs[pid].core.states(&OF).iter().map(written).collect()
+    }
+
+    /// Checks a process that reports `synced` against the records of all other synced nodes.
+    pub(super) fn check_sync_of(&self, pid: Pid) -> Result<(), String> {
+        if !self.is_rollout {
+            return Ok(());
+        }
+        let stored = self.stored_at(pid);
+        let others = self.live().into_iter().filter(|id| self.pid_of(id) != pid && self.is_in_sync(id));
+        others.into_iter().try_for_each(|id| {
+            let theirs = self.stored_at(self.pid_of(&id));
+            check::synced(&stored, &id, &theirs, self.now)
+        })
+    }
+}

@@ -1,0 +1,88 @@
+//! The fault scenario of `simulate run`: a cluster forms, suffers faults while users write, and must then converge.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use crate::{
+    NodeId, Options, StateType, Value,
+    dev::sim::{World, Zones, fault_kinds::Trouble},
+};
+
+const AGREE_WITHIN: Duration = Duration::from_secs(300);
+/// Mean intervals between writes, of which a seed draws one. With short ones digests never settle; with long ones
+/// writes never overlap.
+const WRITE_EVERY_MS: [u64; 5] = [100, 300, 1_000, 3_000, 10_000];
+
+#[derive(Debug)]
+pub(crate) struct StormOutcome {
+    pub(crate) troubles: BTreeSet<Trouble>,
+    /// Time from the end of the faults to convergence.
+    pub(crate) agreed_after: Duration,
+    pub(crate) writes: u64,
+}
+
+/// Runs `nodes` nodes through `span` of faults of the given `kinds`, or of kinds that the seed draws.
+///
+/// # Panics
+/// As soon as a check fails, or if they do not agree in the end.
+pub(crate) fn storm(
+    world: &mut World,
+    nodes: usize,
+    span: Duration,
+    kinds: Option<&BTreeSet<Trouble>>,
+) -> StormOutcome {
+    world.zones = Zones::drawn(world.seed, world.link);
+    world.start(nodes);
+    world.run_to_agreement(Duration::from_secs(60));
+    let troubles = match kinds {
+        None => world.draw_troubles(span),
+        Some(kinds) => {
+            world.plan(kinds, span);
+            kinds.clone()
+        }
+    };
+    let pace = draw_pace(world);
+    let end = world.now + super::micros(span);
+    let mut writes = 0;
+    while world.now < end {
+        write_something(world);
+        writes += 1;
+        let wait = world.rng.u64(1..2 * pace);
+        world.run(Duration::from_millis(wait));
+    }
+    world.run(Duration::from_millis(1));
+    let agreed_after = world.run_to_agreement(AGREE_WITHIN);
+    if world.checked {
+        assert_eq!(world.all_applied(), Ok(()));
+    }
+    assert!(world.injected() > 0, "{troubles:?} were drawn, but no fault was injected");
+    StormOutcome { troubles, agreed_after, writes }
+}
+
+/// Draws the mean interval between writes, in milliseconds.
+pub(super) fn draw_pace(world: &mut World) -> u64 {
+    WRITE_EVERY_MS[world.rng.usize(..WRITE_EVERY_MS.len())]
+}
+
+/// Writes one of a few keys at a random node; sometimes with a time to live, and sometimes removes it instead.
+pub(super) fn write_something(world: &mut World) {
+    let live = world.live();
+    if live.is_empty() {
+        return;
+    }
+    let writer: NodeId = live[world.rng.usize(..live.len())].clone();
+    let types = [StateType::DRAIN, StateType::CONNTRACK, StateType::HEALTH, StateType::shared("routes")];
+    let state_type = &types[world.rng.usize(..types.len())];
+    let key = format!("k{}", world.rng.u32(..40));
+    match world.rng.u32(..20) {
+        0..=2 => _ = world.remove(&writer, state_type, &key),
+        3 => {
+            let ttl = Some(Duration::from_millis(world.rng.u64(100..20_000)));
+            let value = Value::encode(&world.now).expect("a number can be encoded");
+            world.broadcast_with(&writer, state_type, &key, value, Options { ttl, ..Options::default() });
+        }
+        _ => {
+            let text = format!("{} at {}", writer, world.now);
+            world.broadcast(&writer, state_type, &key, &text);
+        }
+    }
+}

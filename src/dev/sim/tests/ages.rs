@@ -1,0 +1,86 @@
+//! Tests of ages and clocks that outlast a process.
+
+use super::{secs, settled};
+use crate::{
+    NodeStatus, StateType,
+    dev::sim::{World, Zones, seeds},
+};
+
+const THREE_DAYS_MS: i64 = 3 * 86_400_000;
+
+#[test]
+fn a_node_that_started_days_ahead_joins_with_its_writes_once_its_clock_is_right() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 3);
+        world.checked = false; // its own epoch goes back
+        world.jump_clock(&nodes[2], THREE_DAYS_MS);
+        world.restart(&nodes[2]);
+        let types = [StateType::DRAIN, StateType::per_node("load")];
+        for of in &types {
+            world.broadcast(&nodes[2], of, "b1", "early");
+        }
+        world.run(secs(100));
+        assert_eq!(world.status(&nodes[0], &nodes[2]), Some(NodeStatus::Dead));
+        world.jump_clock(&nodes[2], -THREE_DAYS_MS);
+        world.run_until(secs(10), |world| world.is_in_sync(&nodes[2]) && world.all_agree());
+        for of in &types {
+            let is_stored = |world: &World, text: &str| {
+                let records = world.process(&nodes[0]).core.states(of);
+                records.len() == 1 && records[0].value.as_bytes().ends_with(text.as_bytes())
+            };
+            assert!(is_stored(world, "early"));
+            world.broadcast(&nodes[2], of, "b1", "late");
+            world.run_until(secs(1), |world| is_stored(world, "late"));
+        }
+    });
+}
+
+#[test]
+fn a_connected_node_keeps_its_epoch_when_its_clock_goes_back() {
+    let mut world = World::new(0);
+    let nodes = settled(&mut world, 3);
+    world.jump_clock(&nodes[2], -THREE_DAYS_MS);
+    world.run(secs(10));
+    let process = world.process(&nodes[2]);
+    assert_eq!(process.core.local_node().epoch, process.epoch);
+}
+
+#[test]
+#[ignore = "slow without optimisation"]
+fn a_lost_zone_is_forgotten_although_no_observer_runs_that_long() {
+    seeds(0..4, |world| {
+        world.settings.dead_node_reclaim = secs(200);
+        world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
+        let nodes = settled(world, 6);
+        for lost in nodes.iter().skip(1).step_by(2) {
+            world.crash(lost);
+        }
+        for observer in nodes.iter().step_by(2).cycle().take(12) {
+            world.run(secs(50));
+            world.restart(observer);
+        }
+        assert_eq!(world.process(&nodes[0]).core.nodes().len(), 3);
+    });
+}
+
+#[test]
+#[ignore = "slow without optimisation"]
+fn changing_names_do_not_grow_the_member_table() {
+    seeds(0..4, |world| {
+        world.settings.dead_node_reclaim = secs(60);
+        settled(world, 4);
+        for oldest in 0..30 {
+            let oldest = world.names[oldest].clone();
+            if world.rng.bool() {
+                world.leave(&oldest);
+            } else {
+                world.crash(&oldest);
+            }
+            world.run(secs(1));
+            let newest = world.start(1).remove(0);
+            world.run(secs(9));
+            let known = world.process(&newest).core.nodes().len();
+            assert!((4..=12).contains(&known), "{newest} knows {known}");
+        }
+    });
+}

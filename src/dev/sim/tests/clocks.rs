@@ -1,0 +1,240 @@
+//! Tests of wall clocks that are wrong for a while: at a write, and at a boot.
+
+use super::{ms, secs, settled};
+use crate::{
+    NodeId, Options, StateType, Value,
+    dev::sim::{World, seeds},
+    proto::Signed,
+};
+
+const HOUR_MS: i64 = 3_600_000;
+const TEN_YEARS_MS: i64 = 10 * 365 * 24 * HOUR_MS;
+
+fn routes() -> StateType {
+    StateType::shared("routes")
+}
+
+/// One node writes a key several times. Then another, which is cut off, writes it once, and must win.
+fn later_write_wins(world: &mut World, nodes: &[NodeId], key: &str) {
+    world.partition(&[&nodes[..1], &nodes[1..]]);
+    for _ in 0..5 {
+        world.broadcast(&nodes[1], &routes(), key, "old");
+    }
+    world.run(secs(1));
+    world.broadcast(&nodes[0], &routes(), key, "new");
+    world.heal();
+    world.run_to_agreement(secs(60));
+    assert!(world.all_read(&routes(), key, Some("new")), "{key}");
+}
+
+#[test]
+fn a_clock_that_was_years_ahead_is_named_and_later_writes_still_win() {
+    seeds(0..10, |world| {
+        let nodes = settled(world, 3);
+        world.jump_clock(&nodes[2], TEN_YEARS_MS);
+        world.broadcast(&nodes[2], &routes(), "its own", "from the future");
+        world.run(secs(2));
+        world.jump_clock(&nodes[2], -TEN_YEARS_MS);
+        for node in &nodes[..2] {
+            assert_eq!(world.process(node).record.wrong_clocks, [nodes[2].clone()]);
+        }
+        for key in ["another", "its own", "its own"] {
+            later_write_wins(world, &nodes, key);
+        }
+        let written = world.broadcast(&nodes[2], &routes(), "third", "old");
+        world.partition(&[&nodes[..2], &nodes[2..]]);
+        world.run(secs(1));
+        assert!(world.broadcast(&nodes[0], &routes(), "fourth", "new").version > written.version);
+    });
+}
+
+fn lease(world: &mut World, node: &NodeId, key: &str, seconds: u64) {
+    let options = Options { ttl: Some(secs(seconds)), ..Options::default() };
+    world.broadcast_with(node, &routes(), key, Value::encode("held").unwrap(), options);
+}
+
+/// Restarts a node with its state file and a clock that is off by this much.
+fn boot(world: &mut World, node: &NodeId, off_ms: i64) {
+    let file = world.state_file(node);
+    world.crash(node);
+    world.jump_clock(node, off_ms);
+    world.restart_from(node, &file);
+}
+
+#[test]
+fn a_rolling_restart_with_clocks_ahead_neither_ends_nor_shortens_a_time_to_live() {
+    for signed in [Signed::None, Signed::All] {
+        seeds(0..5, |world| {
+            world.settings.signed = signed.clone();
+            let nodes = settled(world, 3);
+            lease(world, &nodes[0], "seems expired", 100);
+            lease(world, &nodes[0], "seems to end soon", 150);
+            world.run(secs(1));
+            for node in &nodes {
+                boot(world, node, 120_000);
+                world.run(secs(10));
+            }
+            for (wait, first, second) in
+                [(60, Some("held"), Some("held")), (50, None, Some("held")), (20, None, None)]
+            {
+                world.run(secs(wait));
+                assert!(world.all_read(&routes(), "seems expired", first), "{signed:?} {wait}");
+                assert!(world.all_read(&routes(), "seems to end soon", second), "{signed:?} {wait}");
+            }
+        });
+    }
+}
+
+#[test]
+fn a_boot_with_the_clock_behind_prolongs_no_time_to_live() {
+    // After the longer downtime, the peers have collected the tombstone.
+    for down in [20, 60] {
+        seeds(0..5, |world| {
+            (world.checked, world.settings.tombstone_ttl) = (false, secs(30));
+            let nodes = settled(world, 3);
+            lease(world, &nodes[0], "lease", 15);
+            world.run(ms(100));
+            let file = world.state_file(&nodes[2]);
+            world.crash(&nodes[2]);
+            world.run(secs(down));
+            world.jump_clock(&nodes[2], -i64::try_from(down * 1_000).unwrap());
+            world.restart_from(&nodes[2], &file);
+            assert!(world.text(&nodes[2], &routes(), "lease").is_some());
+            world.run(secs(5));
+            assert!(world.all_read(&routes(), "lease", None));
+        });
+    }
+}
+
+#[test]
+fn a_cluster_that_boots_with_all_clocks_ahead_has_its_leases_once_they_are_set() {
+    seeds(0..5, |world| {
+        let nodes = settled(world, 3);
+        lease(world, &nodes[0], "lease", 3_600);
+        world.run(secs(1));
+        for node in &nodes {
+            boot(world, node, 2 * HOUR_MS);
+        }
+        world.run(secs(20));
+        boot(world, &nodes[1], 0);
+        world.run(secs(5));
+        assert!(world.all_read(&routes(), "lease", None));
+        world.jump_clock(&nodes[1], -2 * HOUR_MS);
+        world.run_until(secs(15), |world| world.all_read(&routes(), "lease", Some("held")));
+    });
+}
+
+fn epoch_of(world: &World, node: &NodeId) -> u64 {
+    world.process(node).core.local_node().epoch
+}
+
+/// Reduced from seed 945 of `simulate keys`.
+#[test]
+fn a_corrected_epoch_follows_the_nodes_earlier_epochs() {
+    seeds(0..5, |world| {
+        world.checked = false; // an epoch goes back
+        let nodes = settled(world, 2);
+        world.partition(&[&nodes[..1], &nodes[1..]]);
+        boot(world, &nodes[1], 12 * HOUR_MS);
+        world.broadcast(&nodes[1], &routes(), "key", "hours ahead");
+        boot(world, &nodes[1], TEN_YEARS_MS);
+        world.jump_clock(&nodes[1], -TEN_YEARS_MS - 12 * HOUR_MS);
+        world.run(secs(3));
+        world.heal();
+        world.run_to_agreement(secs(60));
+        assert!(world.all_read(&routes(), "key", Some("hours ahead")));
+    });
+}
+
+/// Node 2 starts while its clock and that of node 1 are ten years ahead. Only node 1 accepts its epoch and its writes.
+fn start_among_two_wrong_clocks(world: &mut World) -> Vec<NodeId> {
+    let nodes = settled(world, 3);
+    world.broadcast(&nodes[0], &routes(), "replaced", "old");
+    world.broadcast(&nodes[0], &routes(), "removed", "old");
+    world.run(secs(1));
+    world.checks.forgotten(&nodes[2]); // its epoch will go back
+    world.jump_clock(&nodes[1], TEN_YEARS_MS);
+    boot(world, &nodes[2], TEN_YEARS_MS);
+    world.broadcast(&nodes[2], &routes(), "replaced", "new");
+    world.broadcast(&nodes[2], &StateType::per_node("load"), "cpu", "high");
+    world.remove(&nodes[2], &routes(), "removed");
+    world.run_until(secs(5), |world| world.text(&nodes[1], &routes(), "removed").is_none());
+    world.run(secs(1));
+    nodes
+}
+
+fn agree_on_the_writes_of_the_wrong_epoch(world: &mut World) {
+    world.run_to_agreement(secs(90));
+    assert!(world.all_read(&routes(), "replaced", Some("new")) && world.all_read(&routes(), "removed", None));
+}
+
+/// Reduced from seed 690 of `simulate keys`.
+#[test]
+fn a_member_whose_epoch_was_accepted_by_a_wrong_clock_can_restart() {
+    for signed in [Signed::None, Signed::All] {
+        seeds(0..5, |world| {
+            world.settings.signed = signed.clone();
+            let nodes = start_among_two_wrong_clocks(world);
+            world.crash(&nodes[2]);
+            world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+            world.jump_clock(&nodes[2], -TEN_YEARS_MS);
+            world.restart(&nodes[2]);
+            agree_on_the_writes_of_the_wrong_epoch(world);
+        });
+    }
+}
+
+#[test]
+fn a_wrong_epoch_of_a_member_that_never_returns_is_replaced_and_its_writes_stay() {
+    seeds(0..5, |world| {
+        let nodes = start_among_two_wrong_clocks(world);
+        world.crash(&nodes[2]);
+        world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+        agree_on_the_writes_of_the_wrong_epoch(world);
+    });
+}
+
+#[test]
+fn a_connected_node_corrects_its_epoch_once_a_peers_clock_refuses_it_too() {
+    seeds(0..5, |world| {
+        let nodes = start_among_two_wrong_clocks(world);
+        world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+        world.jump_clock(&nodes[2], -TEN_YEARS_MS);
+        agree_on_the_writes_of_the_wrong_epoch(world);
+        assert_eq!(world.process(&nodes[0]).core.states(&StateType::per_node("load")).len(), 1);
+    });
+}
+
+#[test]
+fn one_clock_that_goes_back_by_years_changes_no_epoch_and_no_record() {
+    seeds(0..5, |world| {
+        let nodes = settled(world, 3);
+        let written = world.broadcast(&nodes[0], &routes(), "key", "value");
+        world.run(secs(1));
+        let epoch = epoch_of(world, &nodes[1]);
+        world.jump_clock(&nodes[1], -TEN_YEARS_MS);
+        world.restart(&nodes[2]);
+        world.run(secs(60));
+        world.jump_clock(&nodes[1], TEN_YEARS_MS);
+        world.run_to_agreement(secs(90));
+        assert_eq!(epoch_of(world, &nodes[1]), epoch);
+        assert_eq!(world.process(&nodes[1]).core.states(&routes()), [written]);
+    });
+}
+
+#[test]
+fn a_write_in_a_wrong_epoch_that_a_reboot_loses_deletes_nothing() {
+    seeds(0..5, |world| {
+        (world.checked, world.settings.tombstone_ttl) = (false, secs(30));
+        let nodes = settled(world, 3);
+        world.broadcast(&nodes[0], &routes(), "key", "old");
+        world.broadcast(&nodes[0], &routes(), "collected", "old");
+        world.remove(&nodes[0], &routes(), "collected");
+        world.run(secs(90));
+        boot(world, &nodes[2], TEN_YEARS_MS);
+        world.broadcast(&nodes[2], &routes(), "key", "new");
+        boot(world, &nodes[2], -TEN_YEARS_MS);
+        world.run_to_agreement(secs(90));
+        assert!(world.all_read(&routes(), "key", Some("old")));
+    });
+}

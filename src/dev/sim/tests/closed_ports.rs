@@ -1,0 +1,223 @@
+//! Tests that a closed port reveals a killed process early, and that false evidence causes no death.
+
+use super::{ms, secs, settled};
+use crate::{
+    EventKind, NodeId, NodeStatus, StateType,
+    dev::sim::{World, Zones, link::PortFault, seeds},
+    proto::Protocol,
+};
+
+/// Writes at a node, whose hand-offs make it notice a silent peer at once.
+fn write(world: &mut World, node: &NodeId) {
+    world.broadcast(node, &StateType::DRAIN, "b1", "on");
+}
+
+#[track_caller]
+fn assert_no_death(world: &World) {
+    for node in &world.names {
+        assert!(!world.any_emitted(EventKind::NodeDead, node), "{node} was declared dead");
+    }
+}
+
+#[test]
+fn a_killed_process_is_known_to_all_soon_after_the_first_missed_ping() {
+    for count in [2, 3, 8] {
+        seeds(0..4, |world| {
+            let nodes = settled(world, count);
+            world.kill(&nodes[1]);
+            world.run_until(ms(2_500), |world| world.all_see(&nodes[1], NodeStatus::Dead));
+            let first = |kind| world.event_times(&nodes[0], kind, &nodes[1])[0];
+            assert!(first(EventKind::NodeSuspect) + 25_000 <= first(EventKind::NodeDead));
+        });
+    }
+}
+
+#[test]
+fn one_refusal_after_a_missed_hand_off_suffices() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 8);
+        world.falsify_port(&nodes, &nodes[5], PortFault::RateLimited { next: 0 });
+        world.kill(&nodes[5]);
+        write(world, &nodes[0]);
+        world.run_until(ms(250), |world| world.all_see(&nodes[5], NodeStatus::Dead));
+    });
+}
+
+#[test]
+fn a_slow_moment_in_the_past_does_not_delay_the_check() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 8);
+        let usual = std::mem::replace(&mut world.link.delay, ms(40));
+        world.run(secs(8));
+        world.link.delay = usual;
+        world.run(secs(1));
+        world.kill(&nodes[5]);
+        write(world, &nodes[0]);
+        world.run_until(ms(350), |world| world.all_see(&nodes[5], NodeStatus::Dead));
+    });
+}
+
+#[test]
+fn the_slow_acks_of_a_restart_do_not_delay_the_next_detection() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 8);
+        let (others, restarted) = nodes.split_at(7);
+        let slowest =
+            |world: &World| others.iter().filter_map(|node| world.info(node, &restarted[0])?.rtt).max();
+        world.kill(&restarted[0]);
+        world.run(secs(2));
+        world.restart(&restarted[0]);
+        world.run(secs(1));
+        let usual = std::mem::replace(&mut world.link.delay, ms(50));
+        world.run(secs(2));
+        world.link.delay = usual;
+        assert!(slowest(world) > Some(ms(10)));
+        world.run(ms(1_200));
+        assert!(slowest(world) < Some(ms(2)), "{:?}", slowest(world));
+        world.kill(&restarted[0]);
+        world.run_until(ms(1_300), |world| world.all_see(&restarted[0], NodeStatus::Dead));
+    });
+}
+
+#[test]
+#[ignore = "slow without optimisation"]
+fn nodes_without_evidence_take_the_usual_time() {
+    for (fault, blind) in [(PortFault::Filtered, 8), (PortFault::Answering, 8), (PortFault::Filtered, 1)] {
+        seeds(0..4, |world| {
+            let nodes = settled(world, 8);
+            world.falsify_port(&nodes[..blind], &nodes[5], fault);
+            world.kill(&nodes[5]);
+            world.run(secs(3));
+            assert_ne!(world.status(&nodes[0], &nodes[5]), Some(NodeStatus::Dead));
+            world.run_until(secs(3), |world| world.all_see(&nodes[5], NodeStatus::Dead));
+        });
+    }
+}
+
+#[test]
+fn port_probes_can_be_turned_off() {
+    let mut world = World::new(0);
+    world.settings.port_probes = false;
+    let nodes = settled(&mut world, 4);
+    world.kill(&nodes[1]);
+    world.run(secs(3));
+    assert_no_death(&world);
+}
+
+#[test]
+fn a_pause_is_no_death_even_behind_a_nat_that_refuses_probes() {
+    seeds(0..4, |world| {
+        let nodes = world.start(6);
+        world.falsify_port(&nodes, &nodes[5], PortFault::Refusing);
+        for (node, pause) in [(5, 1), (5, 3), (4, 1), (4, 3)] {
+            world.run(secs(10));
+            world.pause(&nodes[node], secs(pause));
+            write(world, &nodes[0]);
+        }
+        world.run(secs(10));
+        assert_no_death(world);
+    });
+}
+
+#[test]
+fn forged_refusals_on_a_lossy_network_cause_no_death() {
+    seeds(0..8, |world| {
+        let nodes = settled(world, 8);
+        for node in &nodes {
+            world.falsify_port(&nodes, node, PortFault::Refusing);
+        }
+        world.link.loss = 0.05;
+        world.run(secs(60));
+        assert_no_death(world);
+    });
+}
+
+#[test]
+fn a_refusal_forged_during_a_pause_deceives_only_its_receiver() {
+    seeds(0..8, |world| {
+        let nodes = settled(world, 6);
+        world.falsify_port(&nodes[..1], &nodes[5], PortFault::Refusing);
+        world.pause(&nodes[5], secs(3));
+        write(world, &nodes[0]);
+        world.run(secs(6));
+        assert!(nodes[1..].iter().all(|id| world.event_times(id, EventKind::NodeDead, &nodes[5]).is_empty()));
+        assert!(world.all_see(&nodes[5], NodeStatus::Alive));
+    });
+}
+
+/// Cuts two groups apart with a firewall, or a host with a duplicate address, that refuses their packets.
+fn reject(world: &mut World, one: &[NodeId], other: &[NodeId]) {
+    world.partition(&[one, other]);
+    for (probers, targets) in [(one, other), (other, one)] {
+        for target in targets {
+            world.falsify_port(probers, target, PortFault::Refusing);
+        }
+    }
+    write(world, &one[0]);
+}
+
+#[test]
+fn a_host_that_answers_for_a_member_on_one_path_causes_no_death() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 6);
+        reject(world, &nodes[..1], &nodes[5..]);
+        world.run(secs(20));
+        assert_no_death(world);
+    });
+}
+
+#[test]
+fn a_node_that_is_refused_everywhere_blames_nobody() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 6);
+        reject(world, &nodes[..1], &nodes[1..]);
+        world.run(secs(10));
+        assert_eq!(world.process(&nodes[0]).core.counters().deaths, 0);
+    });
+}
+
+#[test]
+fn a_zone_behind_a_refusing_firewall_is_not_declared_dead() {
+    seeds(0..4, |world| {
+        world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
+        let nodes = settled(world, 6);
+        let [one, other] = [0, 1].map(|first| nodes[first..].iter().step_by(2).cloned().collect::<Vec<_>>());
+        reject(world, &one, &other);
+        world.run(secs(30));
+        assert_no_death(world);
+    });
+}
+
+#[test]
+fn neither_a_restart_within_100_ms_nor_a_slow_hand_over_is_a_death() {
+    for (gap, is_announced) in [(100, false), (2_000, true)] {
+        seeds(0..4, |world| {
+            let nodes = settled(world, 6);
+            if is_announced {
+                world.command(world.pid_of(&nodes[5]), Protocol::announce_hand_over);
+            }
+            world.kill(&nodes[5]);
+            write(world, &nodes[0]);
+            world.run(ms(gap));
+            world.restart_with(&nodes[5], Vec::new());
+            world.run(secs(10));
+            assert_no_death(world);
+            world.kill(&nodes[5]);
+            world.run_until(ms(2_200), |world| world.all_see(&nodes[5], NodeStatus::Dead));
+        });
+    }
+}
+
+#[test]
+fn quick_kills_and_restarts_are_no_isolation() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 3);
+        for node in nodes[1..].iter().cycle().take(6) {
+            world.kill(node);
+            world.run_until(secs(3), |world| world.all_see(node, NodeStatus::Dead));
+            assert!(!world.process(&nodes[0]).core.is_isolated());
+            world.restart(node);
+            world.run(secs(1));
+        }
+    });
+}

@@ -1,0 +1,313 @@
+//! Tests sites that reach a hub but not one another, with 40 ms between any two sites.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{ms, secs};
+use crate::{
+    EventKind, Holders, NodeId, NodeStatus, Options, StateType, Value,
+    dev::sim::{LinkSettings, World, Zones, seeds},
+    proto::{Signed, testing::support::message},
+    wire::{
+        codec::{self, Packet},
+        message::{Accusation, kind},
+    },
+};
+
+/// Two crossings with their jitter, and a hop within each site.
+const TWO_CROSSINGS: Duration = ms(90);
+/// The wait for the ack of a hand-off that crosses.
+const RETRY: Duration = ms(100);
+/// The time in which a new node finds its paths.
+const DISCOVERY: Duration = secs(15);
+
+struct Star {
+    hub: Vec<NodeId>,
+    spokes: Vec<Vec<NodeId>>,
+}
+
+impl Star {
+    /// Starts a hub and `spokes` further sites of `each` nodes, all connected.
+    fn start(world: &mut World, spokes: usize, each: usize, are_named: bool) -> Self {
+        let (count, far) = (spokes + 1, LinkSettings { delay: ms(40), jitter_percent: 5, ..world.link });
+        world.zones = Some(Zones { count, far, are_named, bytes: 0, copies: 0 });
+        let nodes = world.start(count * each);
+        let mut sites = (0..count).map(|site| nodes[site..].iter().step_by(count).cloned().collect());
+        Self { hub: sites.next().unwrap(), spokes: sites.collect() }
+    }
+
+    /// Starts spokes that have never reached one another, and lets them find their paths.
+    fn formed(world: &mut World, spokes: usize, each: usize, are_named: bool) -> Self {
+        let star = Self::start(world, spokes, each, are_named);
+        star.cut(world);
+        world.run(DISCOVERY);
+        star
+    }
+
+    fn cut(&self, world: &mut World) {
+        world.partition(&self.spokes.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    }
+
+    /// The first node of the first spoke, and that of the second.
+    fn ends(&self) -> (&NodeId, &NodeId) {
+        (&self.spokes[0][0], &self.spokes[1][0])
+    }
+}
+
+fn helper(world: &World, observer: &NodeId, member: &NodeId) -> Option<NodeId> {
+    world.info(observer, member)?.reached_through
+}
+
+/// Writes a record, and returns the time until all nodes have it.
+fn time_to_all(world: &mut World, writer: &NodeId, options: Options) -> Duration {
+    let (of, key) = (StateType::shared("routes"), world.now.to_string());
+    world.broadcast_with(writer, &of, &key, Value::encode("on").unwrap(), options);
+    world.run_until(secs(20), |world| world.all_read(&of, &key, Some("on")))
+}
+
+fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
+    let (of, ticket) = (StateType::shared("routes"), world.now);
+    world.broadcast(writer, &of, "confirmed", &ticket.to_string());
+    world.command(world.pid_of(writer), |core, now| core.confirm(&of, "confirmed", secs(5), ticket, now));
+    world.run_until(secs(6), |world| world.process(writer).record.holders.contains_key(&ticket));
+    world.process(writer).record.holders[&ticket].clone()
+}
+
+fn assert_nobody_was(world: &World, kind: EventKind) {
+    for id in world.live() {
+        assert!(!world.any_emitted(kind, &id), "{kind:?}: {id}");
+    }
+}
+
+#[test]
+fn an_update_reaches_the_other_spokes_in_two_crossings() {
+    // Without zones, a relay's range mixes the sites from ten nodes on.
+    for (spokes, each, are_named, signed) in [(2, 2, true, Signed::All), (3, 3, false, Signed::None)] {
+        seeds(0..4, |world| {
+            world.settings.signed = signed.clone();
+            let star = Star::formed(world, spokes, each, are_named);
+            for writer in world.live() {
+                let took = time_to_all(world, &writer, Options::default());
+                let most = if star.hub.contains(&writer) { ms(130) } else { TWO_CROSSINGS };
+                assert!(took <= most, "{took:?} from {writer}");
+            }
+            assert_nobody_was(world, EventKind::NodeDead);
+        });
+    }
+}
+
+#[test]
+fn an_update_crosses_once_to_the_hub_for_each_zone_and_once_from_there() {
+    seeds(0..4, |world| {
+        let star = Star::formed(world, 2, 3, true);
+        let before = world.zones.unwrap().copies;
+        time_to_all(world, star.ends().0, Options::default());
+        assert_eq!(world.zones.unwrap().copies - before, 3);
+    });
+}
+
+#[test]
+#[ignore = "takes over a second"]
+fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_does_without_them() {
+    seeds(0..4, |world| {
+        let star = Star::formed(world, 4, 5, false);
+        for most in [ms(130), ms(45)] {
+            for writer in &star.hub {
+                let took = time_to_all(world, writer, Options::default());
+                // A hub node that no spoke has asked for help learns nothing.
+                let is_helper =
+                    world.live().iter().any(|id| helper(world, id, star.ends().0).as_ref() == Some(writer));
+                assert!(took <= if is_helper { most } else { ms(130) }, "{took:?} from {writer}");
+            }
+            world.run(secs(45));
+        }
+    });
+}
+
+#[test]
+fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
+    for (urgent, first) in [(false, TWO_CROSSINGS + RETRY), (true, TWO_CROSSINGS)] {
+        seeds(0..4, |world| {
+            let star = Star::formed(world, 2, 2, true);
+            let (here, there) = star.ends();
+            world.crash(&helper(world, here, there).unwrap());
+            let took = time_to_all(world, here, Options { urgent, ..Options::default() });
+            assert!(took <= first, "{took:?}");
+            assert_eq!(confirmed_write(world, here).second_hand.len(), 2);
+            assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
+        });
+    }
+}
+
+#[test]
+fn a_confirmed_write_completes_with_second_hand_answers() {
+    for are_named in [true, false] {
+        seeds(0..4, |world| {
+            let star = Star::formed(world, 2, 2, are_named);
+            let (began, holders) = (world.now, confirmed_write(world, star.ends().0));
+            assert!(world.now - began < 200_000, "four crossings");
+            assert_eq!(holders.confirmed.len(), 6, "{holders:?}");
+            assert!(holders.second_hand.keys().eq(&star.spokes[1]), "{holders:?}");
+            assert!(holders.second_hand.values().all(|helper| star.hub.contains(helper)));
+        });
+    }
+}
+
+#[test]
+fn a_hub_confirms_nothing_for_a_member_that_it_does_not_reach() {
+    seeds(0..4, |world| {
+        let star = Star::formed(world, 2, 2, true);
+        let (here, there) = star.ends();
+        world.pause(there, secs(3));
+        let (began, holders) = (world.now, confirmed_write(world, here));
+        assert!(world.now - began >= 3_000_000 || !holders.confirmed.contains(there), "{holders:?}");
+    });
+}
+
+#[test]
+fn a_node_behind_nat_that_reaches_one_peer_is_synced() {
+    seeds(0..4, |world| {
+        let first = world.start(2);
+        world.put_behind_nat(&first[1]);
+        world.run(secs(6));
+        world.broadcast(&first[1], &StateType::DRAIN, "x", "on");
+        let late = world.start(1).remove(0);
+        world.put_behind_nat(&late);
+        world.run_until(secs(10), |world| world.process(&late).core.is_synced());
+        assert!(world.all_read(&StateType::DRAIN, "x", Some("on")));
+        assert_eq!(helper(world, &late, &first[1]).as_ref(), Some(&first[0]));
+    });
+}
+
+#[test]
+fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
+    for are_named in [true, false] {
+        seeds(0..4, |world| {
+            let star = Star::start(world, 2, 2, are_named);
+            world.run(secs(10));
+            star.cut(world);
+            let pairs = || {
+                star.spokes[0].iter().flat_map(|a| star.spokes[1].iter().flat_map(move |b| [(a, b), (b, a)]))
+            };
+            world.run_until(secs(25), |world| pairs().all(|(a, b)| helper(world, a, b).is_some()));
+            assert!(time_to_all(world, star.ends().0, Options::default()) <= TWO_CROSSINGS);
+            world.run(secs(60)); // the connections time out, and the dials back off
+            world.heal();
+            world.run_until(secs(60), |world| pairs().all(|(a, b)| helper(world, a, b).is_none()));
+            assert!(time_to_all(world, star.ends().0, Options::default()) <= ms(45));
+            assert_nobody_was(world, EventKind::NodeDead);
+        });
+    }
+}
+
+/// The probe schedule of this cluster comes to a remote member once a minute, and dials back off for longer.
+#[test]
+#[ignore = "takes over a second"]
+fn every_direct_path_is_tried_again_within_45_seconds() {
+    seeds(0..2, |world| {
+        let star = Star::formed(world, 3, 5, true);
+        let probes = |world: &World| {
+            let last = |id| world.info(star.ends().0, id).unwrap().last_probe.unwrap().at;
+            star.spokes[1..].iter().flatten().map(last).collect::<Vec<_>>()
+        };
+        let before = probes(world);
+        world.run(secs(45));
+        assert!(probes(world).iter().zip(&before).all(|(now, before)| now > before));
+    });
+}
+
+#[test]
+fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
+    seeds(0..4, |world| {
+        let star = Star::formed(world, 2, 2, true);
+        let (here, there) = star.ends();
+        world.crash(there);
+        world.run_until(secs(40), |world| world.all_see(there, NodeStatus::Dead));
+        assert_eq!(world.process(here).core.counters().zones_lost, 0);
+    });
+}
+
+#[test]
+#[ignore = "takes over a second"]
+fn a_zone_that_was_lost_with_the_hub_returns_with_it() {
+    seeds(0..4, |world| {
+        let star = Star::formed(world, 2, 2, true);
+        let (here, there) = star.ends();
+        world.partition(&[&star.hub, &star.spokes[1]]);
+        world.run_until(secs(60), |world| world.process(here).core.lost_zones().count() == 1);
+        assert_eq!(helper(world, here, there), None);
+        world.heal();
+        star.cut(world);
+        world.run_until(secs(60), |world| world.process(here).core.lost_zones().count() == 0);
+        world.run(secs(10));
+        assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
+    });
+}
+
+#[test]
+fn a_liar_cannot_evict_a_member_that_is_reached_through_a_hub() {
+    seeds(0..4, |world| {
+        let star = Star::formed(world, 2, 2, false);
+        let ((here, there), liar) = (star.ends(), &star.spokes[0][1]);
+        let info = world.info(here, there).unwrap();
+        let (node_id, epoch, incarnation) = (there.clone(), info.epoch, info.incarnation);
+        let lie = Accusation { node_id, epoch, incarnation, dead: true, accuser: liar.clone() };
+        world.inject(liar, here, message(kind::ACCUSATION, &lie));
+        world.run(secs(3));
+        assert_nobody_was(world, EventKind::NodeDead);
+    });
+}
+
+/// Released versions skip the new parts, which is the same as never receiving them.
+#[test]
+fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
+    fn without_new_parts(_: &NodeId, bytes: &Bytes) -> Bytes {
+        let mut packet = Packet::new();
+        packet.set_version(bytes[0]);
+        for (kind, body) in codec::parts(bytes).unwrap() {
+            if !(kind::NEEDS_HELP..=kind::HELD_BY).contains(&kind) {
+                packet.push_raw(kind, &[&body]);
+            }
+        }
+        packet.into_bytes()
+    }
+    seeds(0..4, |world| {
+        let star = Star::formed(world, 2, 1, true);
+        let (here, there) = star.ends();
+        world.alters.insert(here.clone(), without_new_parts);
+        assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
+        assert!(confirmed_write(world, here).silent.iter().eq([there]));
+    });
+}
+
+#[test]
+#[ignore = "takes several seconds"]
+fn spokes_behind_nat_meet_through_a_hub_in_the_overlay_too() {
+    // Small spokes may keep their connections to different nodes of a large hub.
+    for (hub, each) in [(7, 7), (16, 2)] {
+        seeds(0..2, |world| {
+            world.settings.kept_connections = 6;
+            let mut star = Star::start(world, 3, hub, true);
+            world.is_nat_shared = true;
+            for spoke in &mut star.spokes {
+                for node in spoke.split_off(each) {
+                    world.crash(&node);
+                }
+                for node in spoke {
+                    world.put_behind_nat(node);
+                }
+            }
+            world.run(secs(20));
+            world.crash(&star.hub[0]); // the seed, to which all are connected
+            world.run(secs(60));
+            for writer in star.spokes.concat() {
+                let took = time_to_all(world, &writer, Options::default());
+                assert!(took <= TWO_CROSSINGS, "{took:?} from {writer}");
+            }
+            let holders = confirmed_write(world, star.ends().0);
+            assert_eq!((holders.silent.len(), holders.second_hand.len()), (0, 2 * each), "{holders:?}");
+            assert_nobody_was(world, EventKind::NodeDead);
+        });
+    }
+}

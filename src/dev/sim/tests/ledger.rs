@@ -1,0 +1,120 @@
+//! Checks users' writes against a ledger, through absences that outlast tombstones and the memory of dead members.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ms, secs, settled};
+use crate::{
+    NodeId, Options, StateType, Value,
+    dev::sim::{World, seeds},
+};
+
+const KEYS: u32 = 6;
+
+struct Ledger {
+    of: StateType,
+    /// The value of each key that was last written while all were connected.
+    agreed: BTreeMap<String, Option<String>>,
+    /// Values that a node had seen when it replaced or removed them.
+    replaced: BTreeSet<String>,
+    /// The world time by which a value must have expired.
+    ends: BTreeMap<String, u64>,
+}
+
+impl Ledger {
+    /// Lets one of the nodes write or remove a key, and returns the key.
+    fn write(&mut self, world: &mut World, nodes: &[NodeId]) -> String {
+        let node = world.rng.choice(nodes).unwrap();
+        let (key, text) = (format!("k{}", world.rng.u32(..KEYS)), world.now.to_string());
+        self.replaced.extend(world.text(node, &self.of, &key));
+        match world.rng.u32(..10) {
+            0..4 => {
+                world.remove(node, &self.of, &key);
+                self.agreed.insert(key.clone(), None);
+            }
+            4..6 => {
+                let ttl = world.rng.u64(500..30_000);
+                let options = Options { ttl: Some(ms(ttl)), urgent: false };
+                world.broadcast_with(node, &self.of, &key, Value::encode(&text).unwrap(), options);
+                self.ends.insert(text, world.now + (ttl + 2_000) * 1_000);
+                self.agreed.remove(&key);
+            }
+            _ => {
+                world.broadcast(node, &self.of, &key, &text);
+                self.agreed.insert(key.clone(), Some(text));
+            }
+        }
+        let pause = world.rng.u64(2_000..25_000);
+        world.run(ms(pause));
+        key
+    }
+
+    fn write_in_partition(&mut self, world: &mut World, nodes: &[NodeId]) {
+        let (one, other) = nodes.split_at(world.rng.usize(1..nodes.len()));
+        world.partition(&[one, other]);
+        for _ in 0..world.rng.u32(1..8) {
+            let key = self.write(world, nodes);
+            self.agreed.remove(&key);
+        }
+        world.heal();
+    }
+
+    /// Writes while the first node does not replicate the type.
+    fn write_while_switched_off(&mut self, world: &mut World, nodes: &[NodeId]) {
+        let (pid, mut next) = (world.pid_of(&nodes[0]), Some(0));
+        world.command(pid, |core, now| core.set_sync(&self.of, false, now));
+        while let Some(first) = next {
+            next = world.command(pid, |core, now| core.drop_page(&self.of, first, now));
+        }
+        for _ in 0..world.rng.u32(1..6) {
+            self.write(world, &nodes[1..]);
+        }
+        world.command(pid, |core, now| core.set_sync(&self.of, true, now));
+    }
+
+    fn check(&self, world: &World, node: &NodeId) {
+        for key in (0..KEYS).map(|key| format!("k{key}")) {
+            let text = world.text(node, &self.of, &key);
+            assert_eq!(&text, self.agreed.get(&key).unwrap_or(&text), "{key} at {node}");
+            let Some(text) = text else { continue };
+            assert!(!self.replaced.contains(&text), "{key} = {text} is back at {node}");
+            assert!(
+                self.ends.get(&text).is_none_or(|end| world.now <= *end),
+                "{key} has not expired at {node}"
+            );
+        }
+    }
+}
+
+#[test]
+#[ignore = "virtual hours take seconds unoptimised; CI runs it optimised"]
+fn agreed_values_stay_and_replaced_ones_never_return_however_long_a_node_is_away() {
+    seeds(0..12, |world| {
+        world.checked = false; // those checkers assume that nothing is learnt twice
+        (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (secs(20), secs(40));
+        let of = if world.rng.bool() { StateType::DRAIN } else { StateType::shared("routes") };
+        let mut ledger =
+            Ledger { of, agreed: BTreeMap::new(), replaced: BTreeSet::new(), ends: BTreeMap::new() };
+        let count = world.rng.usize(2..6);
+        let mut nodes = settled(world, count);
+        for _ in 0..14 {
+            world.rng.shuffle(&mut nodes);
+            match world.rng.u32(..5) {
+                0 => {
+                    world.restart(&nodes[0]);
+                    world.run(secs(20));
+                }
+                1 if ledger.of == StateType::DRAIN => ledger.write_while_switched_off(world, &nodes),
+                _ => ledger.write_in_partition(world, &nodes),
+            }
+            world.run_to_agreement(secs(300));
+            world.run(secs(3));
+            world.run_to_agreement(secs(60));
+            for node in &nodes {
+                ledger.check(world, node);
+            }
+            for _ in 0..world.rng.u32(..4) {
+                ledger.write(world, &nodes);
+            }
+        }
+    });
+}

@@ -1,0 +1,183 @@
+//! Tests that deleted keys stay deleted when a node returns with an old state file.
+
+use std::collections::BTreeSet;
+
+use super::{ms, secs, settled};
+use crate::{
+    NodeId, StateType,
+    dev::sim::{World, keys, seeds},
+    proto::{Signed, testing::footprint::SavedSlices},
+};
+
+fn routes() -> StateType {
+    StateType::shared("routes")
+}
+
+/// Three nodes for which a day is 30 s. Returns them with the last one's state file, which has two keys.
+fn with_backup(world: &mut World) -> (Vec<NodeId>, SavedSlices) {
+    (world.checked, world.settings.tombstone_ttl) = (false, secs(30));
+    let nodes = settled(world, 3);
+    world.restart(&nodes[0]); // the entries of the founders' epochs stay for absent nodes
+    world.run(secs(10));
+    world.restart(&nodes[0]);
+    world.run(ms(100));
+    world.broadcast(&nodes[0], &routes(), "deleted", "old");
+    world.broadcast(&nodes[1], &routes(), "kept", "old");
+    world.run(ms(100));
+    let file = world.state_file(&nodes[2]);
+    (nodes, file)
+}
+
+/// Deletes a key, and waits until the cluster has retired the entry that proves it.
+fn delete_and_forget(world: &mut World, writer: &NodeId) {
+    let epoch = world.process(writer).epoch;
+    for _ in 0..2 {
+        world.broadcast(writer, &routes(), "deleted", "new");
+        world.remove(writer, &routes(), "deleted");
+        world.run(secs(1));
+        world.restart(writer);
+        world.run(secs(5));
+    }
+    world.run_until(secs(200), |world| {
+        world.live().iter().all(|node| !world.process(node).core.has_entry(&routes(), writer, epoch))
+    });
+}
+
+fn assert_keys(world: &mut World) {
+    world.run(secs(10));
+    world.run_to_agreement(secs(60));
+    assert!(world.all_read(&routes(), "deleted", None) && world.all_read(&routes(), "kept", Some("old")));
+}
+
+#[test]
+fn a_backup_that_is_older_than_the_clusters_memory_revives_nothing() {
+    for signed in [Signed::None, Signed::All] {
+        seeds(0..5, |world| {
+            world.settings.signed = signed.clone();
+            let (nodes, backup) = with_backup(world);
+            delete_and_forget(world, &nodes[0]);
+            // The memory must outlive the nodes that retired the entry.
+            for node in &nodes {
+                world.restart(node);
+                world.run(secs(3));
+            }
+            world.restart_from(&nodes[2], &backup);
+            assert_keys(world);
+        });
+    }
+}
+
+#[test]
+fn an_old_file_revives_nothing_through_a_joiner_or_a_second_restart() {
+    seeds(0..10, |world| {
+        let (nodes, backup) = with_backup(world);
+        delete_and_forget(world, &nodes[0]);
+        world.crash(&nodes[2]);
+        let joiner = world.start(1).swap_remove(0);
+        world.partition(&[&nodes[..2], &[nodes[2].clone(), joiner.clone()]]);
+        for file in [Some(backup), None] {
+            let file = file.unwrap_or_else(|| world.state_file(&nodes[2]));
+            world.restart_from(&nodes[2], &file);
+            world.crash(&joiner);
+            world.restart_with(&joiner, nodes.iter().map(|node| world.address_of(node)).collect());
+            world.run(secs(2));
+            assert!(world.status(&joiner, &nodes[2]).is_some());
+        }
+        world.heal();
+        assert_keys(world);
+    });
+}
+
+#[test]
+fn an_old_file_revives_nothing_when_the_whole_cluster_restarts() {
+    seeds(0..10, |world| {
+        let (nodes, backup) = with_backup(world);
+        delete_and_forget(world, &nodes[0]);
+        let files = [world.state_file(&nodes[0]), world.state_file(&nodes[1]), backup];
+        for (node, file) in nodes.iter().zip(&files) {
+            world.restart_from(node, file);
+        }
+        assert_keys(world);
+    });
+}
+
+#[test]
+fn an_old_file_that_is_the_only_copy_is_taken_whole_before_a_new_node_is_synced() {
+    seeds(0..10, |world| {
+        let (nodes, backup) = with_backup(world);
+        for node in &nodes {
+            world.crash(node);
+        }
+        world.run(secs(200));
+        world.restart_from(&nodes[2], &backup);
+        nodes[..2].iter().for_each(|node| world.restart(node));
+        world.run_until(secs(30), |world| world.process(&nodes[0]).record.synced.is_some());
+        assert!(world.text(&nodes[0], &routes(), "deleted").is_some());
+    });
+}
+
+#[test]
+fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
+    seeds(0..5, |world| {
+        let (nodes, _) = with_backup(world);
+        world.partition(&[&nodes[..2], &nodes[2..]]);
+        world.broadcast(&nodes[2], &routes(), "unspread", "only copy");
+        world.run(ms(100));
+        let file = world.state_file(&nodes[2]);
+        world.crash(&nodes[2]);
+        world.run(secs(20));
+        world.restart(&nodes[0]);
+        world.run(secs(5));
+        delete_and_forget(world, &nodes[0]);
+        world.heal();
+        world.restart_from(&nodes[2], &file);
+        assert_keys(world);
+        assert!(world.all_read(&routes(), "unspread", Some("only copy")));
+    });
+}
+
+#[test]
+#[ignore = "simulates minutes of faults"]
+fn no_key_is_lost_and_none_returns_through_old_files_wrong_clocks_and_bad_links() {
+    seeds(1..7, |world| assert!(!keys::keep_keys(world, 4, secs(300)).deleted.is_empty()));
+}
+
+#[test]
+fn a_lost_and_a_returned_key_are_detected() {
+    let (mut ledger, held) = (keys::KeyLedger::default(), BTreeSet::from(["a".to_owned()]));
+    assert_eq!(ledger.see(held.clone(), |_| false), Ok(()));
+    assert_eq!(ledger.see(BTreeSet::new(), |_| false), Err("the key a is lost".into()));
+    ledger.deleted.insert("a".into());
+    assert_eq!(ledger.see(held, |_| false), Err("the deleted key a has returned".into()));
+}
+
+#[test]
+fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfway() {
+    // A signed type has no divergence repair to fall back on. The stale node has run all along, and so sends at once.
+    seeds(0..10, |world| {
+        (world.checked, world.settings.tombstone_ttl, world.settings.signed) = (false, secs(3), Signed::All);
+        world.settings.push_pull_interval = secs(120);
+        let nodes = settled(world, 2);
+        world.broadcast(&nodes[0], &routes(), "deleted", "old");
+        world.broadcast(&nodes[0], &routes(), "kept", "old");
+        world.run(secs(1));
+        world.partition(&[&nodes[..1], &nodes[1..]]);
+        world.remove(&nodes[0], &routes(), "deleted");
+        for number in 0..300 {
+            world.broadcast(&nodes[0], &routes(), &number.to_string(), &"x".repeat(3_000));
+        }
+        world.run(secs(12));
+        world.set_bandwidth(&nodes[0], Some(100_000));
+        let joiner = world.start(1).swap_remove(0);
+        world.partition(&[&nodes[1..], std::slice::from_ref(&joiner)]);
+        world.run_until(secs(5), |world| world.process(&joiner).core.states(&routes()).len() > 10);
+        let (stale, of) = (world.process(&nodes[1]), routes());
+        let bytes = stale.core.packet_of(&of, world.now_of(world.pid_of(&nodes[1])));
+        world.command(world.pid_of(&joiner), |core, now| core.handle_message(&nodes[1], &bytes, now));
+        assert!(world.text(&joiner, &of, "deleted").is_some());
+        world.run_until(secs(30), |world| world.process(&joiner).record.synced.is_some());
+        assert_eq!(world.text(&joiner, &of, "deleted"), None);
+        world.heal();
+        assert_keys(world);
+    });
+}

@@ -1,0 +1,65 @@
+//! Tests that delays neither cause accusations nor slow the detection of real failures.
+
+use super::{ms, secs, settled};
+use crate::{
+    EventKind, NodeId, NodeStatus,
+    dev::sim::{World, seeds},
+};
+
+fn at_rest(world: &mut World, count: usize) -> Vec<NodeId> {
+    world.zones = None;
+    let nodes = settled(world, count);
+    world.run(secs(15));
+    nodes
+}
+
+#[test]
+fn a_sudden_delay_on_all_paths_causes_no_suspicion() {
+    seeds(0..4, |world| {
+        let nodes = at_rest(world, 8);
+        world.link.delay = ms(150);
+        world.run(secs(10));
+        assert!(nodes.iter().all(|node| !world.any_emitted(EventKind::NodeSuspect, node)));
+    });
+}
+
+#[test]
+fn false_alarms_about_several_members_delay_accusations_for_a_while() {
+    seeds(0..4, |world| {
+        let nodes = at_rest(world, 8);
+        let mut is_suspected = |node, pause, then| {
+            world.pause(node, pause);
+            world.run(pause + then);
+            world.any_emitted(EventKind::NodeSuspect, node)
+        };
+        assert!(nodes[..5].iter().all(|node| is_suspected(node, ms(2_800), secs(1))));
+        assert!(!is_suspected(&nodes[5], ms(1_300), secs(35)));
+        assert!(is_suspected(&nodes[6], ms(1_300), secs(1)));
+    });
+}
+
+#[test]
+fn a_kill_is_known_at_once_right_after_a_busy_spell() {
+    seeds(0..4, |world| {
+        let nodes = at_rest(world, 8);
+        for _ in 0..8 {
+            for node in &nodes {
+                world.pause(node, secs(2));
+            }
+            world.run(ms(2_010));
+        }
+        world.run(secs(2));
+        world.kill(&nodes[3]);
+        world.run_until(ms(1_500), |world| world.all_see(&nodes[3], NodeStatus::Dead));
+    });
+}
+
+#[test]
+fn members_that_heard_a_crashed_node_last_declare_it_dead_with_the_others() {
+    seeds(0..8, |world| {
+        let nodes = at_rest(world, 8);
+        world.crash(&nodes[3]);
+        world.run_until(secs(5), |world| world.any_emitted(EventKind::NodeDead, &nodes[3]));
+        world.run_until(ms(250), |world| world.all_see(&nodes[3], NodeStatus::Dead));
+    });
+}

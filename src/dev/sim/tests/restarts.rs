@@ -1,0 +1,129 @@
+//! Tests that restarted nodes rejoin quickly and lose no write, with any choice of seeds.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{ms, secs, settled};
+use crate::{
+    StateType,
+    dev::sim::{World, Zones, check, rollout::roll_out, seeds},
+};
+
+#[test]
+fn no_acknowledged_write_is_lost_while_one_node_in_sync_stays_up() {
+    seeds(0..24, |world| {
+        let nodes = 2 + usize::try_from(world.seed % 4).unwrap();
+        let outcome = roll_out(world, nodes, secs(60));
+        assert!(outcome.acknowledged > 0, "{outcome:?}");
+    });
+}
+
+#[test]
+fn a_restarted_nodes_first_write_reaches_a_small_cluster_at_once() {
+    seeds(0..8, |world| {
+        let nodes = settled(world, 5);
+        world.crash(&nodes[4]);
+        world.restart(&nodes[4]);
+        world.run_until(secs(5), |world| world.is_in_sync(&nodes[4]));
+        world.broadcast(&nodes[4], &StateType::DRAIN, "b1", "on");
+        world.run_until(ms(20), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
+    });
+}
+
+#[test]
+fn a_synced_node_has_the_records_that_only_a_third_peer_has() {
+    seeds(0..8, |world| {
+        let nodes = settled(world, 6);
+        world.crash(&nodes[5]);
+        world.partition(&[&nodes[..4], &nodes[4..5]]);
+        world.broadcast(&nodes[4], &StateType::DRAIN, "b1", "on");
+        world.run(ms(100));
+        world.restart(&nodes[5]);
+        world.run_until(secs(1), |world| world.is_in_sync(&nodes[5]));
+        assert_eq!(world.text(&nodes[5], &StateType::DRAIN, "b1").as_deref(), Some("on"));
+    });
+}
+
+#[test]
+fn nodes_that_were_down_for_long_and_know_only_each_other_are_back_within_a_second() {
+    seeds(0..4, |world| {
+        let nodes = settled(world, 4);
+        world.is_rollout = true;
+        world.broadcast(&nodes[2], &StateType::DRAIN, "b1", "on");
+        world.leave(&nodes[0]);
+        world.leave(&nodes[1]);
+        // The processes that saw them go do not stay either.
+        for other in &nodes[2..] {
+            world.run(secs(70));
+            world.restart(other);
+        }
+        world.run(secs(10));
+        world.restart_with(&nodes[0], vec![world.address_of(&nodes[1])]);
+        world.restart_with(&nodes[1], vec![world.address_of(&nodes[0])]);
+        world.run_until(ms(1_200), |world| {
+            nodes.iter().all(|id| world.is_met_by_all(id) && world.is_in_sync(id))
+        });
+        assert!(world.all_read(&StateType::DRAIN, "b1", Some("on")));
+    });
+}
+
+#[test]
+fn unsynced_nodes_do_not_repeat_their_exchange_without_a_pause() {
+    let mut world = World::new(0);
+    let nodes = world.start(5);
+    world.run(secs(1));
+    let begun: u64 = nodes.iter().map(|id| world.process(id).core.counters().exchanges_begun).sum();
+    assert!(begun < 100, "{begun}");
+}
+
+#[test]
+fn a_lost_zone_does_not_keep_a_node_from_syncing_with_its_only_peer() {
+    seeds(0..4, |world| {
+        world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
+        let nodes = settled(world, 4);
+        world.crash(&nodes[1]);
+        world.crash(&nodes[3]);
+        world.restart(&nodes[2]);
+        world.run_until(secs(60), |world| world.is_in_sync(&nodes[2]));
+    });
+}
+
+#[test]
+fn a_premature_synced_is_found() {
+    let peer = crate::NodeId::new("n00").unwrap();
+    let records = |keys: &[(&str, u64)]| -> BTreeMap<String, u64> {
+        keys.iter().map(|(key, at)| ((*key).to_owned(), *at)).collect()
+    };
+    let theirs = records(&[("old", 1), ("new", 4_900_000)]);
+    assert_eq!(check::synced(&records(&[("old", 1)]), &peer, &theirs, 5_000_000), Ok(()));
+    let early = check::synced(&records(&[("new", 4_900_000)]), &peer, &theirs, 5_000_000).unwrap_err();
+    assert!(early.contains("lacks 1 of 2 records of n00"), "{early}");
+}
+
+#[test]
+fn an_acknowledged_write_that_is_lost_is_found() {
+    let written = BTreeMap::from([("w1".to_owned(), 1), ("w2".to_owned(), 4_900_000)]);
+    let held = |key: &str| BTreeMap::from([(key.to_owned(), 1)]);
+    assert_eq!(check::acknowledged(&written, &held("w1"), 5_000_000), Ok(()));
+    let lost = check::acknowledged(&written, &held("w2"), 5_000_000).unwrap_err();
+    assert!(lost.contains("has lost w1"), "{lost}");
+}
+
+#[test]
+fn the_first_node_of_a_cluster_is_in_sync_after_a_few_seconds() {
+    seeds(0..4, |world| {
+        let first = world.start(1).remove(0);
+        let after = world.run_until(secs(10), |world| world.is_in_sync(&first));
+        assert!((Duration::from_secs(3)..Duration::from_secs(4)).contains(&after), "{after:?}");
+    });
+}
+
+#[test]
+#[ignore = "takes several seconds"]
+fn a_cluster_that_starts_all_at_once_is_in_sync_soon() {
+    for count in [2, 5, 32] {
+        seeds(0..4, |world| {
+            let nodes = world.start(count);
+            world.run_until(secs(6), |world: &World| nodes.iter().all(|id| world.is_in_sync(id)));
+        });
+    }
+}

@@ -1,0 +1,169 @@
+//! Tests of nodes behind links with little bandwidth.
+
+use std::time::Duration;
+
+use super::{ms, secs, settled};
+use crate::{
+    EventKind, NodeId, NodeStatus, StateType,
+    dev::sim::{World, seeds},
+};
+
+/// 128 kbit/s.
+const RATE: u64 = 16_000;
+const LARGE: usize = 250_000;
+
+fn blobs() -> StateType {
+    StateType::shared("blobs")
+}
+
+/// Writes values of `len` bytes, `total` bytes in all.
+fn write(world: &mut World, node: &NodeId, len: usize, total: usize) {
+    for number in 0..total / len {
+        world.broadcast(node, &blobs(), &format!("{len}-{number}"), &"x".repeat(len));
+    }
+}
+
+/// Starts a cluster that stores values of `len` bytes, `total` bytes in all.
+fn storing(world: &mut World, count: usize, len: usize, total: usize) -> Vec<NodeId> {
+    let nodes = settled(world, count);
+    write(world, &nodes[0], len, total);
+    world.run(secs(2));
+    nodes
+}
+
+fn join(world: &mut World, rate: Option<u64>) -> NodeId {
+    let joiner = world.start(1).remove(0);
+    world.set_bandwidth(&joiner, rate);
+    joiner
+}
+
+fn stored(world: &World, node: &NodeId) -> usize {
+    world.process(node).core.states(&blobs()).len()
+}
+
+fn until_synced(world: &mut World, node: &NodeId, limit: Duration) -> Duration {
+    world.run_until(limit, |world| world.process(node).core.is_synced())
+}
+
+/// The time that bytes take if this percentage of the rate is useful.
+fn time_of(bytes: usize, rate: u64, percent: u64) -> Duration {
+    ms(bytes as u64 * 100_000 / rate / percent)
+}
+
+#[test]
+fn a_joiner_behind_a_slow_link_uses_most_of_it_for_records() {
+    for (peers, len) in [(1, LARGE), (2, 8_000), (5, LARGE)] {
+        seeds(0..3, |world| {
+            storing(world, peers, len, 1_000_000);
+            let joiner = join(world, Some(RATE));
+            until_synced(world, &joiner, time_of(1_000_000, RATE, 75));
+            assert_eq!(stored(world, &joiner), 1_000_000 / len);
+            assert!(!world.any_emitted(EventKind::NodeSuspect, &joiner));
+        });
+    }
+}
+
+#[test]
+fn a_sender_waits_while_a_slow_link_empties_its_window() {
+    seeds(0..3, |world| {
+        let nodes = storing(world, 1, LARGE, 2_000_000);
+        let joiner = join(world, Some(RATE));
+        until_synced(world, &joiner, time_of(2_000_000, RATE, 85));
+        assert_eq!(world.process(&nodes[0]).core.counters().records_synced, 0);
+        assert_eq!(world.process(&joiner).core.counters().records_synced, 8);
+    });
+}
+
+#[test]
+fn a_value_that_takes_longer_than_a_turn_still_arrives() {
+    seeds(0..3, |world| {
+        storing(world, 4, LARGE, LARGE);
+        let joiner = join(world, Some(2_500));
+        until_synced(world, &joiner, secs(400));
+    });
+}
+
+#[test]
+fn a_slow_peer_does_not_hold_up_a_joiner_whose_other_peer_is_fast() {
+    for (slow, own) in [(0, None), (1, None), (0, Some(10 * RATE)), (1, Some(10 * RATE))] {
+        seeds(0..3, |world| {
+            let nodes = storing(world, 2, LARGE, 1_000_000);
+            world.set_bandwidth(&nodes[slow], Some(RATE));
+            let joiner = join(world, own);
+            world.run_until(secs(10), |world| stored(world, &joiner) == 4);
+            until_synced(world, &joiner, secs(10));
+        });
+    }
+}
+
+#[test]
+fn small_records_arrive_before_large_ones_of_any_type() {
+    seeds(0..3, |world| {
+        let nodes = storing(world, 2, LARGE, 2 * LARGE);
+        let types = ["a", "blobs", "z"].map(StateType::shared);
+        for of in &types {
+            world.broadcast(&nodes[0], of, "medium", &"x".repeat(8_000));
+            world.broadcast(&nodes[0], of, "small", "x");
+        }
+        world.run(secs(2));
+        let joiner = join(world, Some(RATE));
+        let has_all = |world: &World, key| types.iter().all(|of| world.text(&joiner, of, key).is_some());
+        world.run_until(secs(1), |world| has_all(world, "small"));
+        world.run_until(secs(4), |world| has_all(world, "medium"));
+        world.broadcast(&nodes[1], &StateType::DRAIN, "web-1", "draining");
+        world.run_until(ms(500), |world| world.text(&joiner, &StateType::DRAIN, "web-1").is_some());
+        assert_eq!(stored(world, &joiner), 2, "the large values are still on their way");
+        world.run_to_agreement(secs(60));
+    });
+}
+
+#[test]
+fn a_synced_node_behind_a_slow_link_receives_a_large_value_at_most_twice() {
+    seeds(0..3, |world| {
+        let nodes = settled(world, 5);
+        world.set_bandwidth(&nodes[4], Some(RATE));
+        write(world, &nodes[0], LARGE, LARGE);
+        world.run_until(time_of(2 * LARGE, RATE, 75), |world| stored(world, &nodes[4]) == 1);
+        world.run(secs(60));
+        let [received, _] = world.carried(&nodes[4]);
+        assert!(received < 3 * LARGE as u64, "{received} bytes");
+    });
+}
+
+#[test]
+fn a_node_behind_a_slow_link_sends_a_large_value() {
+    seeds(0..3, |world| {
+        let nodes = settled(world, 3);
+        world.set_bandwidth(&nodes[2], Some(RATE));
+        write(world, &nodes[2], LARGE, LARGE);
+        // Each peer gets it from a hand-off, and may fetch it by push-pull meanwhile.
+        world.run_to_agreement(time_of(4 * LARGE, RATE, 75));
+        world.run(secs(60));
+        let [_, sent] = world.carried(&nodes[2]);
+        assert!(sent < 5 * LARGE as u64, "{sent} bytes");
+    });
+}
+
+#[test]
+fn a_joiner_detects_a_crash_during_a_slow_sync_and_completes_it() {
+    seeds(0..3, |world| {
+        let nodes = storing(world, 3, LARGE, 1_000_000);
+        let joiner = join(world, Some(RATE));
+        world.run(secs(10));
+        world.crash(&nodes[2]);
+        world.run_until(secs(20), |world| world.status(&joiner, &nodes[2]) == Some(NodeStatus::Dead));
+        until_synced(world, &joiner, secs(100));
+    });
+}
+
+#[test]
+fn a_transfer_speeds_up_when_the_limit_is_lifted() {
+    seeds(0..3, |world| {
+        storing(world, 2, LARGE, 2_000_000);
+        let joiner = join(world, Some(RATE));
+        world.run(secs(5));
+        assert_eq!(stored(world, &joiner), 0);
+        world.set_bandwidth(&joiner, None);
+        until_synced(world, &joiner, secs(2));
+    });
+}

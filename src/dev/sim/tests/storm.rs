@@ -1,0 +1,16 @@
+//! Tests convergence after a random mix of faults.
+
+use super::secs;
+use crate::dev::{
+    cases,
+    sim::{seeds, storm::storm},
+};
+
+#[test]
+#[ignore = "takes several seconds"]
+fn a_cluster_in_a_storm_comes_to_agree() {
+    let nodes = if cases::all() { 32 } else { 12 };
+    seeds(0..6, |world| {
+        storm(world, nodes, secs(120), None);
+    });
+}
