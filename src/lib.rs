@@ -96,8 +96,6 @@ mod config;
 #[cfg(all(feature = "control", unix))]
 pub mod control;
 mod dev;
-mod direct;
-mod doctor;
 mod driver;
 mod identity;
 pub mod lb;
@@ -127,9 +125,8 @@ pub use self::identity::{
     Issued, RequestPaths, Rotation, Shown, SigningRequest, Standing, Validity, Waiting,
 };
 pub use self::{
-    cluster::Cluster,
+    cluster::{Cluster, doctor::Diagnosis},
     config::{Config, Profile, Sign, TlsConfig, TlsOptions, Updated},
-    doctor::Diagnosis,
     driver::{
         CloseInfo, ConnectionInfo, DirectMessage, DirectMessages, EventStream, Explanation, Started,
         StateStream, Subscription, Synced,

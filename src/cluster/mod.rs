@@ -1,0 +1,475 @@
+//! `Cluster`, the public handle of a node. Validates arguments and delegates to the driver.
+
+mod direct;
+pub(crate) mod doctor;
+mod state;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
+
+use crate::{
+    ClusterEvent, ClusterView, Config, ConfigFault, Error, EventStream, Explanation, Identity, NodeId,
+    NodeInfo, NodeStatus, SeedSource, Started, StateProvider, StateType, Stats, Status, Subscription, Synced,
+    Updated,
+    config::Seed,
+    driver::{Core, Driver},
+    util::shown,
+    wire::limits,
+};
+
+/// A handle to one node of a cluster. Clones are cheap and refer to the same node.
+///
+/// Methods can be called from any thread and never panic. Only starting the node needs a tokio runtime. Methods that
+/// are not `async` never wait for the network.
+///
+/// Dropping the last handle without [`stop`](Self::stop) closes the socket, which peers see as a crash. A callback or
+/// provider that holds a clone keeps the node alive.
+#[derive(Clone)]
+pub struct Cluster(Arc<Handle>);
+
+/// Ends the node on drop.
+struct Handle(Arc<Driver>);
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.0.abandon();
+    }
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster")
+            .field("node_id", &self.node_id())
+            .field("status", &self.status())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Lifecycle.
+impl Cluster {
+    /// Creates a stopped node. Reads the certificate files if `tls` names them, and does no other I/O.
+    ///
+    /// # Errors
+    /// [`Error::Config`] with every fault of the configuration and of the certificate files.
+    ///
+    /// # Examples
+    /// ```
+    /// let mut config = phalanx::Config::default();
+    /// config.ping_interval = std::time::Duration::ZERO;
+    /// config.gossip_fanout = 0;
+    /// let error = phalanx::Cluster::new(config).unwrap_err().to_string();
+    /// assert!(error.contains("ping-interval-ms") && error.contains("gossip-fanout"));
+    /// ```
+    pub fn new(config: Config) -> Result<Self, Error> {
+        Ok(Self(Arc::new(Handle(Driver::new(config)?))))
+    }
+
+    pub(crate) fn driver(&self) -> &Arc<Driver> {
+        &self.0.0
+    }
+
+    /// Binds the socket and joins through the seeds. Returns once a peer is connected, all seeds have failed, or 2 s
+    /// have passed. Seeds that do not answer are retried in the background indefinitely.
+    ///
+    /// No thread for a callback, provider, handler or table exists before the first call, so a program that forks must
+    /// do so earlier. Callbacks and tables get their threads even if `enabled` is false.
+    ///
+    /// Returns `None` if `enabled` is false or the node is already starting or running. A stopped node can be started
+    /// again: it keeps its subscriptions, providers and tags, and fetches the state from its peers. Dropping the future
+    /// cancels the start, and frees the port at once.
+    ///
+    /// # Errors
+    /// [`Error::NoRuntime`] outside a tokio runtime with I/O and timers; [`Error::Bind`]; [`Error::Identity`] if the
+    /// certificate is not currently valid; [`Error::DuplicateNodeId`] if a seed knows a live process with this id;
+    /// [`Error::NoThread`]; [`Error::StoppedWhileStarting`]. After any error the node is stopped.
+    ///
+    /// tokio reveals that a runtime lacks I/O or timers only by a panic. `start` catches it, but the program's panic
+    /// hook sees it first. With a hook that exits, or with `panic = "abort"`, such a runtime ends the process.
+    pub async fn start(&self) -> Result<Option<Started>, Error> {
+        self.driver().start().await
+    }
+
+    /// Like [`start`](Self::start), with graceful upgrades: takes the node over from the process that runs it, if any,
+    /// and hands it to the next process that calls this with the same `socket`. The new process uses the same
+    /// certificate and, if `bind-port` is the same or 0, the same port. Peers see a restart, never a leave or a death.
+    ///
+    /// `socket` is the path of a Unix socket that only the processes' user can open. The old process passes on all
+    /// state, so no write is lost. It then refuses writes as if stopped, while reads and [tables](crate::lb) keep the
+    /// last state so that it can finish its requests. It receives
+    /// [`EventKind::ClusterHandedOver`](crate::EventKind::ClusterHandedOver) and should call [`stop`](Self::stop)
+    /// before it exits. If the new process fails to start, the old one resumes.
+    ///
+    /// # Errors
+    /// The errors of [`start`](Self::start); [`Error::System`] if the socket cannot be opened or the old process
+    /// refuses.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// # async fn run(config: phalanx::Config) -> Result<(), phalanx::Error> {
+    /// let cluster = phalanx::Cluster::new(config)?;
+    /// cluster.take_over("/run/lb/phalanx.upgrade").await?; // in every version of the program, in place of `start`
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[cfg(unix)]
+    pub async fn take_over(&self, socket: impl Into<std::path::PathBuf>) -> Result<Option<Started>, Error> {
+        self.driver().upgrade(socket.into()).await
+    }
+
+    /// Announces the leave, flushes pending broadcasts and closes every connection. Takes at most about 4 s.
+    ///
+    /// Idempotent: every call returns once the node has stopped. The stop continues if the future is dropped, and can
+    /// be awaited on any executor.
+    ///
+    /// # Errors
+    /// Currently never fails.
+    pub async fn stop(&self) -> Result<(), Error> {
+        self.driver().stop().await;
+        Ok(())
+    }
+
+    /// Whether the node is running: true from the `ClusterStarted` event, before `start` returns, until `stop` is
+    /// called.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.status() == Status::Running
+    }
+
+    /// The node's lifecycle status.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.driver().status()
+    }
+
+    /// Contacts additional seeds once, in the format of [`Config::seeds`]. Returns how many admitted this node;
+    /// failures are logged.
+    ///
+    /// # Errors
+    /// [`Error::Config`] with every invalid address; [`Error::NotRunning`].
+    pub async fn join(&self, addresses: &[String]) -> Result<usize, Error> {
+        let mut faults = Vec::new();
+        let mut seeds = Vec::new();
+        for address in addresses {
+            match Seed::parse(address) {
+                Ok(seed) => seeds.push(seed),
+                Err((fault, remedy)) => {
+                    faults.push(ConfigFault::new("address", shown::quoted(address), fault, remedy));
+                }
+            }
+        }
+        if !faults.is_empty() {
+            return Err(Error::Config { faults });
+        }
+        self.driver().join(seeds).await
+    }
+
+    /// Adds a source of seeds to the configured ones. It takes effect at once and lasts across restarts.
+    pub fn add_seed_source(&self, source: Arc<dyn SeedSource>) {
+        self.driver().add_seed_source(source);
+    }
+
+    /// Waits until this node has the state that two peers (one, in a cluster of two) had when it joined.
+    ///
+    /// The first node of a cluster is synced after about three seconds if it has no seeds but itself, remembers no
+    /// peers and has not been contacted. A node whose seeds do not answer never assumes that it is the first.
+    ///
+    /// Use this as a load balancer's readiness check. A `limit` of zero checks without waiting.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] after `limit`; [`Error::NotRunning`] if the node is not running or stops meanwhile.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    /// # use phalanx::{Authority, Cluster, Config, NodeId};
+    /// # async fn example() -> Result<(), phalanx::Error> {
+    /// # let mut config = Config::default();
+    /// # config.enabled = true;
+    /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
+    /// # config.bind_port = 0;
+    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
+    /// # let cluster = Cluster::new(config)?;
+    /// # cluster.start().await?;
+    /// let synced = cluster.wait_synced(Duration::from_secs(10)).await?;
+    /// assert_eq!(synced.peers, 0); // the first of a cluster has nobody to wait for
+    /// # Ok(())
+    /// # }
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(example())?;
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
+        self.driver().wait_synced(limit).await
+    }
+
+    /// Replaces the certificate, trust roots and revocation lists without a restart.
+    ///
+    /// New handshakes use them at once, and peers that fail verification are disconnected. A trusted CA's current list
+    /// is kept if `identity` has none. This node's signed records ([`Config::sign`]) are signed and sent again, with
+    /// unchanged versions.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if the identity names another node, is not currently valid, or has an older revocation list
+    /// than the previous one. The old identity stays in use, and an event reports the failure.
+    ///
+    /// # Examples
+    /// ```
+    /// use phalanx::Identity;
+    /// # fn renewed(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
+    /// cluster.reload_identity(Identity::from_pem_files("ca.pem", "cert.pem", "key.pem")?)?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn reload_identity(&self, identity: Identity) -> Result<(), Error> {
+        self.driver().reload_identity(identity)
+    }
+}
+
+/// Membership. A node that is not running knows no members.
+impl Cluster {
+    /// This node's id: from the configuration or the certificate, or else a UUID generated with the handle.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.driver().node_id()
+    }
+
+    /// This node as its peers see it. While stopped, it has its configured values and the status `Left`.
+    #[must_use]
+    pub fn local_node(&self) -> NodeInfo {
+        self.driver().local_node()
+    }
+
+    /// Every known node; dead and left ones until they are forgotten.
+    #[must_use]
+    pub fn all_nodes(&self) -> BTreeMap<NodeId, NodeInfo> {
+        self.read(Core::nodes)
+    }
+
+    /// The nodes believed alive, this one included. Suspected ones are not among them.
+    #[must_use]
+    pub fn alive_nodes(&self) -> BTreeSet<NodeId> {
+        self.read(Core::alive)
+    }
+
+    /// The alive nodes in one zone ([`Config::zone`]).
+    #[must_use]
+    pub fn alive_nodes_in(&self, zone: &str) -> BTreeSet<NodeId> {
+        self.read(|protocol| protocol.alive_in(zone))
+    }
+
+    /// Whether this node is connected to its cluster or cut off from most of it. While isolated, a program can keep
+    /// using its state but should be slower to act on it. A stopped node reports `Connected`.
+    ///
+    /// # Examples
+    /// ```
+    /// # fn example(cluster: &phalanx::Cluster) {
+    /// if let phalanx::ClusterView::Isolated(since) = cluster.view() {
+    ///     println!("cut off since {since:?}: peers' health reports may be stale");
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn view(&self) -> ClusterView {
+        self.read(Core::view)
+    }
+
+    /// How many nodes are believed alive, this one included.
+    #[must_use]
+    pub fn cluster_size(&self) -> usize {
+        self.read(|protocol| protocol.alive().len())
+    }
+
+    /// Whether a node is known and believed alive.
+    #[must_use]
+    pub fn is_alive(&self, node: &NodeId) -> bool {
+        self.has_status(node, NodeStatus::Alive)
+    }
+
+    /// Whether a node is suspected of having died.
+    #[must_use]
+    pub fn is_suspected(&self, node: &NodeId) -> bool {
+        self.has_status(node, NodeStatus::Suspect)
+    }
+
+    /// Whether a node has been declared dead. A node that left is not dead.
+    #[must_use]
+    pub fn is_dead(&self, node: &NodeId) -> bool {
+        self.has_status(node, NodeStatus::Dead)
+    }
+
+    /// Explains a node's status. Returns `None` for an unknown node.
+    ///
+    /// # Examples
+    /// ```
+    /// # fn show(cluster: &phalanx::Cluster) {
+    /// for node in cluster.all_nodes().into_keys().filter(|node| !cluster.is_alive(node)) {
+    ///     if let Some(why) = cluster.explain(&node) {
+    ///         println!("{why}"); // who suspects it, when it was last heard, how its connection ended
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn explain(&self, node: &NodeId) -> Option<Explanation> {
+        self.driver().explain(node)
+    }
+
+    /// Removes a node from every member list until it rejoins. It must be dead, have left, or be in an unreachable
+    /// zone.
+    ///
+    /// # Errors
+    /// [`Error::NotForgettable`] if it is none of these; [`Error::NotRunning`].
+    pub fn forget(&self, node: &NodeId) -> Result<(), Error> {
+        self.driver().command(|protocol, now| protocol.forget(node, now)).ok_or(Error::NotRunning)?
+    }
+
+    /// Replaces this node's tags and announces them, at the next start if the node is stopped.
+    ///
+    /// # Errors
+    /// [`Error::TooLarge`] over 64 tags or 4 KiB in all, or if a tag has no name.
+    pub fn set_tags(&self, tags: BTreeMap<String, String>) -> Result<(), Error> {
+        limits::check_tags(&tags)?;
+        self.driver().set_tags(tags);
+        Ok(())
+    }
+
+    fn has_status(&self, node: &NodeId, status: NodeStatus) -> bool {
+        self.driver().read(|protocol| protocol.node(node).is_some_and(|node| node.status == status))
+            == Some(true)
+    }
+
+    fn read<R: Default>(&self, read: impl FnOnce(&Core) -> R) -> R {
+        self.driver().read(read).unwrap_or_default()
+    }
+}
+
+/// Providers, events, statistics and configuration.
+impl Cluster {
+    /// Registers a provider for the type with its name, before or after `start`.
+    ///
+    /// The provider first receives the known records of its type, including this node's own unless it has them, and is
+    /// then asked for its records. It is called on its own thread.
+    ///
+    /// # Errors
+    /// [`Error::ProviderExists`] if the type has a provider; [`Error::InvalidStateType`].
+    pub fn register_provider(&self, provider: Arc<dyn StateProvider>) -> Result<(), Error> {
+        self.driver().register_provider(provider, check_type)
+    }
+
+    /// Removes a type's provider; a call in progress still completes. Returns whether there was one.
+    #[expect(clippy::must_use_candidate, reason = "most callers do not ask whether there was one")]
+    pub fn unregister_provider(&self, state_type: &StateType) -> bool {
+        self.driver().unregister_provider(state_type)
+    }
+
+    /// Calls `callback` with every event, in order, on its own thread, so blocking or panicking affects nothing else.
+    /// Up to 1,024 events are buffered; further ones are dropped and reported by a `Lagged` event. Events from before
+    /// the first [`start`](Self::start) are delivered at that start.
+    ///
+    /// The callback may call any method, including [`Subscription::unsubscribe`]. It stays subscribed across restarts.
+    ///
+    /// # Examples
+    /// ```
+    /// let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
+    /// let subscription = cluster.subscribe(|event| println!("{event}"));
+    /// subscription.unsubscribe();
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn subscribe(&self, callback: impl Fn(&ClusterEvent) + Send + Sync + 'static) -> Subscription {
+        self.driver().subscribe(Box::new(callback))
+    }
+
+    /// Returns a stream of all future events. Up to 1,024 are buffered; a slower reader gets `Lagged` with the number
+    /// dropped. Ends when the last handle is dropped.
+    ///
+    /// # Examples
+    /// ```
+    /// use futures_util::StreamExt;
+    /// use phalanx::EventKind;
+    /// # async fn follow(cluster: &phalanx::Cluster) {
+    /// let mut events = cluster.events();
+    /// while let Some(event) = events.next().await {
+    ///     if event.kind == EventKind::NodeDead {
+    ///         println!("{event}"); // which node, and why it was declared dead
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub fn events(&self) -> EventStream {
+        self.driver().events()
+    }
+
+    /// Returns the node's statistics, which can be serialised with serde.
+    ///
+    /// # Examples
+    /// ```
+    /// let stats = phalanx::Cluster::new(phalanx::Config::default())?.stats();
+    /// assert_eq!((stats.membership.alive_count, stats.gossip.counters.records_forged), (0, 0));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.driver().stats()
+    }
+
+    /// Updates the [`metrics`](crate::metrics) recorder now, for instance before a scrape. A running node also does so
+    /// every 5 seconds.
+    #[cfg(feature = "metrics")]
+    pub fn report_metrics(&self) {
+        self.driver().report_metrics();
+    }
+
+    /// The current configuration. Neither its `Debug` output nor its serialised form contains a secret.
+    #[must_use]
+    pub fn config(&self) -> Config {
+        self.driver().config()
+    }
+
+    /// Applies a new configuration, entirely or not at all, now and for later starts. Returns the changes.
+    ///
+    /// The node id can never change. `enabled`, `bind-address`, `bind-port`, `state-dir`, `zone`, `sign`, `sign-types`
+    /// and `tls.shared-certificate` can change only while the node is stopped. Every setting is replaced, including
+    /// tags from [`set_tags`](Self::set_tags), so start from [`config`](Self::config) to change only a few.
+    ///
+    /// Certificate files are read again, and a new identity is applied as by
+    /// [`reload_identity`](Self::reload_identity). If the configured identity is unchanged, the one in use stays, even
+    /// if it was reloaded since.
+    ///
+    /// # Errors
+    /// [`Error::Config`] with every fault, as from [`new`](Self::new); [`Error::NeedsRestart`] with every change that
+    /// requires a stop; the errors of `reload_identity`.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    /// # let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
+    /// let mut config = cluster.config();
+    /// config.gossip_interval = Duration::from_millis(50);
+    /// config.seeds = vec!["lb-3.example:7946".into()];
+    /// for change in cluster.update_config(config)?.changes {
+    ///     println!("{change}"); // gossip-interval-ms: 200 to 50
+    /// }
+    /// assert_eq!(cluster.config().gossip_interval, Duration::from_millis(50));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn update_config(&self, config: Config) -> Result<Updated, Error> {
+        self.driver().update_config(config)
+    }
+}
+
+fn check_type(state_type: &StateType) -> Result<(), Error> {
+    let name = state_type.as_str();
+    let fault = if name.is_empty() {
+        "it is empty".into()
+    } else if name.len() > limits::TYPE_LEN_MAX {
+        format!("it has {} bytes", name.len())
+    } else if let Some(control) = name.chars().find(|character| character.is_control()) {
+        format!("{control:?} is a control character")
+    } else {
+        return Ok(());
+    };
+    Err(Error::InvalidStateType { name: shown::beginning(name, limits::TYPE_LEN_MAX), fault })
+}
