@@ -10,7 +10,6 @@ use crate::{
     Error, Holders, Options, Spread, StateStream, StateType, SyncableState, Value, WriteOptions,
     driver::{Core, FEED_LEN_MAX},
     lb::value,
-    util::shown,
     wire::limits,
 };
 

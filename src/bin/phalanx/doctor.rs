@@ -10,7 +10,7 @@ use serde_json::json;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::{
-    ask,
+    ca::ask,
     report::{Report, shell, utc},
 };
 

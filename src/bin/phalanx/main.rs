@@ -2,16 +2,12 @@
 
 #[cfg(feature = "agent")]
 mod agent;
-mod ask;
-mod authority;
+mod ca;
 #[cfg(feature = "agent")]
-mod control;
+mod client;
 mod doctor;
-mod inspect;
-mod node;
 mod options;
 mod report;
-mod rotate;
 #[cfg(test)]
 #[path = "../../../tests/common/skip.rs"]
 mod skip;
@@ -22,6 +18,7 @@ use clap::Parser;
 use phalanx::for_command::{shown, utc};
 
 use self::{
+    ca::{authority, inspect, node, rotate},
     options::{Ca, Cli, CliCommand, Crl, NodeCommand, Rotate},
     report::{Failure, Report},
 };
@@ -64,7 +61,7 @@ fn options() -> Result<Cli, ExitCode> {
 
 #[cfg(feature = "agent")]
 fn run_agent_command(
-    command: control::options::AgentCommand,
+    command: client::options::AgentCommand,
     socket: Option<std::path::PathBuf>,
     json: bool,
 ) -> Result<ExitCode, Failure> {
@@ -74,10 +71,10 @@ fn run_agent_command(
     };
 
     use clap::CommandFactory;
-    use control::options::AgentCommand;
+    use client::options::AgentCommand;
 
     match command {
-        AgentCommand::Ask(ask) => control::run(ask, socket, json),
+        AgentCommand::Ask(ask) => client::run(ask, socket, json),
         AgentCommand::Agent(options) => Ok(match agent::run(&options, socket) {
             Ok(()) => ExitCode::SUCCESS,
             Err(fault) => Failure::new("agent", fault).print_within(Duration::from_secs(1), json),

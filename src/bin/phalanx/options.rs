@@ -60,15 +60,15 @@ pub(crate) enum CliCommand {
     },
     #[cfg(feature = "agent")]
     #[command(flatten)]
-    Agent(crate::control::options::AgentCommand),
+    Agent(crate::client::options::AgentCommand),
 }
 
 impl Cli {
     /// Whether an argument is a key or a value of shared state, and may be any text.
     pub(crate) fn names_state(&self) -> bool {
         #[cfg(feature = "agent")]
-        if let CliCommand::Agent(crate::control::options::AgentCommand::Ask(asked)) = &self.command {
-            use crate::control::options::Ask;
+        if let CliCommand::Agent(crate::client::options::AgentCommand::Ask(asked)) = &self.command {
+            use crate::client::options::Ask;
 
             return matches!(
                 asked,

@@ -5,7 +5,7 @@ use std::path::Path;
 use phalanx::{Config, control::ControlSocket};
 
 use super::{notify::ReadyFile, read_config, settings::AgentSettings};
-use crate::control;
+use crate::client;
 
 #[derive(Debug, Default)]
 pub(crate) struct AgentDiagnosis {
@@ -41,7 +41,7 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
         return found;
     }
     let socket = settings.socket();
-    found.is_running = control::runs_by(config, &socket);
+    found.is_running = client::runs_by(config, &socket);
     // The node's own faults are reported with its settings.
     found.faults.extend(Config::load(config).ok().and_then(|_| read_config(config, &settings).err()));
     // Opening the socket creates its directory.

@@ -8,7 +8,7 @@ use std::{
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::{
-    control::protocol::{duration, located},
+    client::protocol::{duration, located},
     shown,
 };
 

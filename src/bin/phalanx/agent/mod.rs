@@ -42,7 +42,7 @@ use self::{
     settings::{AgentSettings, Start},
     stick_tables::StickTables,
 };
-use crate::control::options::AgentOptions;
+use crate::client::options::AgentOptions;
 
 /// Time allowed at shutdown for requests in progress.
 const LAST_ANSWERS: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@ use std::{
 use phalanx::lb::{BackendView, Fleet, HealthStatus};
 use tokio::{sync::watch, time::Instant};
 
-use crate::{agent::clock, control::protocol::is_mistyped_ip};
+use crate::{agent::clock, client::protocol::is_mistyped_ip};
 
 const REFRESH: Duration = Duration::from_secs(30);
 /// A name that nobody has asked for during this time is forgotten. The longest interval of checks is an hour.

@@ -23,7 +23,7 @@ use crate::{
         stick_tables::StickTableSettings,
         web,
     },
-    control::{
+    client::{
         options::{AgentOptions, limits_wait, web_address},
         protocol::{default_sockets, me},
     },

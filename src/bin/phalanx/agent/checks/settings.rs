@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::Ipv6Addr, ops::RangeInclusive, time::Durat
 use phalanx::lb::Backend;
 use serde::Deserialize;
 
-use crate::{agent::input::GivenDuration, control::protocol::is_mistyped_ip, shown};
+use crate::{agent::input::GivenDuration, client::protocol::is_mistyped_ip, shown};
 
 /// A bare number of seconds from here on was probably meant as milliseconds, which HAProxy and `[cluster]` count.
 const SUSPICIOUS: Duration = Duration::from_secs(100);

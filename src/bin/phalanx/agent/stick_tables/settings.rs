@@ -4,7 +4,7 @@ use std::{net::SocketAddr, num::NonZeroUsize};
 
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use crate::control::options::web_address;
+use crate::client::options::web_address;
 
 /// Room for a table of `size 200k`.
 const MAX_KEYS: usize = 250_000;

@@ -19,7 +19,7 @@ use crate::{
         Service,
         web::answer::{Content, HttpAnswer, plain},
     },
-    control::{
+    client::{
         json::{millis, moment, of_value},
         protocol::{BackendList, BackendRow, BalancerList, SummaryLevel},
     },

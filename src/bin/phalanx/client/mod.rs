@@ -3,8 +3,8 @@
 mod ask;
 mod backends;
 mod balancers;
-mod client;
 mod confirm;
+mod connection;
 mod limits;
 pub(crate) mod options;
 mod orders;
@@ -22,7 +22,7 @@ use std::{
 pub(crate) use phalanx::control::{json, protocol};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{client::Agent, options::Ask, protocol::Request};
+use self::{connection::Agent, options::Ask, protocol::Request};
 use crate::report::Failure;
 
 pub(crate) fn run(ask: Ask, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {

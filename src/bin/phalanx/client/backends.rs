@@ -4,7 +4,7 @@ use phalanx::lb::{Backend, BackendState};
 use serde_json::json;
 
 use crate::{
-    control::{
+    client::{
         protocol::{AtBalancer, BackendList, BackendRow},
         show::{TextTable, ago, clean, has_colours, has_text, painted, plural, worst_first},
     },

@@ -13,9 +13,9 @@ use serde_json::Value;
 use tokio::{sync::mpsc, time::interval};
 
 use crate::{
-    control::{
+    client::{
         backends, balancers,
-        client::{Agent, AnswerLine, GREETING_WITHIN},
+        connection::{Agent, AnswerLine, GREETING_WITHIN},
         protocol::{BackendList, BackendRow, BalancerList, BalancerRow, Request, Summary},
         screen::Screen,
         show::{

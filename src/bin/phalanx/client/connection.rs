@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use crate::{
-    control::protocol::{Request, default_sockets, me},
+    client::protocol::{Request, default_sockets, me},
     report::Failure,
 };
 

@@ -1,7 +1,7 @@
 //! Formats the list of balancers.
 
 use crate::{
-    control::{
+    client::{
         protocol::{BalancerList, BalancerRow, SummaryLevel},
         show::{TextTable, has_colours, has_text, painted, plural},
     },

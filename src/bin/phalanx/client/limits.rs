@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use crate::{
-    control::{
-        client::typed,
+    client::{
+        connection::typed,
         options::{LimitsCommand, RuleRate},
         orders::unless_stale,
         protocol::{KeyUsage, LimitList, Request, RuleChange, RuleRemoval, RuleRow},

@@ -10,9 +10,9 @@ use std::{
 use serde_json::Value;
 
 use crate::{
-    control::{
+    client::{
         ask::{name, report, request},
-        client::{Agent, AnswerLine, GREETING_WITHIN},
+        connection::{Agent, AnswerLine, GREETING_WITHIN},
         options::Ask,
         protocol::Request,
         screen::Screen,

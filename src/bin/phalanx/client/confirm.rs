@@ -2,8 +2,8 @@
 
 use std::io::{IsTerminal as _, stderr, stdin};
 
-use crate::control::{
-    client::Agent,
+use crate::client::{
+    connection::Agent,
     orders::pool,
     protocol::{MarginList, Request},
     show::clean,

@@ -9,10 +9,10 @@ use std::{
 use serde_json::Value;
 
 use crate::{
-    control::{
-        backends, balancers,
-        client::{Agent, typed},
-        confirm, limits,
+    client::{
+        backends, balancers, confirm,
+        connection::{Agent, typed},
+        limits,
         options::{Ask, BackendsCommand, Floor, Which},
         orders,
         protocol::{LIMIT, REQUEST_LEN_MAX, Request},

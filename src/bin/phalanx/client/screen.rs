@@ -6,7 +6,7 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
 };
 
-use crate::control::show;
+use crate::client::show;
 
 /// The size assumed if the terminal reports none.
 const USUAL: (usize, usize) = (80, 24);

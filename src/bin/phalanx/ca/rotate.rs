@@ -6,7 +6,7 @@ use phalanx::{Authority, NodeId, Rotation, Shown, Waiting};
 use serde_json::{Value, json};
 
 use crate::{
-    ask,
+    ca::ask,
     options::Seen,
     report::{Failure, Of, Report, dir_option, shell, utc},
 };

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf};
 use clap::{Args, Subcommand};
 use phalanx::lb::Rate;
 
-use crate::control::protocol::{LIMIT, duration};
+use crate::client::protocol::{LIMIT, duration};
 
 #[derive(Debug, Args)]
 pub(crate) struct AgentOptions {

@@ -13,7 +13,7 @@ use phalanx::{
 use serde_json::Value;
 
 use crate::{
-    control::{
+    client::{
         backends::{entry_fields, standing},
         protocol::{DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, Undrained},
         show::{clean, plural},
