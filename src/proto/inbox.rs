@@ -6,7 +6,7 @@ use crate::{
     NodeId,
     proto::{
         Now, Output, Protocol,
-        membership::claims::{ClaimOrigin, ClaimOutcome},
+        membership::table::claims::{ClaimOrigin, ClaimOutcome},
     },
     wire::{
         CloseCode,

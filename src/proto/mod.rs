@@ -59,14 +59,14 @@ pub(crate) use self::samples::Sample;
 pub(crate) use self::{
     config::{ProtocolConfig, Rule, Signed},
     crypto::{ChainTerm, CoreCrypto},
-    membership::{claims::AHEAD_MAX_MS, epoch::EPOCH_STEP_MAX_MS},
+    membership::{own::epoch::EPOCH_STEP_MAX_MS, table::claims::AHEAD_MAX_MS},
     output::Output,
     records::registers::Presence,
     time::{Now, Time},
 };
 use self::{
     dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
-    membership::{Swim, members::Members},
+    membership::{Swim, table::members::Members},
     push_pull::{PushPull, bootstrap::Bootstrap},
     records::{Restored, renewal::Renewal, retirement::Retirement, signatures::Signatures},
     revocation_lists::Lists,

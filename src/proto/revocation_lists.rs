@@ -14,7 +14,7 @@ use bytes::Bytes;
 pub(crate) use super::crypto::List;
 use crate::{
     NodeId,
-    proto::{Now, Output, Protocol, Time, membership::schedule::log10_ceil},
+    proto::{Now, Output, Protocol, Time, membership::detection::schedule::log10_ceil},
     wire::{
         codec::{Malformed, Packet},
         limits,

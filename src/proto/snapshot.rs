@@ -11,7 +11,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol,
-        membership::{chains::chain_hash, claims::is_future},
+        membership::table::{chains::chain_hash, claims::is_future},
         store::{Vector, ranges::Ranges},
     },
     wire::{

@@ -9,7 +9,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol, Time,
-        membership::chains::chain_hash,
+        membership::table::chains::chain_hash,
         store::{EntryKey, ranges::Ranges},
     },
     wire::message::{ClaimBody, RecordBatch, SignedClaim, Wants},
@@ -105,7 +105,7 @@ impl Protocol {
         chain: &Bytes,
         now: Now,
     ) -> bool {
-        let message = super::membership::claims::signed_message(&self.config.cluster, &signed.body);
+        let message = super::membership::table::claims::signed_message(&self.config.cluster, &signed.body);
         let is_unknown = chain_hash(chain) == signed.chain_hash
             && self.vouch.is_of_unknown_root(&body.node_id, chain)
             && self.vouch.is_by(chain, &message, &signed.signature);

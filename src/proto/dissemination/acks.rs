@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId,
-    proto::{Now, Protocol, membership::members, timers::Timer},
+    proto::{Now, Protocol, membership::table::members, timers::Timer},
     wire::{
         codec::Packet,
         message::{Span, Took, kind},

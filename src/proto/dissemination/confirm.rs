@@ -11,7 +11,7 @@ use std::{
 
 use crate::{
     Holders, NodeId, NodeStatus, StateType,
-    proto::{Now, Output, Protocol, Time, membership::members::RingPlace, timers::Timer},
+    proto::{Now, Output, Protocol, Time, membership::table::members::RingPlace, timers::Timer},
     wire::message::{AskHeld, AskHeldOf, Held, HeldBy, kind},
 };
 

@@ -10,7 +10,7 @@ use crate::{
     NodeId,
     proto::{
         Now, Protocol,
-        membership::members::{self, Member, RingPlace},
+        membership::table::members::{self, Member, RingPlace},
     },
     wire::message::Span,
 };

@@ -7,7 +7,7 @@ use crate::{
     NodeId, NodeStatus,
     proto::{
         Now, Protocol,
-        membership::{
+        membership::table::{
             mass_start::is_settling,
             members::{self, Member, Members, RingPlace},
         },

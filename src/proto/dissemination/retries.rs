@@ -9,8 +9,8 @@ use crate::{
         Now, Protocol,
         inbox::Part,
         membership::{
-            closed_port::PortCue,
-            members::{self, Member},
+            detection::closed_port::PortCue,
+            table::members::{self, Member},
         },
         timers::Timer,
     },

@@ -9,7 +9,7 @@ use crate::{
     EventData, EventKind, NodeId, NodeStatus,
     proto::{
         Now, Output, Protocol, Time,
-        membership::{members::Member, rejoin::CALLED_FOR},
+        membership::{links::rejoin::CALLED_FOR, table::members::Member},
         timers::Timer,
     },
     wire::message::{SyncStatus, kind},

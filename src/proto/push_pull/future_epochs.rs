@@ -7,7 +7,7 @@
 use super::Exchange;
 use crate::{
     NodeId, StateChange, StateType,
-    proto::{Now, Output, Protocol, membership::claims::is_future, store::Vector},
+    proto::{Now, Output, Protocol, membership::table::claims::is_future, store::Vector},
     wire::StreamId,
 };
 

@@ -30,7 +30,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Output, Protocol, Time,
-        membership::mass_start::is_settling,
+        membership::table::mass_start::is_settling,
         records::old_file::PeerMemory,
         store::{EntryKey, ranges::Ranges},
         timers::Timer,

@@ -9,7 +9,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Output, Protocol,
-        membership::{
+        membership::table::{
             claims::{ClaimOrigin, ClaimOutcome},
             members::MEMBERS_MAX,
         },

@@ -13,7 +13,7 @@ use crate::{
     NodeId, NodeStatus, StateType,
     proto::{
         Now, Output, Protocol, Time,
-        membership::{
+        membership::table::{
             claims::is_future,
             members::{Member, rank},
         },

@@ -6,7 +6,7 @@ use crate::{
     Error, NodeId, NodeStatus, Options, StateChange, StateType, SyncableState, Value,
     proto::{
         Now, Output, Protocol, Time,
-        membership::members::Member,
+        membership::table::members::Member,
         store::{
             Effect, SendLane,
             lamport::{self, Lamport},

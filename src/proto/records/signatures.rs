@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::slow_key::SigningQueue;
 use crate::{
     EventData, EventKind, NodeId, StateType,
-    proto::{Now, Protocol, Time, membership::chains::chain_hash, store::Alike, timers::Timer},
+    proto::{Now, Protocol, Time, membership::table::chains::chain_hash, store::Alike, timers::Timer},
     wire::{
         codec::{self, Packet},
         limits,

@@ -9,7 +9,7 @@ use crate::{
     NodeId,
     proto::{
         CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time,
-        membership::{chains::chain_hash, claims::signed_message},
+        membership::table::{chains::chain_hash, claims::signed_message},
     },
     wire::{
         hello::VERSION_MAX,

@@ -7,9 +7,11 @@ use crate::{
     proto::{
         Now, Protocol,
         membership::{
-            chains::Chains,
-            members::{Member, PortTrust},
-            round_trip::Rtt,
+            detection::round_trip::Rtt,
+            table::{
+                chains::Chains,
+                members::{Member, PortTrust},
+            },
         },
     },
 };

@@ -7,7 +7,7 @@ use crate::{
     ClusterView, NodeStatus,
     proto::{
         Output, Protocol,
-        membership::members::MEMBERS_MAX,
+        membership::table::members::MEMBERS_MAX,
         testing::{fixtures::signed, support::*},
     },
     wire::{

@@ -8,7 +8,7 @@ use crate::{
     Error, EventKind, NodeStatus, ProbeOutcome,
     proto::{
         Output, Protocol,
-        membership::claims::{ClaimOrigin, ClaimOutcome},
+        membership::table::claims::{ClaimOrigin, ClaimOutcome},
         testing::support::*,
     },
     wire::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{
     EventKind, Spread, StateType,
-    proto::{Output, Protocol, membership::seeds::Answer, testing::support::*},
+    proto::{Output, Protocol, membership::links::seeds::Answer, testing::support::*},
     wire::CloseCode,
 };
 

@@ -8,7 +8,7 @@ use crate::{
     EventData, EventKind, NodeId, NodeStatus,
     proto::{
         Output, Protocol,
-        membership::{
+        membership::table::{
             chains::chain_hash,
             claims::{ClaimOrigin, signed_message},
         },

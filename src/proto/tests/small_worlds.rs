@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::{
     NodeId, NodeStatus, Options, StateType, Value,
     dev::cases,
-    proto::{Now, Output, Protocol, membership::members::rank, testing::support::*},
+    proto::{Now, Output, Protocol, membership::table::members::rank, testing::support::*},
     wire::{
         CloseCode, StreamEvent, StreamId,
         codec::{self, Packet},

@@ -10,8 +10,8 @@ use crate::{
     proto::{
         Signed, Time, key_of,
         membership::{
-            members::{Member, Members},
-            schedule::Schedule,
+            detection::schedule::Schedule,
+            table::members::{Member, Members},
         },
         store::{Store, StoreConfig},
         testing::support::{at, id},

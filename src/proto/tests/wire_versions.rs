@@ -7,7 +7,7 @@ use crate::{
     Options, Value,
     proto::{
         CoreCrypto as _, Protocol, Signed,
-        membership::claims::signed_message,
+        membership::table::claims::signed_message,
         testing::support::{Seal, at, connect, core, core_with, drain, id, sent},
     },
     wire::{

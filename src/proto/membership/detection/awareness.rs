@@ -5,7 +5,7 @@ const SCORE_MAX: u32 = 8;
 
 /// The local health multiplier.
 #[derive(Clone, Debug)]
-pub(super) struct Awareness {
+pub(in crate::proto) struct Awareness {
     score: u32,
     /// The score without late wake-ups. Invariant: at most `score`.
     missed: u32,
@@ -14,11 +14,11 @@ pub(super) struct Awareness {
 
 impl Awareness {
     /// The score stays 0 unless `on`.
-    pub(super) fn new(on: bool) -> Self {
+    pub(in crate::proto) fn new(on: bool) -> Self {
         Self { score: 0, missed: 0, most: if on { SCORE_MAX } else { 0 } }
     }
 
-    pub(super) fn score(&self) -> u32 {
+    pub(in crate::proto) fn score(&self) -> u32 {
         self.score
     }
 
@@ -44,7 +44,7 @@ impl Awareness {
     }
 
     /// Counts signs of a local fault: missed nacks, void probes and checks, refutations.
-    pub(super) fn degrade(&mut self, signs: u32) {
+    pub(in crate::proto) fn degrade(&mut self, signs: u32) {
         self.score = self.score.saturating_add(signs).min(self.most);
         self.missed = self.missed.saturating_add(signs).min(self.most);
     }

@@ -6,10 +6,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{members::PortTrust, rate_limit::RateLimit, suspicion};
+use super::suspicion;
 use crate::{
     NodeId, NodeStatus,
-    proto::{Now, Output, Protocol, Time, timers::Timer},
+    proto::{
+        Now, Output, Protocol, Time,
+        membership::table::{members::PortTrust, rate_limit::RateLimit},
+        timers::Timer,
+    },
     wire::message::{Solicit, kind},
 };
 
@@ -40,7 +44,7 @@ pub(in crate::proto) enum PortCue {
 
 /// The running checks. Invariant: each has a `Timer::PortCheck`.
 #[derive(Clone, Debug)]
-pub(super) struct PortChecks {
+pub(in crate::proto) struct PortChecks {
     running: BTreeMap<NodeId, PortCheck>,
     budgets: [RateLimit; 3],
     last_probe: u64,
@@ -69,7 +73,7 @@ enum Stage {
 }
 
 impl PortChecks {
-    pub(super) fn new() -> Self {
+    pub(in crate::proto) fn new() -> Self {
         Self { running: BTreeMap::new(), budgets: [CHECKS; 3].map(RateLimit::new), last_probe: 0 }
     }
 
@@ -212,7 +216,7 @@ impl Protocol {
     }
 
     /// Notes a sign of life, which shows a refusal before it to be false.
-    pub(super) fn disprove_refusal(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn disprove_refusal(&mut self, id: &NodeId) {
         if self.swim.ports.running.get(id).is_some_and(|check| check.refused.is_some()) {
             self.distrust_port(id);
         }
@@ -254,7 +258,7 @@ impl Protocol {
         self.timers.set(Timer::PortCheck(id.clone()), until);
     }
 
-    pub(super) fn end_port_check(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn end_port_check(&mut self, id: &NodeId) {
         self.timers.clear(&Timer::PortCheck(id.clone()));
         if let Some(PortCheck { stage: Stage::Pings(seq), .. }) = self.swim.ports.running.remove(id) {
             self.cancel_probe(seq);

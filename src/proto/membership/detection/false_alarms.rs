@@ -18,10 +18,10 @@ const ALARMS_MAX: usize = 32;
 
 /// The members that were suspected although they ran, and when each was last cleared, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FalseAlarms(VecDeque<(NodeId, Time)>);
+pub(in crate::proto) struct FalseAlarms(VecDeque<(NodeId, Time)>);
 
 impl FalseAlarms {
-    pub(super) fn note(&mut self, id: &NodeId, now: Time) {
+    pub(in crate::proto) fn note(&mut self, id: &NodeId, now: Time) {
         self.0.retain(|(other, _)| other != id);
         if self.0.len() == ALARMS_MAX {
             self.0.pop_front();
@@ -29,7 +29,7 @@ impl FalseAlarms {
         self.0.push_back((id.clone(), now));
     }
 
-    pub(super) fn forget(&mut self, member: &NodeId) {
+    pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
         self.0.retain(|(other, _)| other != member);
     }
 

@@ -2,17 +2,17 @@
 
 use std::collections::VecDeque;
 
-use super::{members::Member, suspicion};
+use super::suspicion;
 use crate::{
     ClusterView, EventData, EventKind, NodeId, NodeStatus,
-    proto::{Now, Protocol, Time},
+    proto::{Now, Protocol, Time, membership::table::members::Member},
 };
 
 /// The most recent deaths remembered.
 const DEATHS_MAX: usize = 65_536;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Isolation {
+pub(in crate::proto) struct Isolation {
     /// When a message last arrived from any member.
     heard: Time,
     deaths: VecDeque<(Time, NodeId)>,
@@ -29,25 +29,25 @@ struct CutOff {
 }
 
 impl Isolation {
-    pub(super) fn new(now: Time) -> Self {
+    pub(in crate::proto) fn new(now: Time) -> Self {
         Self { heard: now, ..Self::default() }
     }
 
-    pub(super) fn heard(&self) -> Time {
+    pub(in crate::proto) fn heard(&self) -> Time {
         self.heard
     }
 
-    pub(super) fn note_heard(&mut self, at: Time) {
+    pub(in crate::proto) fn note_heard(&mut self, at: Time) {
         self.heard = at;
     }
 
     /// Stops counting a member's death, or a few quick restarts would look like the loss of a majority.
-    pub(super) fn forget_death(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn forget_death(&mut self, id: &NodeId) {
         self.deaths.retain(|(_, dead)| dead != id);
     }
 
     /// Since when this node has been cut off, in milliseconds since 1970.
-    pub(super) fn since_ms(&self) -> Option<u64> {
+    pub(in crate::proto) fn since_ms(&self) -> Option<u64> {
         self.cut_off.map(|cut_off| cut_off.wall_ms)
     }
 }
@@ -59,7 +59,7 @@ impl Protocol {
 
     /// Fails static: if over half of the members die within the maximum suspicion timeout, this node is more likely cut
     /// off. Call before the table shows the death, so that no register flaps.
-    pub(super) fn note_death(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn note_death(&mut self, id: &NodeId, now: Now) {
         let window = suspicion::longest(&self.config, self.members.live());
         let Isolation { deaths, cut_off, .. } = &mut self.swim.isolation;
         deaths.push_back((now.time, id.clone()));
@@ -115,7 +115,7 @@ impl Protocol {
     }
 
     /// Ends the isolation once half of the members are back, or all missing ones have left or been forgotten.
-    pub(super) fn end_isolation(&mut self, now: Now) {
+    pub(in crate::proto) fn end_isolation(&mut self, now: Now) {
         if let Some(before) = self.swim.isolation.cut_off.as_ref().map(|isolation| isolation.before) {
             let missing = self.members.iter().any(|(_, member)| self.is_doubted(member));
             let is_alone = self.members.live() == 1;

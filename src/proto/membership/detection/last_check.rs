@@ -6,10 +6,10 @@ use std::{
     time::Duration,
 };
 
-use super::{members::Member, probe::PingPurpose, suspicion};
+use super::{probe::PingPurpose, suspicion};
 use crate::{
     NodeId, NodeStatus,
-    proto::{Now, Protocol, Rule, Time, timers::Timer},
+    proto::{Now, Protocol, Rule, Time, membership::table::members::Member, timers::Timer},
 };
 
 /// The shortest timeout of a check.
@@ -26,7 +26,7 @@ const LOSSY_PINGS: usize = 3;
 
 /// The running checks, by suspect. Invariant: each has a `Timer::CheckEnd`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LastChecks(BTreeMap<NodeId, Check>);
+pub(in crate::proto) struct LastChecks(BTreeMap<NodeId, Check>);
 
 #[derive(Clone, Debug)]
 struct Check {
@@ -50,7 +50,7 @@ enum Silence {
 }
 
 impl LastChecks {
-    pub(super) fn is_running(&self, suspect: &NodeId) -> bool {
+    pub(in crate::proto) fn is_running(&self, suspect: &NodeId) -> bool {
         self.0.contains_key(suspect)
     }
 
@@ -158,7 +158,7 @@ impl Protocol {
     }
 
     /// Clears a member's suspicion timers and its last check.
-    pub(super) fn clear_suspicion(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn clear_suspicion(&mut self, id: &NodeId) {
         for timer in
             [Timer::Suspicion(id.clone()), Timer::EarlyCheck(id.clone()), Timer::CheckEnd(id.clone())]
         {

@@ -3,10 +3,9 @@
 
 use std::time::Duration;
 
-use super::members::Member;
 use crate::{
     NodeId,
-    proto::{Protocol, Time},
+    proto::{Protocol, Time, membership::table::members::Member},
 };
 
 /// The most that a late wake-up delays anything, and the shortest time for which a sign of overload counts.
@@ -17,7 +16,7 @@ const QUEUED: Duration = Duration::from_millis(50);
 const ACKS_MAX: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Overload {
+pub(in crate::proto) struct Overload {
     /// The latest delay and the time until which it applies.
     delay: Option<(Duration, Time)>,
     /// The latest slow ack: its sender, its time in queues, and its arrival.
@@ -49,7 +48,7 @@ impl Overload {
         self.delay.filter(|(_, until)| now < *until).map_or(Duration::ZERO, |(delay, _)| delay)
     }
 
-    pub(super) fn was_ever_seen(&self) -> bool {
+    pub(in crate::proto) fn was_ever_seen(&self) -> bool {
         self.delay.is_some()
     }
 }

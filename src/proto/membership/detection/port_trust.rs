@@ -3,10 +3,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::members::PortTrust;
 use crate::{
     NodeId,
-    proto::{Now, Protocol, timers::Timer},
+    proto::{Now, Protocol, membership::table::members::PortTrust, timers::Timer},
     wire::{codec::Packet, message::kind},
 };
 
@@ -17,7 +16,7 @@ const TRIES: usize = 3;
 
 /// Tests of ports, one at a time. Invariant: `Timer::PortTest` is set while any is due.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PortTests {
+pub(in crate::proto) struct PortTests {
     /// Members, and the probes that each has had.
     due: VecDeque<(NodeId, usize)>,
     /// The member under test, and the number of the probe.
@@ -64,7 +63,7 @@ impl Protocol {
     }
 
     /// Discards all that is known of a member's port, because it has restarted or moved.
-    pub(super) fn retest_port(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn retest_port(&mut self, id: &NodeId, now: Now) {
         self.end_port_check(id);
         self.swim.port_tests.running.take_if(|(running, _)| running == id);
         self.members.note(id, |member| member.port = PortTrust::Untested);

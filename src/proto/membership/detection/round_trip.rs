@@ -38,14 +38,14 @@ impl Rtt {
     }
 
     /// The expected upper bound of a round trip.
-    pub(super) fn bound(self) -> Duration {
+    pub(in crate::proto) fn bound(self) -> Duration {
         self.smooth + self.var * 4
     }
 }
 
 impl Protocol {
     /// Plans the next ping that measures a connection, of which `pings` were sent.
-    pub(super) fn plan_measurement(&mut self, id: &NodeId, pings: u32, now: Now) {
+    pub(in crate::proto) fn plan_measurement(&mut self, id: &NodeId, pings: u32, now: Now) {
         if pings < REMEASURE.1 && self.seems_far(id) {
             let wait = REMEASURE.0 * (1 << pings);
             let jitter = self.jitter(wait);

@@ -3,14 +3,18 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use super::{
-    connections::MIX,
-    members::{self, Member, RingPlace},
-    suspicion::{self, Suspicion},
-};
+use super::suspicion::{self, Suspicion};
 use crate::{
     ClusterView, EventData, EventKind, NodeId, NodeStatus,
-    proto::{Now, Protocol, Time, time::wall_time, timers::Timer},
+    proto::{
+        Now, Protocol, Time,
+        membership::{
+            links::connections::MIX,
+            table::members::{self, Member, RingPlace},
+        },
+        time::wall_time,
+        timers::Timer,
+    },
     wire::message::{Accusation, Solicit, Span},
 };
 
@@ -24,7 +28,7 @@ pub(super) type Zone = Option<String>;
 
 /// Unreachable zones and when each was lost, in monotonic time and in milliseconds since 1970.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LostZones(BTreeMap<Zone, (Time, u64)>);
+pub(in crate::proto) struct LostZones(BTreeMap<Zone, (Time, u64)>);
 
 /// Choice of peers.
 impl Protocol {
@@ -39,7 +43,7 @@ impl Protocol {
     }
 
     /// The ring indexes of the local zone, or the whole ring if this node is alone in its zone.
-    pub(super) fn local_part(&mut self) -> Range<usize> {
+    pub(in crate::proto) fn local_part(&mut self) -> Range<usize> {
         let home = self.part_of(&self.my_zone().clone());
         if home.is_empty() { 0..self.members.ring().len() } else { home }
     }
@@ -95,7 +99,7 @@ impl Protocol {
 /// Loss and recovery of zones.
 impl Protocol {
     /// Whether the accuser is in the accused member's zone.
-    pub(super) fn is_neighbour(&self, accuser: &NodeId, member: &Member) -> bool {
+    pub(in crate::proto) fn is_neighbour(&self, accuser: &NodeId, member: &Member) -> bool {
         *accuser != member.body.node_id
             && self.members.get(accuser).is_some_and(|accuser| accuser.body.zone == member.body.zone)
     }
@@ -127,7 +131,7 @@ impl Protocol {
     }
 
     /// Whether a member's zone is lost.
-    pub(super) fn is_lost(&self, id: &NodeId) -> bool {
+    pub(in crate::proto) fn is_lost(&self, id: &NodeId) -> bool {
         self.members.get(id).is_some_and(|member| self.is_zone_lost(&member.body.zone))
     }
 
@@ -174,7 +178,7 @@ impl Protocol {
     }
 
     /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life there.
-    pub(super) fn renew_lost(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn renew_lost(&mut self, id: &NodeId, now: Now) {
         let Some(zone) = self.members.get(id).map(|member| &member.body.zone) else { return };
         if let Some((since, _)) = self.swim.lost.0.get_mut(zone) {
             *since = now.time;
@@ -183,7 +187,7 @@ impl Protocol {
 
     /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get a new timeout; the
     /// others become alive.
-    pub(super) fn regain_zone_of(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn regain_zone_of(&mut self, id: &NodeId, now: Now) {
         if self.swim.lost.0.is_empty() {
             return;
         }
@@ -214,7 +218,7 @@ impl Protocol {
     }
 
     /// Forgets lost zones without members.
-    pub(super) fn forget_zones(&mut self) {
+    pub(in crate::proto) fn forget_zones(&mut self) {
         let members = &self.members;
         self.swim.lost.0.retain(|zone, _| members.others().any(|(_, member)| member.body.zone == *zone));
     }
@@ -229,7 +233,7 @@ impl Protocol {
     }
 
     /// Picks a random unconnected member of a lost zone.
-    pub(super) fn random_lost_member(&mut self) -> Option<NodeId> {
+    pub(in crate::proto) fn random_lost_member(&mut self) -> Option<NodeId> {
         if self.swim.lost.0.is_empty() {
             return None;
         }

@@ -9,15 +9,20 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{
-    claims::{ClaimOrigin, ClaimOutcome},
-    members::Member,
-    round_trip::Rtt,
-    stored_claim::StoredClaim,
-};
 use crate::{
     EventKind, NodeId, NodeStatus,
-    proto::{Now, Output, Protocol, Time, timers::Timer},
+    proto::{
+        Now, Output, Protocol, Time,
+        membership::{
+            detection::round_trip::Rtt,
+            table::{
+                claims::{ClaimOrigin, ClaimOutcome},
+                members::Member,
+                stored_claim::StoredClaim,
+            },
+        },
+        timers::Timer,
+    },
     wire::{
         CloseCode, Judgement, codec,
         hello::Introduction,
@@ -41,7 +46,7 @@ const DIALS_AHEAD: usize = 4;
 const DIAL_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Dials {
+pub(in crate::proto) struct Dials {
     /// Invariant: the number of members whose `linked` is set.
     links: usize,
     due: VecDeque<NodeId>,
@@ -52,7 +57,7 @@ pub(super) struct Dials {
 
 impl Dials {
     /// Drops a member that was removed from the table.
-    pub(super) fn forget(&mut self, member: &Member) {
+    pub(in crate::proto) fn forget(&mut self, member: &Member) {
         let id = &member.body.node_id;
         self.links -= usize::from(member.linked);
         self.due.retain(|due| due != id);
@@ -359,7 +364,7 @@ impl Protocol {
         self.dial_next(now);
     }
 
-    pub(super) fn end_dial(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn end_dial(&mut self, id: &NodeId, now: Now) {
         if self.swim.dials.running.remove(id).is_some() {
             self.dial_next(now);
         }
@@ -390,7 +395,7 @@ impl Protocol {
 
     /// Opens a second connection to a silent member before it is declared dead. The first may be broken by a NAT
     /// timeout or a moved host, and would take half a minute to time out.
-    pub(super) fn redial(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn redial(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get(id).filter(|member| member.linked) {
             let address = member.body.address;
             self.outputs.push_back(Output::Redial { to: id.clone(), address });
@@ -398,7 +403,7 @@ impl Protocol {
     }
 
     /// Handles a member that only indirect pings reached: probes again the first time, redials the second.
-    pub(super) fn check_connection(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn check_connection(&mut self, id: &NodeId, now: Now) {
         let missed = self.members.get(id).is_some_and(|member| member.missed);
         self.members.note(id, |member| member.missed = true);
         if missed {

@@ -5,14 +5,16 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use super::{
-    members::{Member, RingPlace},
-    overlay,
-    rate_limit::RateLimit,
-};
+use super::overlay;
 use crate::{
     NodeId, NodeInfo, NodeStatus, ProbeOutcome,
-    proto::{Now, Protocol, Time},
+    proto::{
+        Now, Protocol, Time,
+        membership::table::{
+            members::{Member, RingPlace},
+            rate_limit::RateLimit,
+        },
+    },
     wire::message::{Solicit, kind},
 };
 
@@ -34,7 +36,7 @@ const FOLLOW_UPS: (usize, usize) = (8, 2);
 const FORWARDS: (u32, u32) = (1_000, 2_000);
 
 #[derive(Clone, Debug)]
-pub(super) struct IndirectPaths {
+pub(in crate::proto) struct IndirectPaths {
     /// Invariant: the keys are exactly the members whose `indirect` is set, and those are live.
     paths: BTreeMap<NodeId, IndirectPath>,
     /// Apart from the limit of reports, so that confirmed writes cannot crowd out indirect pings.
@@ -52,12 +54,12 @@ struct IndirectPath {
 }
 
 impl IndirectPaths {
-    pub(super) fn new() -> Self {
+    pub(in crate::proto) fn new() -> Self {
         Self { paths: BTreeMap::new(), forward_limit: RateLimit::new(FORWARDS) }
     }
 
     /// Drops a member that was removed from the table.
-    pub(super) fn forget(&mut self, member: &NodeId) {
+    pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
         self.paths.remove(member);
         for path in self.paths.values_mut() {
             path.helpers.retain(|helper| helper != member);
@@ -66,7 +68,7 @@ impl IndirectPaths {
     }
 
     /// Adds a helper whose answer was not the first. Returns whether it had been asked.
-    pub(super) fn add_helper(&mut self, helper: &NodeId, seq: u64) -> bool {
+    pub(in crate::proto) fn add_helper(&mut self, helper: &NodeId, seq: u64) -> bool {
         let Some(path) = self.paths.values_mut().find(|path| path.seq == seq) else { return false };
         let Some(at) = path.awaited.iter().position(|awaited| awaited == helper) else { return false };
         path.helpers.push(path.awaited.swap_remove(at));
@@ -92,7 +94,7 @@ fn distinct<'a>(ids: impl IntoIterator<Item = &'a NodeId>, most: usize) -> Vec<N
 /// Finding and ending paths.
 impl Protocol {
     /// Records that `helper` has reached a member that probe `seq` did not reach directly.
-    pub(super) fn note_path(
+    pub(in crate::proto) fn note_path(
         &mut self,
         id: &NodeId,
         helper: &NodeId,
@@ -153,7 +155,7 @@ impl Protocol {
     }
 
     /// Has the helpers pass the accusation on to a suspect that this node cannot ping. Only its refutation clears it.
-    pub(super) fn ask_for_refutation(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn ask_for_refutation(&mut self, id: &NodeId) {
         let Some(member) = self.members.get(id).filter(|_| self.has_indirect_paths()) else { return };
         if member.is_direct() {
             return;
@@ -165,7 +167,7 @@ impl Protocol {
         }
     }
 
-    pub(super) fn end_path(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn end_path(&mut self, id: &NodeId) {
         if self.swim.indirect.paths.remove(id).is_some() {
             self.members.note(id, |member| member.indirect = false);
             self.members.touch();
@@ -180,7 +182,7 @@ impl Protocol {
     }
 
     /// Probes old paths again, and some members that are alive although neither dials nor probes reach them.
-    pub(super) fn sweep_paths(&mut self, now: Now) {
+    pub(in crate::proto) fn sweep_paths(&mut self, now: Now) {
         self.swim.indirect.forward_limit.sweep(now.time);
         let old = self.swim.indirect.paths.iter().filter(|(_, path)| now.time.since(path.found) >= REFRESH);
         for id in old.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
@@ -212,7 +214,7 @@ fn has_failed(member: &Member) -> bool {
 /// Choice of helpers.
 impl Protocol {
     /// Picks the helpers of a probe, and further members to ask, whose nacks say nothing about this node's health.
-    pub(super) fn choose_helpers(&mut self, id: &NodeId) -> (Vec<NodeId>, Vec<NodeId>) {
+    pub(in crate::proto) fn choose_helpers(&mut self, id: &NodeId) -> (Vec<NodeId>, Vec<NodeId>) {
         let count = self.config.ping_req_count;
         let mut near = self.some_alive_near(id, count);
         let Some(place) = self.members.get(id).map(RingPlace::of).filter(|_| count > 0) else {

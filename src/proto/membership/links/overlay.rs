@@ -6,13 +6,14 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{
-    connections::MIX,
-    members::{Member, RingPlace},
-};
+use super::connections::MIX;
 use crate::{
     NodeId, NodeStatus,
-    proto::{Now, Output, Protocol, Time, timers::Timer},
+    proto::{
+        Now, Output, Protocol, Time,
+        membership::table::members::{Member, RingPlace},
+        timers::Timer,
+    },
 };
 
 /// One in this many connections goes to the nearest neighbours on each side.
@@ -25,7 +26,7 @@ const KNOWN_TO_ALL: Duration = Duration::from_secs(10);
 const MESH_HELD: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Overlay {
+pub(in crate::proto) struct Overlay {
     /// Empty in a full mesh.
     kept: BTreeSet<NodeId>,
     /// The revision of the member table from which `kept` was chosen.
@@ -57,7 +58,7 @@ impl Protocol {
         2 * kept.iter().filter(|id| self.members.is_linked(id)).count() > kept.len()
     }
 
-    pub(super) fn lacks_connections(&self) -> bool {
+    pub(in crate::proto) fn lacks_connections(&self) -> bool {
         self.swim.overlay.kept.iter().any(|id| !self.members.is_linked(id))
     }
 
@@ -72,7 +73,7 @@ impl Protocol {
     }
 
     /// Schedules `plan_overlay`, because the ring has changed.
-    pub(super) fn replan_overlay(&mut self, now: Now) {
+    pub(in crate::proto) fn replan_overlay(&mut self, now: Now) {
         if !self.is_meshed() || !self.swim.overlay.kept.is_empty() {
             self.timers.set_by(Timer::Overlay, now.time + REPLAN);
         }
@@ -100,7 +101,7 @@ impl Protocol {
     }
 
     /// The members to keep in other zones: in each, the two around this node's position.
-    pub(super) fn remote_partners(&mut self) -> Vec<NodeId> {
+    pub(in crate::proto) fn remote_partners(&mut self) -> Vec<NodeId> {
         let (me, is_meshed) = (RingPlace::of(self.members.me()), self.is_meshed());
         let zones = self.members.ring().chunk_by(|a, b| a.zone == b.zone);
         let partners = zones.filter(|zone| zone[0].zone != me.zone).flat_map(|zone| {
@@ -135,7 +136,7 @@ impl Protocol {
     }
 
     /// Replaces lost connections, and releases those that have been surplus for a whole sweep.
-    pub(super) fn sweep_overlay(&mut self, now: Now) {
+    pub(in crate::proto) fn sweep_overlay(&mut self, now: Now) {
         if self.is_meshed() {
             return self.swim.overlay.surplus.clear();
         }
@@ -155,7 +156,11 @@ impl Protocol {
 }
 
 /// Up to `count` members of a zone, starting with the last one before a position.
-pub(super) fn around(zone: &[RingPlace], hash: u64, count: usize) -> impl Iterator<Item = &RingPlace> {
+pub(in crate::proto) fn around(
+    zone: &[RingPlace],
+    hash: u64,
+    count: usize,
+) -> impl Iterator<Item = &RingPlace> {
     let before = zone.partition_point(|other| other.hash < hash) + zone.len() - 1;
     (before..before + count.min(zone.len())).map(|at| &zone[at % zone.len()])
 }

@@ -2,8 +2,13 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use super::members::{Members, RingPlace};
-use crate::{NodeId, NodeStatus, proto::Protocol};
+use crate::{
+    NodeId, NodeStatus,
+    proto::{
+        Protocol,
+        membership::table::members::{Members, RingPlace},
+    },
+};
 
 /// Random draws per wanted member before falling back to a full scan.
 const DRAWS: usize = 4;

@@ -7,7 +7,7 @@ use crate::{
     NodeId, NodeStatus,
     proto::{
         Now, Output, Protocol,
-        membership::members::{Member, RingPlace},
+        membership::table::members::{Member, RingPlace},
         timers::Timer,
     },
     wire::{CloseCode, message::kind},
@@ -42,7 +42,7 @@ impl Protocol {
     }
 
     /// Starts calling a member that left, died or does not answer.
-    pub(super) fn await_return(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn await_return(&mut self, id: &NodeId, now: Now) {
         if !self.is_leaving() {
             let wait = self.first_return();
             self.timers.set_by(Timer::Call(id.clone()), now.time + wait);
@@ -98,7 +98,7 @@ impl Protocol {
         self.timers.set(Timer::Call(id.clone()), now.time + next);
     }
 
-    pub(super) fn plan_absent_calls(&mut self, now: Now) {
+    pub(in crate::proto) fn plan_absent_calls(&mut self, now: Now) {
         if self.timers.at(&Timer::CallAbsent).is_none() {
             self.timers.set(Timer::CallAbsent, now.time + FIRST);
         }
@@ -160,7 +160,7 @@ impl Protocol {
     }
 
     /// Informs a member that this node considers it dead, so that it can refute.
-    pub(super) fn send_dead(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn send_dead(&mut self, id: &NodeId) {
         if let Some(accusation) = self.accusation(id, true) {
             self.send_part(id, kind::ACCUSATION, &accusation);
         }

@@ -42,7 +42,7 @@ struct Seed {
 
 /// All seeds, by the numbers that the host gave them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Seeds(BTreeMap<u64, Seed>);
+pub(in crate::proto) struct Seeds(BTreeMap<u64, Seed>);
 
 impl Protocol {
     /// Whether a seed may still lead to an unknown node.
@@ -135,7 +135,7 @@ impl Protocol {
     }
 
     /// Ends the back-off of the seeds that refused this node.
-    pub(super) fn ask_refusing_seeds(&mut self, now: Now) {
+    pub(in crate::proto) fn ask_refusing_seeds(&mut self, now: Now) {
         for (number, seed) in self.swim.seeds.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
             seed.refusals = 0;
             self.timers.set(Timer::Seed(*number), now.time);

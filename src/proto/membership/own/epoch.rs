@@ -3,10 +3,13 @@
 
 use std::time::Duration;
 
-use super::claims::{AHEAD_MAX_MS, is_future};
 use crate::{
     NodeId, StateType,
-    proto::{Now, Protocol, Time, store::ranges::Ranges},
+    proto::{
+        Now, Protocol, Time,
+        membership::table::claims::{AHEAD_MAX_MS, is_future},
+        store::ranges::Ranges,
+    },
 };
 
 /// The largest random step of an epoch.
@@ -20,7 +23,7 @@ const BACK_OFF_RESET: Duration = Duration::from_secs(600);
 
 /// Limits raises of the epoch. Signed claims have their own limit, which unproven reports cannot use up.
 #[derive(Clone, Debug, Default)]
-pub(super) struct EpochGuard {
+pub(in crate::proto) struct EpochGuard {
     for_claim: Option<Time>,
     /// The last raise for an unproven report, and the back-off after it.
     for_report: Option<(Time, Duration)>,
@@ -29,7 +32,7 @@ pub(super) struct EpochGuard {
 }
 
 impl EpochGuard {
-    pub(super) fn allow_for_claim(&mut self, now: Time) -> bool {
+    pub(in crate::proto) fn allow_for_claim(&mut self, now: Time) -> bool {
         let allowed = self.for_claim.is_none_or(|last| now.since(last) >= CLAIM_EVERY);
         if allowed {
             self.for_claim = Some(now);
@@ -64,7 +67,7 @@ impl Protocol {
         self.raise_epoch(remembered, now);
     }
 
-    pub(super) fn raise_deferred_epoch(&mut self, now: Now) {
+    pub(in crate::proto) fn raise_deferred_epoch(&mut self, now: Now) {
         let remembered = std::mem::take(&mut self.swim.epoch_guard.deferred);
         self.raise_epoch_for_peer(remembered, now);
     }
@@ -116,7 +119,7 @@ impl Protocol {
 
     /// Corrects the epoch of an unconnected node. A connected peer has accepted the epoch, so then the clock may be
     /// wrong at present, and only an exchange can tell.
-    pub(super) fn correct_epoch_if_alone(&mut self, now: Now) {
+    pub(in crate::proto) fn correct_epoch_if_alone(&mut self, now: Now) {
         if is_future(self.members.me().body.epoch, now.wall_ms) && self.links() == 0 {
             self.correct_epoch(now);
         }

@@ -11,7 +11,7 @@ use crate::{
 const LEAVE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Leave {
+pub(in crate::proto) struct Leave {
     begun: bool,
     done: bool,
 }

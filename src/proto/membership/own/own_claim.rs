@@ -4,10 +4,15 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use super::{chains::chain_hash, claims::signed_message, members::Member, stored_claim::StoredClaim};
 use crate::{
     EventKind,
-    proto::{ChainTerm, Now, Protocol, timers::Timer},
+    proto::{
+        ChainTerm, Now, Protocol,
+        membership::table::{
+            chains::chain_hash, claims::signed_message, members::Member, stored_claim::StoredClaim,
+        },
+        timers::Timer,
+    },
     wire::{
         limits,
         message::{ClaimBody, SignedClaim, kind},
@@ -21,7 +26,7 @@ const OVERDUE: Duration = Duration::from_secs(3);
 
 /// The claim's progress at a slow key. `Timer::Sign` is set for as long as the current claim is unsigned.
 #[derive(Clone, Debug, Default)]
-pub(super) enum OwnClaim {
+pub(in crate::proto) enum OwnClaim {
     #[default]
     Idle,
     Wanted,

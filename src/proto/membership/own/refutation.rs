@@ -1,14 +1,17 @@
 //! Refutation (SWIM §4.2): a node that is reported suspect or dead raises its incarnation and spreads a new claim.
 
-use super::{members::Member, suspicion};
 use crate::{
     NodeId,
-    proto::{Now, Protocol, Time, timers::Timer},
+    proto::{
+        Now, Protocol, Time,
+        membership::{detection::suspicion, table::members::Member},
+        timers::Timer,
+    },
     wire::message::Accusation,
 };
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Refutation {
+pub(in crate::proto) struct Refutation {
     /// The incarnation to refute when `Timer::Refute` fires.
     pending: Option<u64>,
     last: Option<Time>,
@@ -19,7 +22,7 @@ pub(super) struct Refutation {
 
 impl Protocol {
     /// Handles an accusation against this node.
-    pub(super) fn on_accused(&mut self, from: &NodeId, accusation: &Accusation, now: Now) {
+    pub(in crate::proto) fn on_accused(&mut self, from: &NodeId, accusation: &Accusation, now: Now) {
         let Accusation { epoch, incarnation, dead, .. } = *accusation;
         // If the accuser has just returned, it was the absent one.
         let longest = suspicion::longest(&self.config, self.members.live());

@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use super::{
-    claims::AHEAD_MAX_MS,
-    suspicion::{self, Suspicion},
-};
+use super::claims::AHEAD_MAX_MS;
 use crate::{
     EventKind, NodeId, NodeStatus,
-    proto::{Now, Output, Protocol, Rule, timers::Timer},
+    proto::{
+        Now, Output, Protocol, Rule,
+        membership::detection::suspicion::{self, Suspicion},
+        timers::Timer,
+    },
     wire::message::{Accusation, RowStatus, Solicit, kind},
 };
 
@@ -69,7 +70,7 @@ impl Protocol {
     }
 
     /// Suspects a live member, or counts one more accuser.
-    pub(super) fn suspect(&mut self, accusation: &Accusation, cause: &str, now: Now) {
+    pub(in crate::proto) fn suspect(&mut self, accusation: &Accusation, cause: &str, now: Now) {
         let id = &accusation.node_id;
         let members = self.members.live();
         let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
@@ -151,7 +152,7 @@ impl Protocol {
     }
 
     /// Builds an accusation of a member's current incarnation.
-    pub(super) fn accusation(&self, id: &NodeId, dead: bool) -> Option<Accusation> {
+    pub(in crate::proto) fn accusation(&self, id: &NodeId, dead: bool) -> Option<Accusation> {
         let member = self.members.get(id)?;
         Some(Accusation {
             node_id: id.clone(),
@@ -163,7 +164,7 @@ impl Protocol {
     }
 
     /// Asks K + 2 members to ping a suspect now, so that confirmations need not wait for the probe schedule.
-    pub(super) fn solicit(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn solicit(&mut self, id: &NodeId) {
         let Some(member) = self.members.get(id) else { return };
         let solicit =
             Solicit { node_id: id.clone(), epoch: member.body.epoch, incarnation: member.body.incarnation };
@@ -218,7 +219,7 @@ impl Protocol {
         }
     }
 
-    pub(super) fn set_alive(&mut self, id: &NodeId, cause: &str, now: Now) {
+    pub(in crate::proto) fn set_alive(&mut self, id: &NodeId, cause: &str, now: Now) {
         self.members.update(id, now.time, |member| member.set_status(NodeStatus::Alive, cause, now.time));
         self.clear_suspicion(id);
     }
@@ -244,7 +245,7 @@ impl Protocol {
         }
     }
 
-    pub(super) fn set_dead(&mut self, id: &NodeId, cause: &str, now: Now) {
+    pub(in crate::proto) fn set_dead(&mut self, id: &NodeId, cause: &str, now: Now) {
         self.clear_suspicion(id);
         self.forget_probes_of(id);
         self.end_path(id);

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId,
-    proto::{Now, Protocol, Time, membership::members::rank, timers::Timer},
+    proto::{Now, Protocol, Time, membership::table::members::rank, timers::Timer},
     wire::message::{SignedClaim, kind},
 };
 
@@ -15,7 +15,7 @@ const SPREAD: Duration = Duration::from_secs(2);
 
 /// When each member's claim is due to be spread.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Announcements(BTreeMap<NodeId, Time>);
+pub(in crate::proto) struct Announcements(BTreeMap<NodeId, Time>);
 
 impl Protocol {
     pub(in crate::proto) fn announce_later(&mut self, id: &NodeId, now: Now) {

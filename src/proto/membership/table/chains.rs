@@ -34,11 +34,11 @@ impl Chains {
         self.by_hash.insert(hash, Shortened { start: chain[..chain.len() - shared].into(), shared });
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::proto) fn len(&self) -> usize {
         self.by_hash.len()
     }
 
-    pub(super) fn retain(&mut self, is_used: impl Fn(u64) -> bool) {
+    pub(in crate::proto) fn retain(&mut self, is_used: impl Fn(u64) -> bool) {
         self.by_hash.retain(|hash, _| is_used(*hash));
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     EventData, EventKind, NodeId, NodeStatus,
     proto::{
         Now, Protocol, Time,
-        membership::{
+        membership::table::{
             chains::chain_hash,
             members::{MEMBERS_MAX, Member, rank},
         },
@@ -32,10 +32,10 @@ const NEED_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// When each missing claim was last requested.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ClaimRequests(BTreeMap<NodeId, Time>);
+pub(in crate::proto) struct ClaimRequests(BTreeMap<NodeId, Time>);
 
 impl ClaimRequests {
-    pub(super) fn sweep(&mut self, now: Time) {
+    pub(in crate::proto) fn sweep(&mut self, now: Time) {
         self.0.retain(|_, asked| now.since(*asked) < NEED_AGE_MAX);
     }
 }
@@ -110,7 +110,7 @@ impl Protocol {
             .then_some(body)
     }
 
-    pub(super) fn is_signed(&self, body: &ClaimBody, signed: &SignedClaim, chain: &[u8]) -> bool {
+    pub(in crate::proto) fn is_signed(&self, body: &ClaimBody, signed: &SignedClaim, chain: &[u8]) -> bool {
         let message = signed_message(&self.config.cluster, &signed.body);
         self.vouch.verify((&body.node_id, body.zone.as_deref()), chain, &message, &signed.signature)
     }
@@ -454,7 +454,7 @@ impl Protocol {
         }
     }
 
-    pub(super) fn report_conflict(&mut self, reason: &str, now: Now) {
+    pub(in crate::proto) fn report_conflict(&mut self, reason: &str, now: Now) {
         self.counters.conflicts += 1;
         self.emit_conflict(&self.me.clone(), reason, now);
     }

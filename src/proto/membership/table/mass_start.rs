@@ -30,7 +30,7 @@ const CLAIMS_LEN: usize = 96 * 1024;
 const GATHER: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(400));
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct MassStart {
+pub(in crate::proto) struct MassStart {
     /// The joiners not yet announced, and when each came. Invariant: `Timer::Joiners` is set while there are any.
     joiners: Vec<(NodeId, Time)>,
     /// The end of the mass start that this node was part of.
@@ -44,7 +44,7 @@ pub(crate) fn is_settling(member: &Member, now: Now) -> bool {
 
 impl Protocol {
     /// Spreads the claim of a node that has entered the cluster here, since no other member may know it.
-    pub(super) fn announce_joiner(&mut self, id: &NodeId, has_restarted: bool, now: Now) {
+    pub(in crate::proto) fn announce_joiner(&mut self, id: &NodeId, has_restarted: bool, now: Now) {
         let (others, is_first) = (self.new_peers(now), self.swim.mass_start.joiners.is_empty());
         let is_gathered = (!is_first || others.len() >= CROWD.start) && !self.is_leaving();
         // A restart cannot wait, or peers would go on to suspect the previous epoch.
@@ -98,12 +98,12 @@ impl Protocol {
     }
 
     /// Whether this node has just started. In a large cluster that lasts until it is synced.
-    pub(super) fn is_starting(&self, now: Now) -> bool {
+    pub(in crate::proto) fn is_starting(&self, now: Now) -> bool {
         is_settling(self.members.me(), now) || !self.is_synced() && !self.is_meshed()
     }
 
     /// Plans `forget_slow_start` for a member that has just started, unless this node is starting too.
-    pub(super) fn await_settling(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn await_settling(&mut self, id: &NodeId, now: Now) {
         let Some(member) = self.members.get(id).filter(|member| is_settling(member, now)) else { return };
         if !self.is_starting(now) && !self.is_weaving() {
             let rest = member.body.epoch.saturating_add(SETTLING_MS).saturating_sub(now.wall_ms);
@@ -112,7 +112,7 @@ impl Protocol {
     }
 
     /// Whether planned dials must wait, because members are still joining or the last handshakes caused an overload.
-    pub(super) fn awaits_calm(&self, now: Now) -> bool {
+    pub(in crate::proto) fn awaits_calm(&self, now: Now) -> bool {
         self.is_starting(now) && now.time.since(self.members.changed) < CALM + self.overload_delay()
             || self.is_weaving() && !self.overload_delay().is_zero()
     }
@@ -123,7 +123,7 @@ impl Protocol {
     }
 
     /// Notes whether this node has started together with most others. Runs whenever the overlay is chosen.
-    pub(super) fn detect_mass_start(&mut self, now: Now) {
+    pub(in crate::proto) fn detect_mass_start(&mut self, now: Now) {
         let me = self.members.me();
         if is_settling(me, now) && self.is_mass_start(now) {
             let rest = Duration::from_millis(WEAVING_MS - now.wall_ms.abs_diff(me.body.epoch));

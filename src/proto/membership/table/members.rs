@@ -18,7 +18,10 @@ use crate::{
     proto::{
         Time,
         crypto::ChainTerm,
-        membership::{chains::Chains, round_trip::Rtt, stored_claim::StoredClaim, suspicion::Suspicion},
+        membership::{
+            detection::{round_trip::Rtt, suspicion::Suspicion},
+            table::{chains::Chains, stored_claim::StoredClaim},
+        },
         time::wall_time,
     },
     wire::message::{ClaimBody, RowStatus, Signed, SignedClaim, Span},

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::schedule;
 use crate::{
     NodeId,
-    proto::Protocol,
+    proto::{Protocol, membership::detection::schedule},
     wire::{codec::Packet, limits},
 };
 
@@ -16,10 +15,10 @@ const UPDATE_LEN_MAX: usize = 1_000;
 
 /// The latest encoded update about each member, and how many more times to send it (never 0).
 #[derive(Clone, Debug, Default)]
-pub(super) struct Piggyback(BTreeMap<NodeId, (Bytes, u32)>);
+pub(in crate::proto) struct Piggyback(BTreeMap<NodeId, (Bytes, u32)>);
 
 impl Piggyback {
-    pub(super) fn forget(&mut self, member: &NodeId) {
+    pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
         self.0.remove(member);
     }
 }
@@ -38,7 +37,7 @@ impl Protocol {
         self.swim.piggyback.0.insert(about.clone(), (part, sends));
     }
 
-    pub(super) fn add_piggybacked(&mut self, packet: &mut Packet, to: &NodeId) {
+    pub(in crate::proto) fn add_piggybacked(&mut self, packet: &mut Packet, to: &NodeId) {
         self.swim.piggyback.0.retain(|about, (part, sends)| {
             if about != to && packet.len() + part.len() <= limits::DATAGRAM_LEN_MAX {
                 packet.push_parts(part);

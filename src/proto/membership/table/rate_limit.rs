@@ -12,7 +12,7 @@ use crate::{
 const SUSPECTS: (u32, u32) = (1, 8);
 
 #[derive(Clone, Debug)]
-pub(super) struct RateLimit {
+pub(in crate::proto) struct RateLimit {
     /// The rate per second and the burst.
     budget: (u32, u32),
     /// Thousandths of tokens left; a sender without an entry has a full bucket.
@@ -20,15 +20,15 @@ pub(super) struct RateLimit {
 }
 
 impl RateLimit {
-    pub(super) fn new(budget: (u32, u32)) -> Self {
+    pub(in crate::proto) fn new(budget: (u32, u32)) -> Self {
         Self { budget, left: BTreeMap::new() }
     }
 
-    pub(super) fn for_reports() -> Self {
+    pub(in crate::proto) fn for_reports() -> Self {
         Self::new(limits::HEARSAY)
     }
 
-    pub(super) fn for_suspicions() -> Self {
+    pub(in crate::proto) fn for_suspicions() -> Self {
         Self::new(SUSPECTS)
     }
 
@@ -45,7 +45,7 @@ impl RateLimit {
     }
 
     /// Takes a token if there is one.
-    pub(super) fn take(&mut self, sender: &NodeId, now: Time) -> bool {
+    pub(in crate::proto) fn take(&mut self, sender: &NodeId, now: Time) -> bool {
         let left = self.left(sender, now);
         if left >= 1_000 {
             self.left.insert(sender.clone(), (now, left - 1_000));
@@ -54,7 +54,7 @@ impl RateLimit {
     }
 
     /// Forgets full buckets.
-    pub(super) fn sweep(&mut self, now: Time) {
+    pub(in crate::proto) fn sweep(&mut self, now: Time) {
         let full: Vec<_> =
             self.left.keys().filter(|sender| self.left(sender, now) >= self.burst()).cloned().collect();
         for sender in full {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{PingPurpose, Pinged, Probe};
 use crate::{
     NodeId, ProbeOutcome,
-    proto::{Now, Protocol, Rule, membership::closed_port::PortCue, timers::Timer},
+    proto::{Now, Protocol, Rule, membership::detection::closed_port::PortCue, timers::Timer},
     wire::{
         codec::Packet,
         message::{Nack, PingReq, Reached, kind},

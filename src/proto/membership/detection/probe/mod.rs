@@ -6,10 +6,10 @@ mod turns;
 use std::{collections::BTreeMap, time::Duration};
 
 use self::turns::Turns;
-use super::{members::Member, schedule::Schedule};
+use super::schedule::Schedule;
 use crate::{
     NodeId, NodeStatus, ProbeOutcome,
-    proto::{Now, Output, Protocol, Rule, Time, timers::Timer},
+    proto::{Now, Output, Protocol, Rule, Time, membership::table::members::Member, timers::Timer},
     wire::{
         codec::Packet,
         message::{Accusation, Ack, Ping, Reached, Solicit, kind},
@@ -23,7 +23,7 @@ const PING_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Pings and probes in flight, by sequence number. Invariant: each probe has a `Timer::ProbeEnd`.
 #[derive(Clone, Debug)]
-pub(super) struct Prober {
+pub(in crate::proto) struct Prober {
     schedule: Schedule,
     turns: Turns,
     last_ping: u64,
@@ -51,7 +51,7 @@ struct Pinged {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum PingPurpose {
+pub(in crate::proto) enum PingPurpose {
     Probe,
     /// An indirect ping, with the requester's sequence number.
     Help {
@@ -71,7 +71,7 @@ pub(super) enum PingPurpose {
 }
 
 impl Prober {
-    pub(super) fn new(key: (u64, u64)) -> Self {
+    pub(in crate::proto) fn new(key: (u64, u64)) -> Self {
         Self {
             schedule: Schedule::new(key),
             turns: Turns::default(),
@@ -81,7 +81,7 @@ impl Prober {
         }
     }
 
-    pub(super) fn sweep(&mut self, now: Time) {
+    pub(in crate::proto) fn sweep(&mut self, now: Time) {
         self.pings.retain(|_, ping| now.since(ping.sent) < PING_AGE_MAX);
     }
 
@@ -115,7 +115,7 @@ impl Protocol {
         }
     }
 
-    pub(super) fn is_probing(&self, id: &NodeId) -> bool {
+    pub(in crate::proto) fn is_probing(&self, id: &NodeId) -> bool {
         self.swim.prober.probes.values().any(|probe| probe.target == *id)
     }
 
@@ -243,7 +243,7 @@ impl Protocol {
     }
 
     /// Cancels probes and solicited pings whose result would be stale, as after the target's new claim or death.
-    pub(super) fn forget_probes_of(&mut self, id: &NodeId) {
+    pub(in crate::proto) fn forget_probes_of(&mut self, id: &NodeId) {
         self.cancel_probes(|target| target == id);
     }
 
@@ -287,7 +287,7 @@ impl Protocol {
 
 /// Pings and acks.
 impl Protocol {
-    pub(super) fn ping(
+    pub(in crate::proto) fn ping(
         &mut self,
         to: &NodeId,
         why: PingPurpose,
@@ -318,7 +318,7 @@ impl Protocol {
     }
 
     /// Pings a member without accusing it if the ack is missing.
-    pub(super) fn ask_sign_of_life(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn ask_sign_of_life(&mut self, id: &NodeId, now: Now) {
         self.ping(id, PingPurpose::Sign, None, now);
     }
 

@@ -10,7 +10,7 @@ use crate::{
     NodeId, NodeStatus,
     proto::{
         Now, Protocol, Rule, Time,
-        membership::{members::RingPlace, schedule},
+        membership::{detection::schedule, table::members::RingPlace},
         timers::Timer,
     },
 };
