@@ -16,52 +16,33 @@ use std::{
     sync::LazyLock,
 };
 
-/// The vocabulary: data that every part may use; and `cases`, which only tests have.
-const VOCABULARY: [&str; 11] = [
-    "clock",
-    "sync",
-    "log_backoff",
-    "node",
-    "state",
-    "event",
-    "provider",
-    "error",
-    "cases",
-    "shown",
-    "human",
-];
+/// The rooms that every other may use.
+const VOCABULARY: [&str; 2] = ["types", "util"];
 
-/// What each part may use besides itself and the vocabulary; `a::b` allows that one module of `a`.
-const MAY_USE: [(&str, &[&str]); 29] = [
-    ("clock", &[]),
-    ("sync", &[]),
-    ("log_backoff", &[]),
-    ("node", &[]),
-    ("state", &["wire::limits"]), // the bounds of a value
-    ("event", &[]),
-    ("provider", &[]),
-    ("error", &[]),
-    ("cases", &[]),
-    ("durable", &[]),
-    ("shown", &[]),
-    ("human", &[]),
+/// What each room may use besides itself and the vocabulary; `a::b` allows that one module of `a`. A module that is listed
+/// itself has rules of its own.
+const MAY_USE: [(&str, &[&str]); 21] = [
+    ("util", &[]),
+    ("types", &["wire::limits"]), // the bounds of a value
     ("wire", &[]),
-    ("identity", &["wire::limits", "durable"]), // the length of a zone
+    ("identity", &["wire::limits"]), // the length of a zone
     ("config", &["identity", "wire::limits"]),
-    ("doctor", &["config", "identity", "net::reach"]), // what a start would find, without starting
     ("net", &["wire", "identity"]),
     ("proto", &["wire"]),
-    ("sim", &["proto", "wire", "lb"]), // its tests drive tables
-    ("fuzzing", &["proto", "net", "wire", "config", "identity", "lb::limits"]),
-    ("bench", &["proto", "net", "wire", "identity"]),
-    ("testing", &["cluster", "config", "identity", "net"]),
-    ("driver", &["proto", "net", "wire", "config", "identity", "stats", "metrics", "durable"]),
+    ("driver", &["proto", "net", "wire", "config", "identity", "stats", "metrics"]),
     ("metrics", &["proto", "stats"]),
     ("stats", &["driver", "proto", "net", "config", "identity"]),
-    ("cluster", &["driver", "config", "identity", "stats", "wire::limits", "lb::value"]), // what tables can read
+    ("cluster", &["driver", "config", "identity", "stats", "wire::limits"]),
+    ("cluster::direct", &["driver", "wire::direct", "wire::limits"]), // a channel's name
+    ("cluster::doctor", &["config", "identity", "net::reach"]), // what a start would find, without starting
+    ("cluster::state", &["driver", "wire::limits", "lb::value"]), // what tables can read
+    ("lb", &["cluster", "driver", "wire::limits"]), // attached to a cluster in `table`; the bounds of keys
     ("control", &["cluster", "driver", "lb", "config"]), // asks a cluster and its tables, and orders
-    ("direct", &["cluster", "driver", "wire::direct", "wire::limits"]), // more of `Cluster`; a channel's name
-    ("lb", &["cluster", "driver", "wire::limits", "durable"]), // attached to a cluster in `table`; the bounds of keys
+    ("testing", &["cluster", "config", "identity", "net"]),
+    ("dev", &[]),
+    ("dev::sim", &["proto", "wire", "lb"]), // its tests drive tables
+    ("dev::fuzzing", &["proto", "net", "wire", "config", "identity", "lb::limits"]),
+    ("dev::bench", &["proto", "net", "wire", "identity"]),
 ];
 
 /// Who may rename files by itself: the second renames several and syncs once, the third writes for this boot only, and what
@@ -127,7 +108,7 @@ struct Source {
 impl Source {
     fn new(path: &str, raw: &str) -> Self {
         let code = blank_comments_and_literals(raw);
-        let is_test = path.ends_with("/tests.rs") || !path.starts_with("src/");
+        let is_test = path.ends_with("/tests.rs") || path.contains("/tests/") || !path.starts_with("src/");
         let product = if is_test { String::new() } else { blank_tests(&code) };
         Self { path: path.into(), raw: raw.into(), code, product }
     }
@@ -337,7 +318,11 @@ fn exports(lib: &Source) -> BTreeMap<String, String> {
 fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec<String> {
     // A program is a crate of its own: it sees what is public, and the compiler holds that wall.
     let Some(part) = source.part().filter(|part| !matches!(*part, "lib" | "bin")) else { return Vec::new() };
-    let Some((_, allowed)) = MAY_USE.iter().find(|(name, _)| *name == part) else {
+    let is_in = |room: &str| {
+        let rest = source.path.strip_prefix(&format!("src/{}", room.replace("::", "/")));
+        rest.is_some_and(|rest| rest.starts_with(['/', '.']))
+    };
+    let Some((_, allowed)) = MAY_USE.iter().rfind(|(room, _)| is_in(room)) else {
         return vec![format!(
             "{}: {part} is no part on the map; say in tests/tidy.rs what it may use",
             source.path
@@ -345,7 +330,7 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
     };
     let is_part = |name: &str| MAY_USE.iter().any(|(part, _)| *part == name);
     let mut paths = paths_from(&source.product, "crate::");
-    if source.path.matches('/').count() == 1 || source.path.ends_with("/mod.rs") {
+    if source.path.trim_end_matches("/mod.rs").matches('/').count() == 1 {
         // One step up is the crate's root, and another part from there.
         paths
             .extend(paths_from(&source.product, "super::").into_iter().filter(|(_, path)| is_part(&path[0])));
@@ -365,9 +350,9 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
             }
         };
         let whole = target.split("::").next().unwrap_or("");
-        // The core is deterministic: time reaches it as an argument.
-        let is_common =
-            VOCABULARY.contains(&whole) && !(matches!(part, "proto" | "wire") && whole == "clock");
+        // The core is deterministic: time and files reach it as arguments.
+        let is_impure = matches!(target.as_str(), "util::clock" | "util::durable");
+        let is_common = VOCABULARY.contains(&whole) && !(matches!(part, "proto" | "wire") && is_impure);
         if whole != part && !is_common && !allowed.iter().any(|a| *a == whole || *a == target) {
             faults.push(format!(
                 "{}:{line}: {part} must not use {target} (STYLE: which way imports go)",
@@ -388,8 +373,8 @@ fn faults_in_words(source: &Source) -> Vec<String> {
         }
     };
     if of_the_library && !CLOCKS.contains(&source.path.as_str()) {
-        refuse(&source.code, "Instant::now", "ask crate::clock");
-        refuse(&source.code, "SystemTime::now", "ask crate::clock");
+        refuse(&source.code, "Instant::now", "ask util::clock");
+        refuse(&source.code, "SystemTime::now", "ask util::clock");
     }
     if of_the_library && !source.path.starts_with("src/bin/") {
         refuse(&source.code, "%error", "an error may have many lines: log OneLine(&error)");
@@ -592,7 +577,7 @@ mod each_check_fires {
     fn faults_of(path: &str, raw: &str) -> Vec<String> {
         let exports = exports(&Source::new(
             "src/lib.rs",
-            "pub use self::{error::Error, identity::{Identity, Paths as P}};",
+            "pub use self::{types::error::Error, identity::{Identity, Paths as P}};",
         ));
         faults_in_imports(&Source::new(path, raw), &exports)
     }
@@ -606,15 +591,16 @@ mod each_check_fires {
                 "use crate::{Error, wire::{hello, limits as l}, config::Config};",
                 "config::Config",
             ),
-            ("src/proto/mod.rs", "fn f() { crate::clock::wall_now(); }", "clock::wall_now"),
+            ("src/proto/mod.rs", "fn f() { crate::util::clock::wall_now(); }", "util::clock"),
             ("src/proto/mod.rs", "fn f(i: &super::identity::Trust) {}", "identity::Trust"),
             ("src/net/tls.rs", "use crate::{\n    Error,\n    proto,\n};", "net must not use proto"),
             ("src/net/tls.rs", "use crate::driver;", "net must not use driver "),
             ("src/wire/codec.rs", "use crate::Identity;", "wire must not use identity"),
-            ("src/types/node.rs", "use crate::wire::limits;", "node must not use wire::limits"),
+            ("src/util/sync.rs", "use crate::wire::limits;", "util must not use wire::limits"),
             ("src/lb/health.rs", "use crate::wire::codec;", "lb must not use wire::codec"),
             ("src/lb/health.rs", "use crate::*;", "crate::* is neither"),
             ("src/lb/health.rs", "use crate::made_up::X;", "crate::made_up is neither"),
+            ("src/cluster/mod.rs", "use crate::lb::value;", "cluster must not use lb::value"),
             ("src/misc.rs", "", "misc is no part on the map"),
             (
                 "src/wire/mod.rs",
@@ -640,7 +626,7 @@ mod each_check_fires {
                 "// crate::net\nlet x = \"crate::net\"; let y = r#\"crate::\"net\"#; macro!($crate::net);",
             ),
             ("src/proto/probe.rs", "#[cfg(test)]\nmod tests {\n    use crate::{net, driver::clock};\n}"),
-            ("src/net/mod.rs", "use crate::clock;"),
+            ("src/net/mod.rs", "use crate::util::clock;"),
             ("src/net/tests.rs", "use crate::proto;"),
             ("src/config/check.rs", "use crate::{Identity, wire::limits};"),
             ("src/lib.rs", "use crate::anything;"),

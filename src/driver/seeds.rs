@@ -27,7 +27,7 @@ use crate::{
         running::{Running, incumbent},
     },
     net::reach,
-    proto::{Protocol, membership::seeds::Answer},
+    proto::{Protocol, membership::links::seeds::Answer},
     types::error::OneLine,
     util::{
         clock,

@@ -11,7 +11,7 @@ use crate::{
         network::{KEEP_ALIVE, RETRY},
         process::CoreInput,
     },
-    proto::membership::seeds::Answer,
+    proto::membership::links::seeds::Answer,
     wire::{CloseCode, Judgement, hello::Introduction},
 };
 

@@ -26,7 +26,7 @@ use crate::{
     },
     proto::{
         CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time,
-        membership::seeds::Answer,
+        membership::links::seeds::Answer,
         revocation_lists::{List, ListVerdict},
     },
     wire::CloseCode,

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::{
     ClusterEvent, Holders, NodeId, Spread, StateChange, SyncableState,
     dev::sim::clock::DriftClock,
-    proto::{Protocol, Time, membership::seeds::Answer},
+    proto::{Protocol, Time, membership::links::seeds::Answer},
     wire::{CloseCode, StreamEvent, StreamId, hello::Introduction},
 };
 
