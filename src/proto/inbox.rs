@@ -128,7 +128,7 @@ impl Protocol {
         self.enter(now);
         if *from != self.me && self.members.get(from).is_some() {
             self.hear(from, now);
-            self.note_slow_transfer();
+            self.sync_state.note_slow_transfer(self.entered);
             self.await_lists_of(from, now);
         }
     }
@@ -232,7 +232,7 @@ impl Protocol {
         match part {
             Part::Claim(signed) => {
                 if self.on_claim(from, &signed, ClaimOrigin::Relayed, now) == ClaimOutcome::News
-                    && (self.is_meshed() || self.is_synced()) // else a mass start fills pings for minutes
+                    && (self.is_meshed() || self.sync_state.is_synced()) // else a mass start fills pings for minutes
                     && let Some(body) = Self::read_claim(&signed, now)
                 {
                     let signed = SignedClaim { chain: None, ..signed };

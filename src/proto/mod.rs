@@ -24,6 +24,7 @@ pub(crate) mod config;
 mod counters;
 pub(crate) mod crypto;
 mod dissemination;
+mod hooks;
 mod inbox;
 pub(crate) mod membership;
 pub(crate) mod output;
@@ -35,6 +36,7 @@ pub(crate) mod revocation_lists;
 mod samples;
 pub(crate) mod snapshot;
 pub(crate) mod store;
+mod sync_state;
 #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "bench"))]
 pub(crate) mod testing;
 #[cfg(test)]
@@ -66,11 +68,13 @@ pub(crate) use self::{
 };
 use self::{
     dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
-    membership::{Swim, table::members::Members},
+    hooks::MemberChange,
+    membership::{Swim, links::seeds::Answer, table::members::Members},
     push_pull::{PushPull, bootstrap::Bootstrap},
     records::{Restored, renewal::Renewal, retirement::Retirement, signatures::Signatures},
     revocation_lists::Lists,
     store::{Store, StoreConfig},
+    sync_state::SyncState,
     timers::{Timer, Timers},
     unknown_roots::UnknownRoots,
     wrong_clocks::WrongClocks,
@@ -103,6 +107,7 @@ pub(crate) struct Protocol {
     members: Members,
     swim: Swim,
     store: Store,
+    sync_state: SyncState,
     retirement: Retirement,
     signatures: Signatures,
     renewal: Renewal,
@@ -140,6 +145,7 @@ impl Protocol {
         let mut core = Self {
             members: Members::new(me.clone(), hash_key),
             store,
+            sync_state: SyncState::new(now.time),
             retirement: Retirement::new(now),
             me,
             vouch,
@@ -150,7 +156,7 @@ impl Protocol {
             counters: ProtoCounters::default(),
             swim: Swim::new(&config, schedule_key, now.time),
             spreader: Spreader::new(),
-            gossip: Gossip::new(now.time),
+            gossip: Gossip::default(),
             confirms: Confirms::default(),
             sync: PushPull::default(),
             bootstrap: Bootstrap::default(),
@@ -243,6 +249,13 @@ impl Protocol {
         }
     }
 
+    /// Takes the result of an `Output::AskSeed`.
+    pub(crate) fn seed_answered(&mut self, number: u64, answer: Answer, now: Now) {
+        self.enter(now);
+        self.on_seed_answer(number, answer, now);
+        self.check_synced(now);
+    }
+
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -321,6 +334,10 @@ impl Protocol {
 
 /// Queries.
 impl Protocol {
+    pub(crate) fn is_synced(&self) -> bool {
+        self.sync_state.is_synced()
+    }
+
     pub(crate) fn node(&self, id: &NodeId) -> Option<NodeInfo> {
         Some(self.info_of(self.members.get(id)?))
     }

@@ -1,8 +1,30 @@
 //! Applies new settings to a running node. Its identity, address and signed types stay fixed.
 
-use crate::proto::{Now, Protocol, ProtocolConfig, timers::Timer};
+use crate::{
+    StateType,
+    proto::{Now, Protocol, ProtocolConfig, timers::Timer},
+};
 
 impl Protocol {
+    /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its end.
+    pub(crate) fn set_sync(&mut self, state_type: &StateType, on: bool, now: Now) {
+        self.enter(now);
+        // A running exchange would mark dots as known whose records were skipped.
+        self.drop_exchanges();
+        self.set_kept(state_type, on, now);
+        if on {
+            self.push_pull(now); // informs the peer and fetches missed records
+        }
+    }
+
+    /// Signs the claim and the records again after a certificate change.
+    pub(crate) fn on_new_certificate(&mut self, now: Now) {
+        self.enter(now);
+        self.on_roots_changed(now);
+        self.re_sign_claim(now);
+        self.re_sign_records(now);
+    }
+
     /// Applies new intervals and limits at once. For types see `set_sync`, for tags `set_tags`.
     pub(crate) fn reconfigure(&mut self, new: ProtocolConfig, now: Now) {
         self.enter(now);

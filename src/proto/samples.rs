@@ -30,7 +30,7 @@ impl Protocol {
     /// Samples a batch's propagation delay, except during the initial sync, whose records are old.
     pub(super) fn measure_spread<K, B>(&mut self, batch: &RecordBatch<WireRecord<K, B>>, now: Now) {
         let newest = batch.records.iter().map(|record| record.timestamp_ms).max();
-        if let Some(newest) = newest.filter(|_| self.bootstrap.is_synced()) {
+        if let Some(newest) = newest.filter(|_| self.sync_state.is_synced()) {
             // Clock skew can make the delay negative.
             self.measured(Sample::Spread(Duration::from_millis(now.wall_ms.saturating_sub(newest))));
         }

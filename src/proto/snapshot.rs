@@ -81,7 +81,7 @@ impl Protocol {
     /// Encodes the next slice of a type's records.
     pub(crate) fn snapshot_slice(&self, of: &StateType, written: &mut Written, now: Now) -> Slice {
         let bygone = self.counters.records_bygone;
-        if *written.bygone.get_or_insert(bygone) != bygone || self.is_purging(of) {
+        if *written.bygone.get_or_insert(bygone) != bygone || self.sync_state.is_purging(of) {
             return Slice::Void;
         }
         let (batches, more) = self.store.delta(of, &written.dots, SLICE_LEN, now);
@@ -139,7 +139,7 @@ impl Protocol {
         // Running exchanges rely on version vectors that this makes stale.
         self.drop_exchanges();
         self.note_restored(written_ms);
-        self.gossip.note_change(now.time);
+        self.sync_state.note_change(now.time);
         let restored = self.restore_parts(slice, written_ms, refused, now);
         refused.is_incomplete |= restored.is_err();
         restored

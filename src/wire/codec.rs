@@ -44,6 +44,13 @@ impl Packet {
         Self { bytes }
     }
 
+    /// A packet of one part.
+    pub(crate) fn of<T: Serialize>(kind: u8, body: &T) -> Self {
+        let mut packet = Self::new();
+        packet.push(kind, body);
+        packet
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.bytes.len()
     }

@@ -154,7 +154,7 @@ impl Protocol {
     }
 
     fn end_confirm_if_all(&mut self, ticket: u64) {
-        let has_all = self.bootstrap.knows_members() && self.unconfirmed(ticket).next().is_none();
+        let has_all = self.sync_state.knows_members() && self.unconfirmed(ticket).next().is_none();
         if has_all && self.confirms.0.contains_key(&ticket) {
             self.end_confirm(ticket);
         }
@@ -166,7 +166,7 @@ impl Protocol {
         if let Some(mut confirm) = self.confirms.0.remove(&ticket) {
             let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
                 missing.into_iter().partition(|node| confirm.is_lacking(node));
-            if !self.bootstrap.knows_members() {
+            if !self.sync_state.knows_members() {
                 silent.extend(confirm.reached.take(&self.me)); // its own copy may be the only one
             }
             let holders =

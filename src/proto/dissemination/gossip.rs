@@ -29,30 +29,16 @@ const REPLY_LEN: usize = 64 * 1024;
 /// The share of ticks whose partners are drawn from all zones.
 const CROSS_ZONE_PERCENT: u8 = 2;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Gossip {
     /// Version vector entries that changed since they were last gossiped, with the time of the first change.
     news: BTreeMap<EntryKey, Time>,
-    state_changed: Time,
 }
 
 impl Gossip {
-    pub(crate) fn new(now: Time) -> Self {
-        Self { news: BTreeMap::new(), state_changed: now }
-    }
-
-    /// When the store last changed.
-    pub(crate) fn state_changed(&self) -> Time {
-        self.state_changed
-    }
-
     /// Drops the entries of a member that was removed from the table. A lone node has nobody to send them to.
     pub(crate) fn forget(&mut self, member: &NodeId) {
         self.news.retain(|(_, source, _), _| source != member);
-    }
-
-    pub(crate) fn note_change(&mut self, now: Time) {
-        self.state_changed = now;
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
@@ -63,14 +49,13 @@ impl Gossip {
 
 impl Protocol {
     /// Queues a changed version vector entry for gossip.
-    pub(in crate::proto) fn note_news(
+    pub(in crate::proto) fn queue_news(
         &mut self,
         state_type: &StateType,
         source: &NodeId,
         epoch: u64,
         now: Now,
     ) {
-        self.gossip.note_change(now.time);
         self.gossip.news.entry((state_type.clone(), source.clone(), epoch)).or_insert(now.time);
     }
 
@@ -165,7 +150,7 @@ impl Protocol {
         let mut gone = false;
         let mut count = 0_u64;
         for dots in &list.dots {
-            let kept = self.kept_type(&dots.state_type).filter(|of| !self.is_purging(of));
+            let kept = self.kept_type(&dots.state_type).filter(|of| !self.sync_state.is_purging(of));
             let Some(state_type) = kept else { continue };
             let Some(wanted) = Ranges::from_wire(&dots.ranges) else { continue };
             count = count.saturating_add(wanted.count());

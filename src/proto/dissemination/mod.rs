@@ -155,6 +155,12 @@ pub(super) struct Spreader {
 }
 
 impl Spreader {
+    /// Queues parts for one batch, whatever their size.
+    pub(super) fn queue(&mut self, packet: Packet, urgent: bool) {
+        self.waiting.push_back(packet.into_parts());
+        self.urgent |= urgent;
+    }
+
     pub(super) fn new() -> Self {
         Self { repeats: REPEATS_SAVED * 1_000, ..Self::default() }
     }
@@ -234,22 +240,8 @@ fn is_repeated(span: &Span, before: &[Span]) -> bool {
 
 /// The origin's side.
 impl Protocol {
-    /// Spreads a part to every member.
-    pub(super) fn spread_part<T: serde::Serialize>(&mut self, kind: u8, body: &T, urgent: bool, now: Now) {
-        let mut packet = Packet::new();
-        packet.push(kind, body);
-        self.spread_packet(packet, urgent, now);
-    }
-
-    /// Spreads parts in one batch, whatever their size.
-    pub(super) fn spread_packet(&mut self, packet: Packet, urgent: bool, now: Now) {
-        self.spreader.waiting.push_back(packet.into_parts());
-        self.spreader.urgent |= urgent;
-        self.flush_soon(now);
-    }
-
     /// Flushes now, or `BATCH_TIME` after the previous flush if that was recent.
-    pub(super) fn flush_soon(&mut self, now: Now) {
+    pub(super) fn plan_flush(&mut self, now: Now) {
         match self.spreader.flushed {
             Some(flushed) if now.time.since(flushed) < BATCH_TIME => {
                 self.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
@@ -405,7 +397,7 @@ impl Protocol {
                 repetitions,
             });
             // Relay first, so that the next hop need not wait for the merge.
-            if self.is_synced() || !self.is_left_to_push_pull(&batch, now) {
+            if self.sync_state.is_synced() || !self.is_left_to_push_pull(&batch, now) {
                 self.delegate(&batch, Some(&head.span), Some(from), now);
             }
             if !known {

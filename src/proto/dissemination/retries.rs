@@ -73,7 +73,7 @@ impl Protocol {
     /// Continues a flush or a leave after a hand-off has ended or timed out.
     fn go_on(&mut self, now: Now) {
         if self.store.has_unspread() || !self.spreader.waiting.is_empty() {
-            self.flush_soon(now);
+            self.plan_flush(now);
         }
         self.end_leave_if_spread();
     }

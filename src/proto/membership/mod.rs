@@ -6,7 +6,10 @@ pub(crate) mod links;
 pub(super) mod own;
 pub(super) mod table;
 
-use crate::proto::{Now, Protocol, ProtocolConfig, Rule, Time};
+use crate::{
+    NodeId,
+    proto::{Now, Protocol, ProtocolConfig, Rule, Time},
+};
 
 /// Membership state other than the member table. Each part keeps its fields private to its file.
 #[derive(Clone, Debug)]
@@ -71,6 +74,11 @@ impl Swim {
 }
 
 impl Protocol {
+    /// Runs a change to a member that may hide or reveal its records.
+    fn change_member(&mut self, id: &NodeId, change: impl FnOnce(&mut Self)) {
+        self.change_members(std::slice::from_ref(id), change);
+    }
+
     /// Forgets members that have been gone for `dead_node_reclaim`, and stale bookkeeping.
     pub(super) fn sweep_membership(&mut self, now: Now) {
         let reclaim = self.config.dead_node_reclaim;

@@ -39,30 +39,13 @@ const LOOK: Duration = Duration::from_millis(250);
 pub(crate) struct Bootstrap {
     /// When the host started looking for peers.
     begun: Option<Time>,
-    /// Once synced, the number of peers whose state is included.
-    synced: Option<usize>,
     /// Peers that completed an exchange, and whether each was synced.
     exchanged: BTreeMap<NodeId, bool>,
     /// When enough synced peers had completed an exchange.
     covered_at: Option<Time>,
-    /// A synced peer has sent its members.
-    is_introduced: bool,
 }
 
 impl Bootstrap {
-    pub(crate) fn is_synced(&self) -> bool {
-        self.synced.is_some()
-    }
-
-    /// Whether the members of the cluster are known, though perhaps not all of its state.
-    pub(crate) fn knows_members(&self) -> bool {
-        self.is_synced() || self.is_introduced
-    }
-
-    pub(super) fn introduce(&mut self) {
-        self.is_introduced = true;
-    }
-
     /// Notes a completed exchange, and returns whether it was more than a repetition.
     pub(super) fn note_exchange(&mut self, peer: NodeId, was_synced: bool) -> bool {
         self.exchanged.insert(peer, was_synced) != Some(was_synced)
@@ -77,18 +60,9 @@ impl Bootstrap {
     pub(super) fn has_exchanged(&self, peer: &NodeId) -> bool {
         self.exchanged.contains_key(peer)
     }
-
-    #[cfg(any(test, feature = "sim", feature = "bench"))]
-    pub(crate) fn assume_synced(&mut self) {
-        self.synced = Some(PEERS);
-    }
 }
 
 impl Protocol {
-    pub(crate) fn is_synced(&self) -> bool {
-        self.bootstrap.is_synced()
-    }
-
     /// Notes that the host started looking for peers. From now on this node may conclude that it is the first.
     pub(crate) fn look_for_others(&mut self, now: Now) {
         self.enter(now);
@@ -98,13 +72,13 @@ impl Protocol {
 
     pub(in crate::proto) fn poll_synced(&mut self, now: Now) {
         self.check_synced(now);
-        if !self.bootstrap.is_synced() {
+        if !self.sync_state.is_synced() {
             self.timers.set(Timer::Bootstrap, now.time + LOOK);
         }
     }
 
     pub(in crate::proto) fn check_synced(&mut self, now: Now) {
-        if self.bootstrap.is_synced() || self.is_leaving() {
+        if self.sync_state.is_synced() || self.is_leaving() {
             return;
         }
         let is_any_unasked = self.ask_remaining_peers(now);
@@ -119,7 +93,7 @@ impl Protocol {
             None if self.is_founder(now) => self.bootstrap.exchanged.len(),
             None => return,
         };
-        self.bootstrap.synced = Some(peers);
+        self.sync_state.set_synced();
         self.timers.clear(&Timer::Bootstrap);
         let exchanged: BTreeSet<_> =
             self.exchange_partners().chain(self.bootstrap.exchanged.keys()).cloned().collect();
@@ -153,13 +127,6 @@ impl Protocol {
     pub(in crate::proto) fn on_synced(&mut self, from: &NodeId, SyncStatus { synced }: SyncStatus) {
         self.members.note(from, |member| member.unsynced = !synced);
         self.end_leave_if_spread();
-    }
-
-    /// Whether all connected peers are unsynced, so that leaving now would lose state.
-    pub(in crate::proto) fn is_last_source(&self) -> bool {
-        let mut others =
-            self.members.others().filter(|(_, member)| member.is_live() && member.linked).peekable();
-        self.bootstrap.is_synced() && others.peek().is_some() && others.all(|(_, member)| member.unsynced)
     }
 
     /// The number of synced peers that completed an exchange, if enough: two, or one if no other is within reach.

@@ -188,7 +188,7 @@ impl Protocol {
         // A refused record may be the one that superseded a dot, so its type waits for a later exchange.
         let mut left: BTreeSet<StateType> = exchange.refused.keys().map(|(of, _, _)| of.clone()).collect();
         let mut owners: BTreeSet<(StateType, NodeId)> = BTreeSet::new();
-        let mut under_way: usize = self.sync.purges.iter().map(|(_, ranges)| ranges.len()).sum();
+        let mut under_way: usize = self.sync_state.purges.iter().map(|(_, ranges)| ranges.len()).sum();
         let mut begins = false;
         for ((of, source, epoch), ranges) in dots {
             if under_way > 2 * RANGES_MAX {
@@ -201,7 +201,7 @@ impl Protocol {
                 let by_owner = self.has_live_owner(&of, &source, epoch);
                 if self.store.holds_any(&of, (&source, epoch), &ranges, by_owner) {
                     under_way += ranges.len();
-                    self.sync.purges.push_back(((of, source, epoch), ranges));
+                    self.sync_state.purges.push_back(((of, source, epoch), ranges));
                     begins = true;
                 }
             } else {
@@ -224,7 +224,7 @@ impl Protocol {
             self.take_spent(&covers.vectors, &spent, now);
         }
         for (_, owner) in owners {
-            self.sync_early(&owner, now);
+            self.begin_early_exchange(&owner, now);
         }
         // Other exchanges may be sending the purged records, or bygone dots that are now incomplete.
         let sends = |exchange: &Exchange| {
@@ -249,16 +249,11 @@ impl Protocol {
         for of in member.notes().disabled.iter().filter(|of| of.stops_counting_at_death()) {
             let epoch = member.body.epoch;
             let living = self.store.living(of, peer, epoch, self.store.ranges(of, peer, epoch));
-            if !living.is_empty() && !self.is_purging(of) {
-                self.sync.purges.push_back(((of.clone(), peer.clone(), epoch), living));
+            if !living.is_empty() && !self.sync_state.is_purging(of) {
+                self.sync_state.purges.push_back(((of.clone(), peer.clone(), epoch), living));
                 self.timers.set_by(Timer::Purge, now.time);
             }
         }
-    }
-
-    /// Whether a type is being purged. It is not served meanwhile, since its vector is ahead of its records.
-    pub(in crate::proto) fn is_purging(&self, of: &StateType) -> bool {
-        self.sync.purges.iter().any(|((purged, _, _), _)| purged == of)
     }
 
     /// Whether a peer may report a deletion. Any member can delete a shared record, but only its owner a register,
@@ -277,7 +272,7 @@ impl Protocol {
         const MOST: usize = PAGE as usize;
         let mut looked_at = 0; // records, and ranges that held none
         while looked_at < MOST
-            && let Some(((of, source, epoch), ranges)) = self.sync.purges.pop_front()
+            && let Some(((of, source, epoch), ranges)) = self.sync_state.purges.pop_front()
         {
             // If the owner reported the dots, a tombstone under them is forged and hides the real record.
             let by_owner = self.has_live_owner(&of, &source, epoch);
@@ -298,17 +293,17 @@ impl Protocol {
                 }
             }
             if let Some(first) = rest {
-                self.sync.purges.push_front(((of, source, epoch), ranges.from(first)));
+                self.sync_state.purges.push_front(((of, source, epoch), ranges.from(first)));
             }
         }
-        if !self.sync.purges.is_empty() {
+        if !self.sync_state.purges.is_empty() {
             self.timers.set(Timer::Purge, now.time + PURGE_PAUSE);
         }
     }
 
     fn forget_bygone(&mut self, old: SyncableState, epoch: u64, now: Now) {
         self.counters.records_bygone += 1;
-        self.gossip.note_change(now.time);
+        self.sync_state.note_change(now.time);
         self.outputs.push_back(Output::Apply(old.gone()));
         self.emit_dropped(StateChange::Removed { old }, epoch);
     }

@@ -74,7 +74,7 @@ impl Protocol {
             theirs.iter().filter(|(of, theirs)| self.store.is_below_floor(of, theirs)).map(|(of, _)| of);
         let behind: BTreeSet<_> = behind.cloned().collect();
         let purging: BTreeSet<_> =
-            self.sync.purges.iter().map(|((of, ..), _)| of).chain(&behind).cloned().collect();
+            self.sync_state.purges.iter().map(|((of, ..), _)| of).chain(&behind).cloned().collect();
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.behind = Some(behind);
         }
@@ -143,7 +143,7 @@ impl Protocol {
         self.counters.digests_unexplained += 1;
         let whom = if self.has_live_owner(&of, source, epoch) { source } else { peer };
         self.sync.divergence.noticed.insert((of, whom.clone()));
-        self.sync_early(whom, now);
+        self.begin_early_exchange(whom, now);
     }
 
     /// Starts a follow-up exchange if the one that just ended revealed a divergence.
@@ -244,7 +244,7 @@ impl Protocol {
                 unheld.gone.clear(); // a record on its way here may have replaced them
             }
             for ((source, epoch), dots) in unheld.gone {
-                self.sync.purges.push_back(((part.of.clone(), source, epoch), dots));
+                self.sync_state.purges.push_back(((part.of.clone(), source, epoch), dots));
                 self.timers.set_by(Timer::Purge, now.time + PURGE_PAUSE);
             }
             let sent = !unheld.batches.is_empty();
@@ -287,7 +287,7 @@ impl Protocol {
         }
         let mut effects = Vec::new();
         self.counters.records_healed += self.store.heal(&batch, now, &mut effects);
-        self.gossip.note_change(now.time);
+        self.sync_state.note_change(now.time);
         self.perform_effects(effects);
     }
 

@@ -53,8 +53,6 @@ const OUTBOUND_MAX: usize = limits::EXCHANGES_MAX;
 const STALLED: Duration = Duration::from_secs(10);
 /// The first back-off between early exchanges; it doubles up to the push-pull interval.
 const EARLY_MIN: Duration = Duration::from_secs(1);
-/// Differing digests indicate a loss only after both sides have been unchanged for this long.
-const SETTLED: Duration = Duration::from_secs(1);
 /// How soon a node that is not synced tries another peer.
 const JOIN_RETRY: Duration = Duration::from_millis(250);
 /// How often a new node syncs with its first peer, which in a mass start is still learning of the others.
@@ -81,10 +79,6 @@ pub(super) struct PushPull {
     /// Invariant: each exchange has a `Timer::Stalled`.
     exchanges: BTreeMap<StreamId, Exchange>,
     last_stream: u64,
-    /// When the transport last reported the progress of a frame or a message.
-    slow_at: Option<Time>,
-    /// Dots of deleted records that are still to be dropped, a page at a time.
-    purges: VecDeque<(EntryKey, Ranges)>,
     divergence: Divergence,
 }
 
@@ -173,7 +167,7 @@ impl Protocol {
         let interval = self.config.push_pull_interval;
         let alone = self.members.live() <= 1;
         self.check_synced(now); // an awaited peer may have died
-        let synced = self.bootstrap.is_synced();
+        let synced = self.sync_state.is_synced();
         let next = if synced || alone { self.regular_interval(now) } else { self.join_retry().min(interval) };
         let jitter = self.jitter(next / 8);
         self.timers.set(Timer::PushPull, now.time + next - next / 16 + jitter);
@@ -211,21 +205,8 @@ impl Protocol {
         self.config.push_pull_interval.min(most)
     }
 
-    /// The digests for a ping or ack, over the types that both nodes replicate.
-    pub(super) fn digests(&self, peer: &NodeId, now: Now) -> Digests {
-        let theirs = self.members.get(peer).map(|member| &member.notes().disabled);
-        let mut except: BTreeSet<_> = theirs.into_iter().flatten().cloned().collect();
-        except.extend(self.types_signed_otherwise(peer));
-        let members_rest = now.time.since(self.members.changed) >= SETTLED;
-        Digests {
-            state: self.store.digest_all(&except),
-            members: if members_rest { self.members.hash() } else { 0 },
-            settled: now.time.since(self.gossip.state_changed()) >= SETTLED,
-        }
-    }
-
     /// Starts a push-pull if the digests differ although both sides have settled.
-    pub(super) fn compare_digests(&mut self, peer: &NodeId, theirs: &Digests, now: Now) {
+    pub(super) fn sync_if_digests_differ(&mut self, peer: &NodeId, theirs: &Digests, now: Now) {
         if !theirs.settled {
             return;
         }
@@ -234,12 +215,21 @@ impl Protocol {
         // A member digest of 0 means unsettled. Membership churns in a partition, and state repair must not wait.
         let members_differ = mine.members != theirs.members && mine.members != 0 && theirs.members != 0;
         if mine.settled && (mine.state != theirs.state || members_differ) {
-            self.sync_early(peer, now);
+            self.begin_early_exchange(peer, now);
+        }
+    }
+
+    /// Starts an exchange on a new connection if this node is unsynced or wants one. On first contact the smaller id does.
+    pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool, now: Now) {
+        let is_wanted =
+            !self.is_meshed() && self.members.get(peer).is_some_and(|m| now.time < m.notes().early_sync.0);
+        if !self.sync_state.is_synced() || is_wanted || (is_new && self.me < *peer) {
+            self.begin_exchange(peer, now);
         }
     }
 
     /// Starts an exchange ahead of schedule, with a back-off per peer.
-    pub(super) fn sync_early(&mut self, peer: &NodeId, now: Now) {
+    pub(super) fn begin_early_exchange(&mut self, peer: &NodeId, now: Now) {
         let Some((earliest, wait)) = self.members.get(peer).map(|member| member.notes().early_sync) else {
             return;
         };
@@ -324,7 +314,7 @@ impl Protocol {
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn has_purges(&self) -> bool {
-        !self.sync.purges.is_empty()
+        !self.sync_state.purges.is_empty()
     }
 }
 

@@ -40,7 +40,7 @@ impl Protocol {
         match input {
             StreamEvent::Opened => self.accept_exchange(peer, stream, now),
             StreamEvent::Lost => {
-                if self.drop_exchange(stream).is_some() && !self.bootstrap.is_synced() {
+                if self.drop_exchange(stream).is_some() && !self.sync_state.is_synced() {
                     // The peer may be at its limit because many nodes started together.
                     let wait = self.jitter(self.join_retry());
                     self.timers.set_by(Timer::PushPull, now.time + wait);
@@ -56,14 +56,14 @@ impl Protocol {
                 }
             }
             StreamEvent::Sending => {
-                self.note_slow_transfer();
+                self.sync_state.note_slow_transfer(self.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                     exchange.progress.note_sending(now.time);
                     self.progress(stream, now);
                 }
             }
             StreamEvent::Receiving(len) => {
-                self.note_slow_transfer();
+                self.sync_state.note_slow_transfer(self.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.peer == *peer) {
                     exchange.progress.note_part(len, now.time);
                     self.progress(stream, now);
@@ -100,7 +100,7 @@ impl Protocol {
             !of_peer && (!self.is_leaving() || self.is_last_source()) && self.members.is_live(peer);
         let is_full = inbound.count() >= INBOUND_MAX;
         // The peer's vectors would take bandwidth from the initial sync, and this node has little to give yet.
-        let is_busy = !self.is_synced() && self.is_link_full();
+        let is_busy = !self.sync_state.is_synced() && self.is_link_full();
         if !is_welcome || is_busy || is_full && !self.end_longest(now) {
             self.counters.exchanges_refused += 1;
             self.outputs.push_back(Output::Reset { stream });
@@ -128,7 +128,7 @@ impl Protocol {
             exchange.brought += frame.len();
             exchange.progress.note_frame(frame.len(), now.time);
             if !exchange.unsynced && parts.iter().any(|(kind, _)| tells_state(*kind)) {
-                self.bootstrap.introduce(); // claims precede state
+                self.sync_state.note_members_known(); // claims precede state
             }
         }
         let mut spent = SpentDates::default();
@@ -200,7 +200,7 @@ impl Protocol {
 
     /// Delays the wants, or the delta would repeat the batches that are about to arrive.
     fn await_backlog(&mut self, stream: StreamId) {
-        let wait = if self.is_synced() { BACKLOG_WAIT } else { BACKLOG_WAIT_UNSYNCED };
+        let wait = if self.sync_state.is_synced() { BACKLOG_WAIT } else { BACKLOG_WAIT_UNSYNCED };
         // Only the first counts, so that a peer cannot postpone the wants for ever.
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
             exchange.asks_from = self.entered + wait;
@@ -287,7 +287,7 @@ impl Protocol {
         // are skipped, since a claim alone would revive them.
         if news
             && !is_gone
-            && self.bootstrap.is_synced()
+            && self.sync_state.is_synced()
             && let Some(body) = body
         {
             self.announce_later(&body.node_id, now);
@@ -390,7 +390,7 @@ impl Protocol {
             self.store.raise_floor(&StateType::from(&dots.state_type), &dots.source, dots.epoch, *floor);
         }
         if !vectors.is_empty() {
-            self.gossip.note_change(now.time);
+            self.sync_state.note_change(now.time);
         }
         if let Some(epoch) = forged {
             self.raise_epoch_for_records(peer, epoch, now);

@@ -175,7 +175,7 @@ impl Protocol {
         };
         let mut packet = Packet::new();
         packet.push(kind::OPEN, &open);
-        if !self.bootstrap.is_synced() {
+        if !self.sync_state.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream)
@@ -221,7 +221,7 @@ impl Protocol {
         types.retain(|of| {
             !disabled.contains(of)
                 && self.signs_alike(of, &peer)
-                && !self.is_purging(of)
+                && !self.sync_state.is_purging(of)
                 && (self.store.digest(of) != theirs.get(of).copied().unwrap_or(0)
                     || differing_leases.contains(of)
                     || is_synced && theirs.contains_key(of) && self.restored.guesses.has_type(of))
@@ -404,7 +404,7 @@ impl Protocol {
         let types: BTreeSet<_> = wants.types.iter().filter(|_| is_served).collect();
         let lists_all_held = lists_all_held(&wants);
         for name in types {
-            if let Some(of) = self.kept_type(name).filter(|of| !self.is_purging(of)) {
+            if let Some(of) = self.kept_type(name).filter(|of| !self.sync_state.is_purging(of)) {
                 let theirs = vectors.remove(&of).unwrap_or_default();
                 if let Some(memory) = &memory {
                     self.drop_retired(&of, memory, &theirs, now);
@@ -670,8 +670,9 @@ impl Protocol {
                 now,
             );
         }
-        let is_progress =
-            !self.is_synced() && has_state && self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
+        let is_progress = !self.sync_state.is_synced()
+            && has_state
+            && self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
         self.check_synced(now);
         if exchange.is_covered {
             self.retire_epochs(now); // or slower peers and this node would return entries to each other for ever
@@ -680,7 +681,7 @@ impl Protocol {
             self.note_up_to_date(now);
             self.adopt_records(now);
         }
-        if !self.bootstrap.is_synced() {
+        if !self.sync_state.is_synced() {
             // Try new peers at once, and the others later, when they may be synced.
             let is_new =
                 |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);

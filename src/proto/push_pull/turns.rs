@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Exchange;
 use crate::{
-    proto::{Now, Protocol, Time, timers::Timer},
+    proto::{Now, Protocol, Time, sync_state::QUIET, timers::Timer},
     wire::StreamId,
 };
 
@@ -25,8 +25,6 @@ const TRIAL: Duration = Duration::from_secs(3);
 const PAUSE_FACTOR: u32 = 4;
 /// Fewer bytes may be a mere opening with its wants, and are not a transfer.
 const TRANSFER_MIN: usize = 4 * 1024;
-/// A transfer without a byte for this long counts as stopped.
-const QUIET: Duration = Duration::from_secs(5);
 /// An inbound exchange this old yields to a new one, so that two peers cannot monopolise a node.
 const YIELDS: Duration = Duration::from_secs(30);
 /// A slow transfer this old has no more precedence, or a peer could hold a node by sending useless bytes.
@@ -105,16 +103,6 @@ impl Protocol {
         self.sync.exchanges.values().any(|exchange| exchange.has_won_trial(self.entered))
     }
 
-    /// Notes that the transport has reported progress, which it does only for frames that take long.
-    pub(in crate::proto) fn note_slow_transfer(&mut self) {
-        self.sync.slow_at = Some(self.entered);
-    }
-
-    /// Whether a slow transfer is running, behind which pings and acks may be queued.
-    pub(in crate::proto) fn has_slow_transfer(&self) -> bool {
-        self.sync.slow_at.is_some_and(|at| self.entered.since(at) < QUIET)
-    }
-
     /// The exchange that was asked first among those that deliver, if it is slow.
     fn slow_source(&self, now: Time) -> Option<(StreamId, &Exchange)> {
         let delivering = self.sync.exchanges.iter().filter(|(_, exchange)| exchange.delivers(now));
@@ -157,7 +145,7 @@ impl Protocol {
     /// Aborts the slow exchanges that would hold up the initial sync with records that a complete delta has just brought.
     pub(super) fn end_overtaken(&mut self, complete: StreamId, now: Time) {
         let brought = self.sync.exchanges.get(&complete).map_or(0, |exchange| exchange.progress.received());
-        if brought < TRANSFER_MIN || self.is_synced() {
+        if brought < TRANSFER_MIN || self.sync_state.is_synced() {
             return;
         }
         let is_overtaken = |(stream, it): &(&StreamId, &Exchange)| {

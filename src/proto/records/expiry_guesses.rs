@@ -145,7 +145,7 @@ impl Protocol {
 
     /// Makes old guesses final: the records that were left out become tombstones.
     pub(in crate::proto) fn sweep_guesses(&mut self, now: Now) {
-        if !self.is_synced() || now.time.since(self.restored.guesses.restored) < FINAL_AFTER {
+        if !self.sync_state.is_synced() || now.time.since(self.restored.guesses.restored) < FINAL_AFTER {
             return;
         }
         for (place, saved) in std::mem::take(&mut self.restored.guesses).saved {
@@ -160,7 +160,7 @@ impl Protocol {
     fn merge_saved(&mut self, place: &EntryKey, records: Vec<WireRecord>, now: Now) {
         let mut effects = Vec::new();
         if self.store.merge(&batch_of(place, records), now, &mut effects).new_dots {
-            self.gossip.note_change(now.time);
+            self.sync_state.note_change(now.time);
         }
         self.perform_effects(effects);
     }

@@ -52,7 +52,7 @@ impl Protocol {
         if self.store.is_crowded() {
             self.reserve_entry(&StateType::from(&batch.state_type), &batch.source, batch.epoch);
         }
-        self.note_bypassing(from, batch);
+        self.before_merge(from, batch);
         let mut effects = Vec::new();
         let outcome = self.store.merge(batch, now, &mut effects);
         if let Some(written_ms) = outcome.written_ms.filter(|written_ms| *written_ms > now.wall_ms) {
@@ -65,7 +65,7 @@ impl Protocol {
         if outcome.new_dots
             && let Some(state_type) = self.kept_type(&batch.state_type)
         {
-            self.note_news(&state_type, &batch.source, batch.epoch, now);
+            self.on_new_dots(&state_type, &batch.source, batch.epoch, now);
         }
         #[cfg(feature = "metrics")]
         if outcome.accepted > 0 {

@@ -57,7 +57,7 @@ impl Protocol {
         let now_ms = self.store.calendar_ms(now);
         let (first, last) = self.restored.file.as_of_ms.unwrap_or((now_ms, now_ms));
         // Relays have brought records since the last exchange, and an exchange brings them before the node is synced.
-        let has_later = self.is_synced() || self.counters.records_accepted > 0;
+        let has_later = self.sync_state.is_synced() || self.counters.records_accepted > 0;
         Retired {
             types: self.store.retired().iter().map(|(of, times)| (of.into(), times.to_wire())).collect(),
             as_of_ms: (first, if has_later { now_ms } else { last }),
@@ -79,7 +79,7 @@ impl Protocol {
 
     /// Adds the date of a peer's old file to that of this node's, since its records need the same check.
     pub(in crate::proto) fn share_date(&mut self, retired: &Retired) {
-        let is_shared = retired.is_unchecked && !self.is_synced();
+        let is_shared = retired.is_unchecked && !self.sync_state.is_synced();
         if let Some((_, last)) = self.restored.file.as_of_ms.as_mut().filter(|_| is_shared) {
             *last = retired.as_of_ms.1.max(*last);
         }
@@ -87,13 +87,17 @@ impl Protocol {
 
     /// Whether this node knows the cluster's state of some time.
     pub(in crate::proto) fn has_past(&self) -> bool {
-        self.is_synced() || self.restored.file.written_ms.is_some()
+        self.sync_state.is_synced() || self.restored.file.written_ms.is_some()
     }
 
     /// The date of the restored state, until the node is synced, and if entries can have been retired since.
     fn unchecked_since(&self, now: Now) -> Option<(u64, u64)> {
-        let (as_of_ms, written_ms) =
-            self.restored.file.as_of_ms.zip(self.restored.file.written_ms).filter(|_| !self.is_synced())?;
+        let (as_of_ms, written_ms) = self
+            .restored
+            .file
+            .as_of_ms
+            .zip(self.restored.file.written_ms)
+            .filter(|_| !self.sync_state.is_synced())?;
         // A date in the future came from a wrong clock, so the file may have any age.
         let is_future = as_of_ms.0 > now.wall_ms.saturating_add(AHEAD_MAX_MS);
         let as_of_ms = (if is_future { 0 } else { as_of_ms.0 }, as_of_ms.1);
@@ -155,7 +159,7 @@ impl Protocol {
 
     /// Notes a complete exchange with a synced peer. Until this node is synced, further peers check the same file.
     pub(in crate::proto) fn note_up_to_date(&mut self, now: Now) {
-        if self.is_synced() && self.believe_clock(now) {
+        if self.sync_state.is_synced() && self.believe_clock(now) {
             let now_ms = self.store.calendar_ms(now);
             self.restored.file.as_of_ms = Some((now_ms, now_ms));
         }

@@ -79,7 +79,7 @@ impl Protocol {
         self.note_collected();
         let mut deferred = 0;
         for record in old {
-            if !self.is_synced() || self.is_purging(&record.state_type) {
+            if !self.sync_state.is_synced() || self.sync_state.is_purging(&record.state_type) {
                 deferred += usize::from(self.restored.writes.defer(record));
             } else if self.place_of(&record).is_none() && self.has_forgotten(&record.state_type, limit_ms) {
                 self.counters.records_bygone += 1;
@@ -97,7 +97,7 @@ impl Protocol {
         let deferred = self.restored.writes.deferred.remove(&(of.clone(), key.into()));
         let removed = self.remove(of, key, now);
         let has_room = deferred.is_some() || self.restored.writes.deferred.len() < REMOVALS_MAX;
-        if removed.is_none() && !self.is_synced() && has_room {
+        if removed.is_none() && !self.sync_state.is_synced() && has_room {
             self.restored.writes.defer(SyncableState {
                 state_type: of.clone(),
                 key: key.into(),
@@ -132,7 +132,7 @@ impl Protocol {
     }
 
     fn plan_deferred(&mut self, now: Now) {
-        if self.is_synced() && !self.restored.writes.deferred.is_empty() {
+        if self.sync_state.is_synced() && !self.restored.writes.deferred.is_empty() {
             self.timers.set_by(Timer::Deferred, now.time + PAUSE);
         }
     }

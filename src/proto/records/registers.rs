@@ -218,7 +218,7 @@ impl Protocol {
 
     pub(in crate::proto) fn note_own_write(&mut self, state_type: &StateType, now: Now) {
         let epoch = self.members.me().body.epoch;
-        self.note_news(state_type, &self.me.clone(), epoch, now);
+        self.on_new_dots(state_type, &self.me.clone(), epoch, now);
     }
 
     /// Limits record outputs to the types that have listeners.
@@ -269,11 +269,7 @@ impl Protocol {
 
 /// Types that are switched off and on.
 impl Protocol {
-    /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its end.
-    pub(crate) fn set_sync(&mut self, state_type: &StateType, on: bool, now: Now) {
-        self.enter(now);
-        // A running exchange would mark dots as known whose records were skipped.
-        self.drop_exchanges();
+    pub(in crate::proto) fn set_kept(&mut self, state_type: &StateType, on: bool, now: Now) {
         if on {
             self.config.disabled.remove(state_type);
             self.store.set_kept(state_type, true);
@@ -282,7 +278,6 @@ impl Protocol {
                     self.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
                 }
             }
-            self.push_pull(now); // informs the peer and fetches missed records
             return;
         }
         if state_type.stops_counting_at_death() {
@@ -443,12 +438,8 @@ impl Protocol {
         self.is_visible(of, &record.source_node, epoch)
     }
 
-    /// Runs a change to a member, and reports the registers that it hides or reveals.
-    pub(in crate::proto) fn with_visibility(&mut self, id: &NodeId, change: impl FnOnce(&mut Self)) {
-        self.with_visibility_of(std::slice::from_ref(id), change);
-    }
-
-    pub(in crate::proto) fn with_visibility_of(&mut self, ids: &[NodeId], change: impl FnOnce(&mut Self)) {
+    /// Runs a change to members, and reports the registers that it hides or reveals.
+    pub(in crate::proto) fn report_visibility(&mut self, ids: &[NodeId], change: impl FnOnce(&mut Self)) {
         let before: Vec<_> = ids.iter().map(|id| self.visible_registers(id)).collect();
         change(self);
         for (id, before) in ids.iter().zip(before) {

@@ -38,7 +38,7 @@ impl Retirement {
 impl Protocol {
     /// Retires the vector entries that are due.
     pub(in crate::proto) fn retire_epochs(&mut self, now: Now) {
-        if !self.is_synced() || !self.believe_clock(now) {
+        if !self.sync_state.is_synced() || !self.believe_clock(now) {
             return;
         }
         let (absence_ms, wait) = (self.update_absence(now), self.store.retirement_wait());
@@ -82,7 +82,7 @@ impl Protocol {
 
     /// Adopts records of this node's earlier epochs. Call only after an exchange, when no deletion can be outstanding.
     pub(in crate::proto) fn adopt_records(&mut self, now: Now) {
-        if !self.is_synced()
+        if !self.sync_state.is_synced()
             || self.is_leaving()
             || !self.believe_clock(now)
             || self.store.has_unspread()
@@ -95,7 +95,7 @@ impl Protocol {
         let unreachable = unreachable.map(|(_, member)| self.absence_of(member.since, now)).max();
         let absence_ms = self.update_absence(now).max(unreachable.unwrap_or(0));
         for of in self.store.types() {
-            if !self.is_purging(&of) && self.store.adopt(&of, absence_ms) {
+            if !self.sync_state.is_purging(&of) && self.store.adopt(&of, absence_ms) {
                 self.note_own_write(&of, now);
                 self.flush_soon(now);
             }

@@ -255,20 +255,6 @@ impl Protocol {
 
 /// Verification.
 impl Protocol {
-    /// Whether this node and a peer agree on signing a type. Only then do they compare its records.
-    pub(in crate::proto) fn signs_alike(&self, of: &StateType, peer: &NodeId) -> bool {
-        let theirs = self.members.get(peer).is_some_and(|peer| peer.notes().signed_types.covers(of.as_str()));
-        self.config.signed.covers(of.as_str()) == theirs
-    }
-
-    pub(in crate::proto) fn types_signed_otherwise(&self, peer: &NodeId) -> Vec<StateType> {
-        let theirs = self.members.get(peer).map(|peer| &peer.notes().signed_types);
-        if theirs.is_none_or(|theirs| *theirs == self.config.signed) {
-            return Vec::new();
-        }
-        self.store.types().into_iter().filter(|of| !self.signs_alike(of, peer)).collect()
-    }
-
     /// Removes records that lack a valid required signature and returns their sequence numbers. Clamps the time to live
     /// of the rest to the signed expiry.
     pub(in crate::proto) fn verify_batch(

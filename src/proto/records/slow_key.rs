@@ -14,7 +14,7 @@ use crate::{
         store::{SendLane, ranges::Ranges},
     },
     wire::{
-        codec,
+        codec::{self, Packet},
         message::{Proof, RecordBatch, WireRecord, kind},
     },
 };
@@ -205,8 +205,8 @@ impl Protocol {
         let mut batch = self.batch_of(&entry, now);
         self.attach_proof(&mut batch, 0, &Proof { signature, ..proof });
         self.counters.records_spread += 1;
-        self.note_news(&entry.of, &batch.source, entry.epoch, now);
-        self.spread_part(kind::RECORDS, &batch, entry.urgent, now);
+        self.on_new_dots(&entry.of, &batch.source, entry.epoch, now);
+        self.spread(Packet::of(kind::RECORDS, &batch), entry.urgent, now);
         self.end_leave_if_spread();
     }
 

@@ -24,7 +24,7 @@ impl Lockstep {
         change(&mut settings);
         let mut cluster = Self { cores: Vec::new(), settings, ms: 0 };
         cluster.cores = (0..nodes).map(|node| cluster.core(&format!("n{node}"))).collect();
-        cluster.cores[0].bootstrap.assume_synced();
+        cluster.cores[0].sync_state.set_synced();
         cluster.agree(&(0..nodes).collect::<Vec<_>>());
         cluster
     }
@@ -94,7 +94,7 @@ impl Lockstep {
             bytes += deliver(one, other, now) + deliver(other, one, now);
         }
         if !ends[0].is_synced() {
-            ends[0].bootstrap.assume_synced();
+            ends[0].sync_state.set_synced();
             ends[0].adopt_records(now);
         }
         for (core, peer) in ends.iter_mut().zip(&ids) {

@@ -52,7 +52,7 @@ impl Formed {
         let rows = self.rows.iter().map(|(id, [apart, _])| (id.clone(), Arc::clone(apart)));
         core.members.begin_with(rows, &self.chains, self.hash);
         self.hash = Some(core.members.hash());
-        core.bootstrap.assume_synced();
+        core.sync_state.set_synced();
     }
 
     /// Marks the members at these indexes as connected.

@@ -101,7 +101,7 @@ fn bygone_dots_without_records_block_no_exchange() {
     drain(&mut b);
     let invented = (0..1_000).map(|number| dots(&format!("n{number:04}"), &[(1, 9)])).collect();
     hear(&mut b, "a", 3_000, vec![message(kind::BYGONE, &Bygone { dots: invented })], 500);
-    assert!(!b.is_purging(&routes()));
+    assert!(!b.sync_state.is_purging(&routes()));
     assert!(!drain(&mut b).contains(&Output::Reset { stream: other }));
 }
 
@@ -201,7 +201,7 @@ fn open_from(a: &mut Protocol, peer: &str, stream: StreamId, ms: u64) {
 #[test]
 fn a_peer_that_sends_useless_bytes_slowly_loses_its_turn() {
     let (mut a, first) = fetching_from_b();
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     let useless = || StreamEvent::Frame(message(kind::NEXT + 73, &"x".repeat(5_000)));
     let (mut rival, mut trials) = (StreamId(100), 0);
     let lost_at = (1..200).find(|second| {

@@ -28,10 +28,10 @@ pub(super) fn pair() -> (Protocol, Protocol) {
         config.epoch -= 60_000; // a new node syncs more often
     };
     let (mut a, mut b) = (core_with("a", rare), core_with("b", rare));
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 50);
-    assert!(b.bootstrap.is_synced());
+    assert!(b.sync_state.is_synced());
     (a, b)
 }
 
@@ -374,7 +374,7 @@ fn a_purge_up_to_the_greatest_dot_terminates() {
     let bygone = Bygone { dots: vec![dots(false, &a, &[(1, u64::MAX)])] };
     hear(&mut b, "a", 3_000, vec![message(kind::BYGONE, &bygone)], 500);
     (501..520).for_each(|ms| b.handle_timeout(at(ms)));
-    assert_eq!((number(&b), b.is_purging(&routes())), (None, false));
+    assert_eq!((number(&b), b.sync_state.is_purging(&routes())), (None, false));
 }
 
 #[test]

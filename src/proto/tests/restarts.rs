@@ -58,20 +58,20 @@ fn a_peer_that_is_not_in_sync_puts_nobody_in_sync() {
     connect(&mut a, &mut b, at(0));
     let mut wired = wire(&mut a, &mut b, &[]);
     wired.run(0, 2_500);
-    assert!(!a.bootstrap.is_synced() && !b.bootstrap.is_synced());
+    assert!(!a.sync_state.is_synced() && !b.sync_state.is_synced());
     // No other peer has appeared, so the two found the cluster.
     wire(&mut a, &mut b, &[]).run(2_500, 4_000);
-    assert!(a.bootstrap.is_synced() && b.bootstrap.is_synced());
+    assert!(a.sync_state.is_synced() && b.sync_state.is_synced());
 }
 
 #[test]
 fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
     let (mut a, mut b) = (looking("a", 1), looking("b", 1));
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     put(&mut a, 7, 0);
     connect(&mut a, &mut b, at(0));
     wire(&mut a, &mut b, &[]).run(0, 20);
-    assert!(b.bootstrap.is_synced());
+    assert!(b.sync_state.is_synced());
     assert!(!a.members.get(&id("b")).unwrap().unsynced, "which it has told");
 }
 
@@ -79,7 +79,7 @@ fn a_peer_in_sync_puts_a_newcomer_in_sync_at_once() {
 fn a_half_synced_node_waits_for_its_lost_peer() {
     for (code, is_told) in [(CloseCode::UNSPECIFIED, false), (CloseCode::LEFT, true)] {
         let (mut a, mut b) = (core("a"), looking("b", 0));
-        a.bootstrap.assume_synced();
+        a.sync_state.set_synced();
         connect(&mut a, &mut b, at(0)); // and nothing more arrives
         b.handle_disconnected(&id("a"), code, is_told, at(1));
         run(&mut b, 2);
@@ -109,14 +109,14 @@ fn a_node_that_knows_no_members_yet_confirms_nothing() {
 #[test]
 fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
     let (mut a, mut b) = (core("a"), looking("b", 1));
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     put(&mut a, 7, 0);
     connect(&mut a, &mut b, at(0));
     let mut wired = wire(&mut a, &mut b, &[]);
     wired.pass(1, 0); // it has asked
     wired.cores[0].leave(at(0));
     wired.run(0, 1_000);
-    assert!(b.bootstrap.is_synced() && a.has_left(), "it waits no longer than that takes");
+    assert!(b.sync_state.is_synced() && a.has_left(), "it waits no longer than that takes");
     assert_eq!(number(&b), Some(7));
 }
 

@@ -68,7 +68,7 @@ fn spread(outputs: &[Output]) -> Vec<u8> {
 #[test]
 fn a_later_epoch_reported_dead_does_not_revive_a_member() {
     let mut a = a_knowing_b(0);
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     kill(&mut a, &id("b"), 100);
     run(&mut a, 100);
     told_on_a_stream(&mut a, 5, RowStatus::Dead, 101);
@@ -87,7 +87,7 @@ fn a_later_epoch_reported_dead_does_not_revive_a_member() {
 #[test]
 fn a_member_that_died_meanwhile_is_not_announced() {
     let mut a = a_knowing_b(0);
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     kill(&mut a, &id("b"), 100);
     told_on_a_stream(&mut a, 6, RowStatus::Alive, 120);
     run(&mut a, 125);
@@ -116,7 +116,7 @@ fn an_established_member_is_not_announced_by_every_new_peer() {
 #[test]
 fn an_announcement_by_another_node_suppresses_ours() {
     let mut a = a_knowing_b(0);
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     kill(&mut a, &id("b"), 100);
     told_on_a_stream(&mut a, 6, RowStatus::Alive, 120);
     run(&mut a, 125);
@@ -141,7 +141,7 @@ fn the_last_claim_of_a_revoked_node_is_stored_without_reviving_it() {
         SignedClaim { signature, chain_hash: chain_hash(&chain), chain: Some(chain), ..signed }
     };
     let mut a = a_knowing_b(0);
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     run(&mut a, 40); // flush earlier updates
     let epoch = config("b").epoch;
     let hears = |a: &mut Protocol, epochs, standing, left, ms| {
@@ -172,7 +172,7 @@ fn the_last_claim_of_a_revoked_node_is_stored_without_reviving_it() {
 fn a_node_that_never_heard_of_it_admits_a_dead_one_as_dead() {
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     wire(&mut a, &mut c, &[]).run(1, 8); // finish the initial exchange
     told_on_a_stream(&mut a, 0, RowStatus::Dead, 10);
     let outputs = run(&mut a, 20);
@@ -256,7 +256,7 @@ fn the_status_of_the_latest_epoch_wins() {
 fn a_node_that_never_heard_of_it_admits_one_that_left_unsigned_as_left() {
     let (mut a, mut c) = (core("a"), core("c"));
     connect(&mut a, &mut c, at(0));
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     wire(&mut a, &mut c, &[]).run(1, 8);
     told_on_a_stream(&mut a, 0, RowStatus::Closed, 10);
     let outputs = run(&mut a, 20);

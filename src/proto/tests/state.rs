@@ -169,7 +169,7 @@ fn an_overloaded_writer_is_refused_but_urgent_writes_pass() {
 #[test]
 fn a_confirmation_separates_confirmed_lacking_and_silent_members() {
     let (mut a, mut b) = pair();
-    a.bootstrap.assume_synced();
+    a.sync_state.set_synced();
     let (mut c, mut d) = (core("c"), core("d"));
     connect(&mut a, &mut c, at(0));
     connect(&mut a, &mut d, at(0));

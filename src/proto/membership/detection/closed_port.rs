@@ -14,7 +14,10 @@ use crate::{
         membership::table::{members::PortTrust, rate_limit::RateLimit},
         timers::Timer,
     },
-    wire::message::{Solicit, kind},
+    wire::{
+        codec::Packet,
+        message::{Solicit, kind},
+    },
 };
 
 /// The time that a restarting process has to open the port again.
@@ -142,7 +145,7 @@ impl Protocol {
                 if let Some(member) = self.members.get(id).filter(|_| !check.is_reported) {
                     let (epoch, incarnation) = (member.body.epoch, member.body.incarnation);
                     let report = Solicit { node_id: id.clone(), epoch, incarnation };
-                    self.spread_part(kind::PORT_CLOSED, &report, true, now);
+                    self.spread(Packet::of(kind::PORT_CLOSED, &report), true, now);
                 }
                 self.continue_port_check(id, now);
             }
@@ -242,7 +245,7 @@ impl Protocol {
     pub(in crate::proto) fn report_death(&mut self, id: &NodeId, now: Now) {
         let is_dead = self.members.get(id).is_some_and(|member| member.status == NodeStatus::Dead);
         if let Some(accusation) = self.accusation(id, true).filter(|_| is_dead) {
-            self.spread_part(kind::ACCUSATION, &accusation, false, now);
+            self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
             self.piggyback(id, kind::ACCUSATION, &accusation);
         }
     }

@@ -97,7 +97,7 @@ impl Protocol {
     /// Starts or ends an isolation, during which the registers of members declared dead after `since` stay visible.
     fn set_isolated(&mut self, isolated: Option<CutOff>, since: Time) {
         let dead = self.members.ids_where(|member| member.status == NodeStatus::Dead);
-        self.with_visibility_of(&dead, |core| {
+        self.change_members(&dead, |core| {
             if isolated.is_some() {
                 for id in &dead {
                     core.members.note(id, |member| member.doubted = member.since >= since);

@@ -7,7 +7,7 @@ use super::suspicion::{self, Suspicion};
 use crate::{
     ClusterView, EventData, EventKind, NodeId, NodeStatus,
     proto::{
-        Now, Protocol, Time,
+        MemberChange, Now, Protocol, Time,
         membership::{
             links::connections::MIX,
             table::members::{self, Member, RingPlace},
@@ -214,7 +214,7 @@ impl Protocol {
         }
         self.members.touch();
         self.zone_event(EventKind::ZoneReachable, zone, nodes.len(), now);
-        self.begin_exchange(id, now);
+        self.on_member(id, MemberChange::Returned, now);
     }
 
     /// Forgets lost zones without members.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::{
     EventKind, NodeId, NodeStatus,
     proto::{
-        Now, Output, Protocol, Time,
+        MemberChange, Now, Output, Protocol, Time,
         membership::{
             detection::round_trip::Rtt,
             table::{
@@ -180,7 +180,7 @@ impl Protocol {
         });
         self.timers.clear(&Timer::Dial(peer.clone()));
         self.swim.dials.entrance.get_or_insert_with(|| peer.clone());
-        self.expect_handoffs_from(peer, now);
+        self.on_member(peer, MemberChange::Connected, now);
         self.hear(peer, now);
         self.plan_port_test(peer, now);
         self.plan_measurement(peer, 0, now);
@@ -194,14 +194,7 @@ impl Protocol {
             self.send_seen_at(peer, from);
         }
         self.store.witness_clock(hello.clock, now);
-        self.purge_withdrawn(peer, now);
-        self.advertise_lists_to(peer);
-        // On first contact the smaller id starts a push-pull; an unsynced node always does.
-        let is_wanted =
-            !self.is_meshed() && self.members.get(peer).is_some_and(|m| now.time < m.notes().early_sync.0);
-        if !self.bootstrap.is_synced() || is_wanted || (!known && self.me < *peer) {
-            self.begin_exchange(peer, now);
-        }
+        self.on_member(peer, MemberChange::Introduced { is_new: !known }, now);
     }
 
     /// Informs a peer that it dialled from an IP other than its advertised one: it may be behind NAT unknowingly.
@@ -247,8 +240,7 @@ impl Protocol {
     /// The last connection to a peer is gone.
     pub(crate) fn handle_disconnected(&mut self, peer: &NodeId, code: CloseCode, by_peer: bool, now: Now) {
         self.enter(now);
-        self.lose_exchanges_with(peer);
-        self.hurry_handoffs_to(peer, now);
+        self.on_member(peer, MemberChange::Disconnected, now);
         let Some(member) = self.members.get(peer) else { return };
         let (linked, live) = (member.linked, member.is_live());
         self.swim.dials.links -= usize::from(linked);
@@ -282,7 +274,7 @@ impl Protocol {
         self.clear_suspicion(id);
         self.forget_probes_of(id);
         self.end_path(id);
-        self.with_visibility(id, |core| {
+        self.change_member(id, |core| {
             core.members.update(id, now.time, |member| {
                 let since = if member.is_live() { now.time } else { member.since };
                 member.set_status(NodeStatus::Left, cause, since);

@@ -144,7 +144,10 @@ impl Protocol {
             self.plan_overlay(now);
         }
         let Overlay { kept, held_until, .. } = &self.swim.overlay;
-        if !self.is_woven() || !self.is_synced() || held_until.is_some_and(|until| now.time < until) {
+        if !self.is_woven()
+            || !self.sync_state.is_synced()
+            || held_until.is_some_and(|until| now.time < until)
+        {
             return;
         }
         let surplus = self.members.ids_where(|m| m.linked && m.is_live() && !kept.contains(&m.body.node_id));

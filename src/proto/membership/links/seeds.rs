@@ -66,9 +66,7 @@ impl Protocol {
         self.timers.clear(&Timer::Seed(number));
     }
 
-    /// Takes the result of an `Output::AskSeed`.
-    pub(crate) fn seed_answered(&mut self, number: u64, answer: Answer, now: Now) {
-        self.enter(now);
+    pub(in crate::proto) fn on_seed_answer(&mut self, number: u64, answer: Answer, now: Now) {
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else { return };
         seed.refusals = if answer == Answer::Refused { seed.refusals.saturating_add(1) } else { 0 };
         if seed.answer.as_ref().map(std::mem::discriminant) != Some(std::mem::discriminant(&answer)) {
@@ -79,7 +77,6 @@ impl Protocol {
             Some(at) => self.timers.set(Timer::Seed(number), at.max(now.time)),
             None => self.watch_seed(number, now),
         }
-        self.check_synced(now);
     }
 
     /// When to contact a seed next; `None` if it leads to a connected member, which is watched instead.
@@ -90,7 +87,7 @@ impl Protocol {
             Answer::Member(id) if self.is_here(id) => return None,
             Answer::Member(_) => SILENT,
             // When nodes start together, a name gains its addresses one by one.
-            Answer::NobodyElse if !self.bootstrap.is_synced() => SILENT,
+            Answer::NobodyElse if !self.sync_state.is_synced() => SILENT,
             Answer::NobodyElse => ANSWERED,
             Answer::Refused => REFUSED.0.saturating_mul(1 << seed.refusals.min(7) >> 1).min(REFUSED.1),
             Answer::Silence => self.shared_out(if silent < LONG { SILENT } else { SILENT_LONG }),

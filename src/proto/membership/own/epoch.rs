@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::{
     NodeId, StateType,
     proto::{
-        Now, Protocol, Time,
+        MemberChange, Now, Protocol, Time,
         membership::table::claims::{AHEAD_MAX_MS, is_future},
         store::ranges::Ranges,
     },
@@ -135,14 +135,14 @@ impl Protocol {
         }
         let earlier = self.store.last_own_epoch(now.wall_ms.saturating_add(AHEAD_MAX_MS));
         let epoch = self.draw_epoch(earlier, now);
-        self.gossip.forget(&self.me);
+        self.on_member(&self.me.clone(), MemberChange::EpochWithdrawn, now);
         self.switch_epoch(epoch, now);
         self.ask_refusing_seeds(now);
     }
 
     fn switch_epoch(&mut self, epoch: u64, now: Now) {
         self.counters.epochs_begun += 1;
-        self.with_visibility(&self.me.clone(), |core| {
+        self.change_member(&self.me.clone(), |core| {
             core.store.new_epoch(epoch, now);
             core.update_claim(now, |body| {
                 body.epoch = epoch;

@@ -28,19 +28,23 @@ impl Protocol {
             body.left = true;
             body.incarnation = body.incarnation.saturating_add(1);
         });
-        self.flush(now);
+        self.flush_now(now);
         self.swim.leave.begun = true;
         self.members.update(&self.me.clone(), now.time, |member| member.status = NodeStatus::Left);
         self.timers.set(Timer::Leave, now.time + LEAVE_MAX);
         self.end_leave_if_spread();
     }
 
+    /// Whether all connected peers are unsynced, so that leaving now would lose state.
+    pub(in crate::proto) fn is_last_source(&self) -> bool {
+        let mut others =
+            self.members.others().filter(|(_, member)| member.is_live() && member.linked).peekable();
+        self.sync_state.is_synced() && others.peek().is_some() && others.all(|(_, member)| member.unsynced)
+    }
+
     pub(in crate::proto) fn end_leave_if_spread(&mut self) {
-        let is_said = self.is_leaving()
-            && self.timers.at(&Timer::Sign).is_none()
-            && self.oldest_to_sign().is_none()
-            && !self.is_last_source();
-        if is_said && self.spreader.is_idle() && !self.store.has_unspread() {
+        let is_signed = self.timers.at(&Timer::Sign).is_none();
+        if self.is_leaving() && is_signed && !self.is_last_source() && !self.has_unsent() {
             self.end_leave();
         }
     }

@@ -14,6 +14,7 @@ use crate::{
         timers::Timer,
     },
     wire::{
+        codec::Packet,
         limits,
         message::{ClaimBody, SignedClaim, kind},
     },
@@ -120,7 +121,7 @@ impl Protocol {
         self.members.update(&self.me.clone(), now.time, |member| member.signed = StoredClaim::of(&signed));
         self.piggyback(&self.me.clone(), kind::CLAIM, &signed);
         let sent = if first { with_chain } else { signed };
-        self.spread_part(kind::CLAIM, &sent, body.left, now);
+        self.spread(Packet::of(kind::CLAIM, &sent), body.left, now);
     }
 
     pub(in crate::proto) fn retry_signing(&mut self, now: Now) {
@@ -129,9 +130,15 @@ impl Protocol {
         self.continue_leave(now);
     }
 
+    /// Signs the claim again after a certificate change.
+    pub(in crate::proto) fn re_sign_claim(&mut self, now: Now) {
+        self.swim.own_claim = OwnClaim::Idle;
+        self.update_claim(now, |body| body.incarnation = body.incarnation.saturating_add(1));
+    }
+
     fn continue_leave(&mut self, now: Now) {
         if self.is_leaving() {
-            self.flush(now);
+            self.flush_now(now);
             self.end_leave_if_spread();
         }
     }
@@ -159,15 +166,6 @@ impl Protocol {
     /// Notes the validity of this node's certificate.
     pub(crate) fn note_own_term(&mut self, term: ChainTerm) {
         self.members.note(&self.me.clone(), |member| member.term = Some(term));
-    }
-
-    /// Signs the claim and the records again after a certificate change.
-    pub(crate) fn on_new_certificate(&mut self, now: Now) {
-        self.enter(now);
-        self.on_roots_changed(now);
-        self.swim.own_claim = OwnClaim::Idle;
-        self.update_claim(now, |body| body.incarnation = body.incarnation.saturating_add(1));
-        self.re_sign_records(now);
     }
 
     /// Replaces this node's tags, which the caller has checked.

@@ -7,11 +7,14 @@ use super::claims::AHEAD_MAX_MS;
 use crate::{
     EventKind, NodeId, NodeStatus,
     proto::{
-        Now, Output, Protocol, Rule,
+        MemberChange, Now, Output, Protocol, Rule,
         membership::detection::suspicion::{self, Suspicion},
         timers::Timer,
     },
-    wire::message::{Accusation, RowStatus, Solicit, kind},
+    wire::{
+        codec::Packet,
+        message::{Accusation, RowStatus, Solicit, kind},
+    },
 };
 
 impl Protocol {
@@ -144,7 +147,7 @@ impl Protocol {
         if needless {
             return;
         }
-        self.spread_part(kind::ACCUSATION, &accusation, false, now);
+        self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
         self.piggyback(id, kind::ACCUSATION, &accusation);
         if first && self.config.has(Rule::Solicit) {
             self.solicit(id);
@@ -199,7 +202,7 @@ impl Protocol {
             RowStatus::Dead | RowStatus::Closed => {
                 // The other members need a refutation.
                 self.send_dead(id);
-                self.with_visibility(id, |core| core.set_alive(id, "it is reachable again", now));
+                self.change_member(id, |core| core.set_alive(id, "it is reachable again", now));
                 self.event(EventKind::NodeJoin, id, "it is reachable again", now);
                 self.after_revival(id, was, now);
             }
@@ -239,7 +242,7 @@ impl Protocol {
         if let Some(accusation) = self.accusation(id, true) {
             if !suspicion.reported_dead {
                 // Only the first to declare a death spreads it, or every member would.
-                self.spread_part(kind::ACCUSATION, &accusation, false, now);
+                self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
             }
             self.piggyback(id, kind::ACCUSATION, &accusation);
         }
@@ -252,7 +255,7 @@ impl Protocol {
         self.counters.deaths += 1;
         self.note_death(id, now);
         let is_doubtful = self.is_isolated();
-        self.with_visibility(id, |core| {
+        self.change_member(id, |core| {
             core.members.update(id, now.time, |member| {
                 member.set_status(NodeStatus::Dead, cause, now.time);
                 member.doubted = is_doubtful;
@@ -272,7 +275,7 @@ impl Protocol {
             self.replan_overlay(now);
             self.swim.isolation.forget_death(id);
             if self.members.is_linked(id) {
-                self.begin_exchange(id, now);
+                self.on_member(id, MemberChange::Returned, now);
             }
         }
     }

@@ -6,7 +6,10 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::{
     NodeId,
     proto::{Now, Protocol, Time, membership::table::members::rank, timers::Timer},
-    wire::message::{SignedClaim, kind},
+    wire::{
+        codec::Packet,
+        message::{SignedClaim, kind},
+    },
 };
 
 /// The minimum delay; `SPREAD` is the jitter added to it.
@@ -48,7 +51,7 @@ impl Protocol {
                 continue;
             }
             if let Some(claim) = self.claim_with_chain(&id) {
-                self.spread_part(kind::CLAIM, &claim, false, now);
+                self.spread(Packet::of(kind::CLAIM, &claim), false, now);
             }
         }
         if let Some(next) = self.swim.announcements.0.values().min() {

@@ -15,7 +15,8 @@ use crate::{
         },
     },
     wire::{
-        codec, limits,
+        codec::{self, Packet},
+        limits,
         message::{ClaimBody, Conflict, NeedClaim, RowStatus, SignedClaim, kind},
     },
 };
@@ -240,7 +241,7 @@ impl Protocol {
             return ClaimOutcome::Nothing; // not worth spreading
         }
         let dead = standing == RowStatus::Dead && !body.left;
-        self.with_visibility(&id, |core| {
+        self.change_member(&id, |core| {
             core.members.update(&id, now.time, |member| {
                 member.status = if dead { NodeStatus::Dead } else { NodeStatus::Left };
                 member.since = now.time - age;
@@ -294,7 +295,7 @@ impl Protocol {
             member.notes_mut().suspected_since = Some(now.time - age);
         }
         // Registers that arrived before the claim become visible.
-        self.with_visibility(&id, |core| core.members.insert(member, now.time));
+        self.change_member(&id, |core| core.members.insert(member, now.time));
         self.end_isolation(now);
         self.renew_lost(&id, now);
         let cause = if origin == ClaimOrigin::Directly { "it connected" } else { "a peer announced it" };
@@ -316,7 +317,7 @@ impl Protocol {
             )
         {
             // The member came back and went again without this node noticing.
-            self.with_visibility(&id, |core| {
+            self.change_member(&id, |core| {
                 core.members.update(&id, now.time, |member| {
                     member.set_claim(body, signed);
                     member.since = now.time - age;
@@ -355,7 +356,7 @@ impl Protocol {
             self.renew_lost(&id, now);
             (NodeStatus::Alive, kind, cause)
         };
-        self.with_visibility(&id, |core| {
+        self.change_member(&id, |core| {
             core.members.update(&id, now.time, |member| {
                 if member.status != status || restarted {
                     member.since = match origin {
@@ -464,7 +465,7 @@ impl Protocol {
         self.enter(now);
         let news = self.emit_conflict(node, reason, now);
         if news {
-            self.spread_part(kind::CONFLICT, &Conflict { node_id: node.clone() }, false, now);
+            self.spread(Packet::of(kind::CONFLICT, &Conflict { node_id: node.clone() }), false, now);
         }
         news
     }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use super::members::MEMBERS_MAX;
 use crate::{
     Error, EventKind, NodeId, NodeStatus,
-    proto::{Now, Output, Protocol, timers::Timer},
+    proto::{MemberChange, Now, Output, Protocol, timers::Timer},
     wire::{
         CloseCode,
+        codec::Packet,
         message::{Forget, MemberRow, RowStatus, kind},
     },
 };
@@ -70,7 +71,7 @@ impl Protocol {
     /// Removes a member and remembers its last incarnation, so that old claims cannot bring it back.
     pub(in crate::proto) fn remove_member(&mut self, id: &NodeId, now: Now) {
         let mut removed = None;
-        self.with_visibility(id, |core| removed = core.members.remove(id, now.time));
+        self.change_member(id, |core| removed = core.members.remove(id, now.time));
         if let Some(member) = removed {
             self.members.remember_forgotten(&member.body, now.time);
             self.timers.clear(&Timer::Dial(id.clone()));
@@ -82,8 +83,7 @@ impl Protocol {
             self.swim.dials.forget(&member);
             self.swim.indirect.forget(id);
             self.end_dial(id, now);
-            self.spreader.forget(id);
-            self.gossip.forget(id);
+            self.on_member(id, MemberChange::Removed, now);
             self.outputs.push_back(Output::Forgotten(id.clone()));
             if member.linked {
                 // A new handshake readmits it.
@@ -106,7 +106,7 @@ impl Protocol {
                 incarnation: member.body.incarnation,
             };
             self.forget_member(&forget, now);
-            self.spread_part(kind::FORGET, &forget, false, now);
+            self.spread(Packet::of(kind::FORGET, &forget), false, now);
         }
         Ok(())
     }

@@ -50,7 +50,7 @@ impl Protocol {
         // A restart cannot wait, or peers would go on to suspect the previous epoch.
         if has_restarted || !is_gathered {
             let claim = self.pack_claims(&mut [id].into_iter());
-            self.spread_packet(claim, false, now);
+            self.spread(claim, false, now);
         }
         if !is_gathered {
             return;
@@ -76,7 +76,7 @@ impl Protocol {
         let mut rest = joiners.iter();
         while rest.len() > 0 {
             let claims = self.pack_claims(&mut rest);
-            self.spread_packet(claims, false, now);
+            self.spread(claims, false, now);
         }
     }
 
@@ -99,7 +99,7 @@ impl Protocol {
 
     /// Whether this node has just started. In a large cluster that lasts until it is synced.
     pub(in crate::proto) fn is_starting(&self, now: Now) -> bool {
-        is_settling(self.members.me(), now) || !self.is_synced() && !self.is_meshed()
+        is_settling(self.members.me(), now) || !self.sync_state.is_synced() && !self.is_meshed()
     }
 
     /// Plans `forget_slow_start` for a member that has just started, unless this node is starting too.

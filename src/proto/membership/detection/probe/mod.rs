@@ -1,5 +1,6 @@
 //! The probe cycle (SWIM §3.1, Lifeguard): a direct ping, then indirect pings, then an accusation.
 
+mod digests;
 mod indirect_ping;
 mod turns;
 
@@ -209,7 +210,7 @@ impl Protocol {
         let Some(probe) = self.swim.prober.probes.get(&seq) else { return false };
         // Nacks are the control group: the short timeouts hold only while paths are as quick as they were measured.
         let nacks = probe.helpers.values().filter(|nacked| **nacked).count();
-        let is_queued = 2 * nacks < probe.helpers.len() || self.has_slow_transfer();
+        let is_queued = 2 * nacks < probe.helpers.len() || self.sync_state.has_slow_transfer(self.entered);
         let is_late = is_queued && self.config.has(Rule::VoidProbes);
         let least = if is_late { self.config.ping_interval + self.queueing_delay() } else { Duration::ZERO };
         let (target, until) = (probe.target.clone(), probe.since + least.max(self.patience()));
@@ -327,11 +328,11 @@ impl Protocol {
         packet.push(kind::ACK, &Ack { seq: ping.seq, digests: self.digests(from, now) });
         self.add_piggybacked(&mut packet, from);
         self.send(from, packet);
-        self.compare_digests(from, &ping.digests, now);
+        self.on_digests(from, &ping.digests, now);
     }
 
     pub(in crate::proto) fn on_ack(&mut self, from: &NodeId, ack: &Ack, now: Now) {
-        self.compare_digests(from, &ack.digests, now);
+        self.on_digests(from, &ack.digests, now);
         if self.swim.prober.pings.get(&ack.seq).is_none_or(|ping| ping.to != *from) {
             self.counters.answers_ignored += 1; // late, duplicate or forged
             return;

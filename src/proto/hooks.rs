@@ -1,0 +1,98 @@
+//! The only calls that go up. The rooms stand in the order `push_pull`, `dissemination`, `records`, `membership`, `store`,
+//! and each calls those after it. Where a lower room has news for a higher one, it calls a hook, which holds no rule.
+
+use crate::{
+    NodeId, StateType,
+    proto::{Now, Protocol},
+    wire::{
+        codec::Packet,
+        message::{Digests, RecordBatch, WireRecord},
+    },
+};
+
+/// News of one member for the rooms above `membership`.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum MemberChange {
+    /// A connection to it is established.
+    Connected,
+    /// Membership has handled the handshake. `is_new` if the member was unknown before.
+    Introduced { is_new: bool },
+    /// Its last connection is gone.
+    Disconnected,
+    /// It was dead, had left, or its zone was out of reach.
+    Returned,
+    /// It is this node, and has given up an epoch that peers refuse.
+    EpochWithdrawn,
+    /// It is no longer in the table.
+    Removed,
+}
+
+impl Protocol {
+    pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange, now: Now) {
+        match change {
+            MemberChange::Connected => self.expect_handoffs_from(id, now),
+            MemberChange::Introduced { is_new } => {
+                self.purge_withdrawn(id, now);
+                self.advertise_lists_to(id);
+                self.sync_on_connection(id, is_new, now);
+            }
+            MemberChange::Disconnected => {
+                self.lose_exchanges_with(id);
+                self.hurry_handoffs_to(id, now);
+            }
+            MemberChange::Returned => self.begin_exchange(id, now),
+            MemberChange::EpochWithdrawn => self.gossip.forget(id),
+            MemberChange::Removed => {
+                self.spreader.forget(id);
+                self.gossip.forget(id);
+            }
+        }
+    }
+
+    /// Runs a change to members that may hide or reveal their records.
+    pub(super) fn change_members(&mut self, ids: &[NodeId], change: impl FnOnce(&mut Self)) {
+        self.report_visibility(ids, change);
+    }
+
+    /// Spreads parts to every member, in one batch.
+    pub(super) fn spread(&mut self, packet: Packet, urgent: bool, now: Now) {
+        self.spreader.queue(packet, urgent);
+        self.plan_flush(now);
+    }
+
+    /// Spreads this node's writes with the next batch.
+    pub(super) fn flush_soon(&mut self, now: Now) {
+        self.plan_flush(now);
+    }
+
+    /// Spreads all that waits without the pause between batches, because the node is leaving.
+    pub(super) fn flush_now(&mut self, now: Now) {
+        self.flush(now);
+    }
+
+    /// Whether anything waits to be signed, sent or acknowledged.
+    pub(super) fn has_unsent(&self) -> bool {
+        self.oldest_to_sign().is_some() || !self.spreader.is_idle() || self.store.has_unspread()
+    }
+
+    /// Asks for an exchange with a peer ahead of schedule.
+    pub(super) fn sync_early(&mut self, peer: &NodeId, now: Now) {
+        self.begin_early_exchange(peer, now);
+    }
+
+    /// Passes on the digests of a ping or ack.
+    pub(super) fn on_digests(&mut self, peer: &NodeId, theirs: &Digests, now: Now) {
+        self.sync_if_digests_differ(peer, theirs, now);
+    }
+
+    /// Announces a peer's batch while the store's vector does not include it yet.
+    pub(super) fn before_merge<K, B>(&mut self, from: &NodeId, batch: &RecordBatch<WireRecord<K, B>>) {
+        self.note_bypassing(from, batch);
+    }
+
+    /// Announces that an entry of the version vector has grown.
+    pub(super) fn on_new_dots(&mut self, of: &StateType, source: &NodeId, epoch: u64, now: Now) {
+        self.sync_state.note_change(now.time);
+        self.queue_news(of, source, epoch, now);
+    }
+}

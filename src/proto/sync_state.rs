@@ -1,0 +1,75 @@
+//! How far this replica is in sync. Push-pull advances it; it stands below all rooms, so that each may read it.
+
+use std::{collections::VecDeque, time::Duration};
+
+use crate::{
+    StateType,
+    proto::{
+        Time,
+        store::{EntryKey, ranges::Ranges},
+    },
+};
+
+/// A transfer without a byte for this long counts as stopped.
+pub(super) const QUIET: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug)]
+pub(crate) struct SyncState {
+    is_synced: bool,
+    /// A synced peer has sent its members.
+    is_introduced: bool,
+    /// When the store last changed.
+    changed: Time,
+    /// When the transport last reported the progress of a frame or a message.
+    slow_at: Option<Time>,
+    /// Dots of deleted records that are still to be dropped, a page at a time.
+    pub(super) purges: VecDeque<(EntryKey, Ranges)>,
+}
+
+impl SyncState {
+    pub(super) fn new(now: Time) -> Self {
+        Self { is_synced: false, is_introduced: false, changed: now, slow_at: None, purges: VecDeque::new() }
+    }
+
+    /// Whether the initial sync is complete.
+    pub(super) fn is_synced(&self) -> bool {
+        self.is_synced
+    }
+
+    pub(crate) fn set_synced(&mut self) {
+        self.is_synced = true;
+    }
+
+    /// Whether the members of the cluster are known, though perhaps not all of its state.
+    pub(super) fn knows_members(&self) -> bool {
+        self.is_synced || self.is_introduced
+    }
+
+    pub(super) fn note_members_known(&mut self) {
+        self.is_introduced = true;
+    }
+
+    /// When the store last changed.
+    pub(super) fn changed(&self) -> Time {
+        self.changed
+    }
+
+    pub(super) fn note_change(&mut self, now: Time) {
+        self.changed = now;
+    }
+
+    /// Whether a slow transfer is running, behind which pings and acks may be queued.
+    pub(super) fn has_slow_transfer(&self, now: Time) -> bool {
+        self.slow_at.is_some_and(|at| now.since(at) < QUIET)
+    }
+
+    /// Notes that the transport has reported progress, which it does only for frames that take long.
+    pub(super) fn note_slow_transfer(&mut self, now: Time) {
+        self.slow_at = Some(now);
+    }
+
+    /// Whether a type is being purged. It is not served meanwhile, since its vector is ahead of its records.
+    pub(super) fn is_purging(&self, of: &StateType) -> bool {
+        self.purges.iter().any(|((purged, _, _), _)| purged == of)
+    }
+}
