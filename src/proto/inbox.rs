@@ -114,7 +114,7 @@ impl Protocol {
     pub(crate) fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
         if let Err(Malformed(fault)) = self.take_message(from, bytes, now) {
             let (peer, code) = (from.clone(), CloseCode::PROTOCOL_VIOLATION);
-            self.outputs.push_back(Output::Close { peer, code, reason: fault });
+            self.io.outputs.push_back(Output::Close { peer, code, reason: fault });
         }
     }
 
@@ -128,16 +128,16 @@ impl Protocol {
         self.enter(now);
         if *from != self.me && self.members.get(from).is_some() {
             self.hear(from, now);
-            self.sync_state.note_slow_transfer(self.entered);
+            self.sync_state.note_slow_transfer(self.io.entered);
             self.await_lists_of(from, now);
         }
     }
 
     fn take_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) -> Result<(), Malformed> {
         self.enter(now);
-        self.counters.messages_received += 1;
+        self.io.counters.messages_received += 1;
         if *from == self.me || self.members.get(from).is_none() {
-            self.counters.messages_from_strangers += 1;
+            self.io.counters.messages_from_strangers += 1;
             return Ok(());
         }
         let parts = self.parts(bytes).and_then(|parts| {
@@ -151,7 +151,7 @@ impl Protocol {
             parts.into_iter().try_for_each(|part| self.handle_part(from, part, now))
         });
         self.acknowledge(from, now);
-        self.counters.malformed += u64::from(result.is_err());
+        self.io.counters.malformed += u64::from(result.is_err());
         result
     }
 
@@ -166,9 +166,9 @@ impl Protocol {
 
     /// Closes the connection to a peer that sent something no honest node sends.
     pub(super) fn on_violation(&mut self, peer: &NodeId, reason: &'static str) {
-        self.counters.violations += 1;
+        self.io.counters.violations += 1;
         let code = CloseCode::PROTOCOL_VIOLATION;
-        self.outputs.push_back(Output::Close { peer: peer.clone(), code, reason });
+        self.io.outputs.push_back(Output::Close { peer: peer.clone(), code, reason });
     }
 
     fn handle_part(&mut self, from: &NodeId, part: Part, now: Now) -> Result<(), Malformed> {
@@ -244,7 +244,7 @@ impl Protocol {
             Part::Forget(forget) => drop(self.forget_member(&forget, now)),
             Part::Conflict(conflict) => self.on_conflict(from, &conflict, now),
             Part::PortClosed(report) => self.on_port_closed(from, &report, now),
-            Part::Unknown => self.counters.parts_skipped += 1,
+            Part::Unknown => self.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),
         }
     }

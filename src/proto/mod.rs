@@ -16,24 +16,23 @@
 //! handle_timeout ──► timers ───────────► the part that set the timer
 //! ```
 //!
-//! The host supplies `config` (changed by `reconfigure`), `crypto` and `time`, and reads `counters`, `samples` and
-//! `snapshot`. `unknown_roots` handles data signed under a root that is not trusted, and `wrong_clocks` names
-//! nodes with another time.
+//! Calls go down from `push_pull` through `dissemination`, `records` and `membership` to `store`; only `hooks` go up.
+//! Every part acts through `io`, and may read `sync_state`. The host supplies `config` (changed by `reconfigure`),
+//! `crypto` and `time`, and reads `snapshot`. `unknown_roots` handles data signed under a root
+//! that is not trusted.
 
 pub(crate) mod config;
-mod counters;
 pub(crate) mod crypto;
 mod dissemination;
 mod hooks;
 mod inbox;
+mod io;
 pub(crate) mod membership;
 pub(crate) mod output;
 mod push_pull;
 mod reconfigure;
 mod records;
 pub(crate) mod revocation_lists;
-#[cfg(feature = "metrics")]
-mod samples;
 pub(crate) mod snapshot;
 pub(crate) mod store;
 mod sync_state;
@@ -44,20 +43,14 @@ mod tests;
 pub(crate) mod time;
 mod timers;
 mod unknown_roots;
-mod wrong_clocks;
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    hash::Hasher as _,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, hash::Hasher as _, sync::Arc, time::Duration};
 
 use siphasher::sip::SipHasher13;
 
-pub use self::counters::{MemberExplanation, ProtoCounters};
+pub use self::io::counters::{MemberExplanation, ProtoCounters};
 #[cfg(feature = "metrics")]
-pub(crate) use self::samples::Sample;
+pub(crate) use self::io::samples::Sample;
 pub(crate) use self::{
     config::{ProtocolConfig, Rule, Signed},
     crypto::{ChainTerm, CoreCrypto},
@@ -69,17 +62,17 @@ pub(crate) use self::{
 use self::{
     dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
     hooks::MemberChange,
-    membership::{Swim, links::seeds::Answer, table::members::Members},
+    io::Io,
+    membership::{Swim, links::seeds::Answer, table::members::Members, wrong_clocks::WrongClocks},
     push_pull::{PushPull, bootstrap::Bootstrap},
     records::{Restored, renewal::Renewal, retirement::Retirement, signatures::Signatures},
     revocation_lists::Lists,
     store::{Store, StoreConfig},
     sync_state::SyncState,
-    timers::{Timer, Timers},
+    timers::Timer,
     unknown_roots::UnknownRoots,
-    wrong_clocks::WrongClocks,
 };
-use crate::{ClusterEvent, EventData, EventKind, NodeId, NodeInfo, NodeStatus, wire::codec::Packet};
+use crate::{EventData, EventKind, NodeId, NodeInfo, NodeStatus};
 
 /// The longest interval between sweeps for old members, tombstones and unanswered pings.
 const SWEEP_MAX: Duration = Duration::from_secs(10);
@@ -97,12 +90,7 @@ pub(crate) struct Protocol {
     config: ProtocolConfig,
     me: NodeId,
     vouch: Arc<dyn CoreCrypto>,
-    rng: fastrand::Rng,
-    outputs: VecDeque<Output>,
-    timers: Timers,
-    /// The time of the latest input.
-    entered: Time,
-    counters: ProtoCounters,
+    io: Io,
 
     members: Members,
     swim: Swim,
@@ -149,11 +137,7 @@ impl Protocol {
             retirement: Retirement::new(now),
             me,
             vouch,
-            rng,
-            outputs: VecDeque::new(),
-            timers: Timers::default(),
-            entered: now.time,
-            counters: ProtoCounters::default(),
+            io: Io::new(rng, config.versions, now.time),
             swim: Swim::new(&config, schedule_key, now.time),
             spreader: Spreader::new(),
             gossip: Gossip::default(),
@@ -173,8 +157,8 @@ impl Protocol {
         core.insert_self(now);
         // Random phases keep a fleet that starts together from ticking together.
         for (timer, interval) in core.ticks() {
-            let phase = core.jitter(interval);
-            core.timers.set(timer, now.time + phase);
+            let phase = core.io.jitter(interval);
+            core.io.timers.set(timer, now.time + phase);
         }
         core
     }
@@ -198,7 +182,7 @@ impl Protocol {
     /// Runs all timers that are due.
     pub(crate) fn handle_timeout(&mut self, now: Now) {
         self.enter(now);
-        while let Some(timer) = self.timers.pop_due(now.time) {
+        while let Some(timer) = self.io.timers.pop_due(now.time) {
             self.handle_timer(timer, now);
         }
     }
@@ -257,15 +241,15 @@ impl Protocol {
     }
 
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
+        self.io.outputs.pop_front()
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        self.timers.next()
+        self.io.timers.next()
     }
 
     fn sweep(&mut self, now: Now) {
-        self.timers.set(Timer::Sweep, now.time + self.sweep_interval());
+        self.io.timers.set(Timer::Sweep, now.time + self.sweep_interval());
         self.sweep_membership(now);
         self.spreader.sweep(now.time);
         self.signatures.sweep(now.time);
@@ -277,7 +261,7 @@ impl Protocol {
         self.sweep_lists(now);
         self.sweep_sightings(now);
         self.sweep_guesses(now);
-        self.outputs.shrink_to(OUTPUTS_KEPT);
+        self.io.outputs.shrink_to(OUTPUTS_KEPT);
     }
 }
 
@@ -285,50 +269,19 @@ impl Protocol {
 impl Protocol {
     /// Notes the time of an input and detects a paused process, which must not blame peers for the silence.
     fn enter(&mut self, now: Now) {
-        let due = self.timers.next().map(|due| due.max(self.entered));
-        self.entered = self.entered.max(now.time);
+        let due = self.io.timers.next().map(|due| due.max(self.io.entered));
+        self.io.entered = self.io.entered.max(now.time);
         if let Some(late) = due.map(|due| now.time.since(due)).filter(|late| *late > LATE) {
             self.on_late_wakeup(late, now);
         }
-    }
-
-    /// A random part of `span`.
-    fn jitter(&mut self, span: Duration) -> Duration {
-        let micros = u64::try_from(span.as_micros()).unwrap_or(u64::MAX);
-        Duration::from_micros(self.rng.u64(0..=micros))
-    }
-
-    fn send(&mut self, to: &NodeId, packet: Packet) {
-        let packet = self.with_version(to, packet);
-        self.counters.messages_sent += 1;
-        self.counters.bytes_sent += packet.len() as u64;
-        self.outputs.push_back(Output::Send { to: to.clone(), bytes: packet.into_bytes() });
-    }
-
-    /// Sets a packet to the newest wire version that its receiver speaks.
-    fn with_version(&self, to: &NodeId, mut packet: Packet) -> Packet {
-        packet.set_version(self.version_with(to));
-        #[cfg(test)]
-        testing::next_version::write(&mut packet);
-        packet
-    }
-
-    fn send_part<T: serde::Serialize>(&mut self, to: &NodeId, kind: u8, body: &T) {
-        let mut packet = Packet::new();
-        packet.push(kind, body);
-        self.send(to, packet);
     }
 
     /// Emits a membership event with the member's current state.
     fn event(&mut self, kind: EventKind, id: &NodeId, cause: &str, now: Now) {
         if let Some(member) = self.members.get(id) {
             let data = EventData::Member { info: Box::new(self.info_of(member)), cause: cause.into() };
-            self.event_data(kind, Some(id.clone()), data, now);
+            self.io.event_data(kind, Some(id.clone()), data, now);
         }
-    }
-
-    fn event_data(&mut self, kind: EventKind, id: Option<NodeId>, data: EventData, now: Now) {
-        self.outputs.push_back(Output::Event(ClusterEvent::new(kind, id, now.wall(), data)));
     }
 }
 
@@ -359,7 +312,7 @@ impl Protocol {
 
     pub(crate) fn explain(&self, id: &NodeId) -> Option<MemberExplanation> {
         let member = self.members.get(id)?;
-        let ago = |time: Time| self.entered.since(time);
+        let ago = |time: Time| self.io.entered.since(time);
         Some(MemberExplanation {
             cause: member.cause.to_string(),
             since: ago(member.since),
@@ -370,18 +323,18 @@ impl Protocol {
             suspicion_ends_in: member
                 .suspicion
                 .as_ref()
-                .map(|suspicion| suspicion.ends().since(self.entered)),
+                .map(|suspicion| suspicion.ends().since(self.io.entered)),
         })
     }
 
     pub(crate) fn counters(&self) -> ProtoCounters {
         let (health_score, records_held) = (self.swim.health_score(), self.store.len());
-        ProtoCounters { health_score, records_held, ..self.counters.clone() }
+        ProtoCounters { health_score, records_held, ..self.io.counters.clone() }
     }
 
     /// The number of records received, whether accepted or not.
     pub(crate) fn records_taken(&self) -> u64 {
-        let counters = &self.counters;
+        let counters = &self.io.counters;
         counters.records_accepted
             + counters.records_superseded
             + counters.records_known
@@ -415,6 +368,11 @@ impl Protocol {
             ("lists asked for", self.lists_waiting()),
             ("certificates asked for", self.signatures.waiting_for()),
         ]
+    }
+
+    #[cfg(test)]
+    pub(crate) fn version_with(&self, peer: &NodeId) -> u8 {
+        self.io.version_with(&self.members, peer)
     }
 
     #[cfg(test)]

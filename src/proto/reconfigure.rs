@@ -45,8 +45,8 @@ impl Protocol {
         for ((timer, interval), (_, before)) in self.ticks().into_iter().zip(ticks) {
             if interval != before {
                 // A longer interval takes effect after the tick that is already scheduled.
-                let phase = self.jitter(interval);
-                self.timers.set_by(timer, now.time + phase);
+                let phase = self.io.jitter(interval);
+                self.io.timers.set_by(timer, now.time + phase);
             }
         }
         self.retime_suspicions(now);
@@ -77,9 +77,9 @@ impl Protocol {
             // A suspicion that already timed out keeps the timer for its next check.
             let timer = Timer::Suspicion(id);
             if let Some((before, ends)) = ends
-                && self.timers.at(&timer) == Some(before)
+                && self.io.timers.at(&timer) == Some(before)
             {
-                self.timers.set(timer, ends.max(now.time));
+                self.io.timers.set(timer, ends.max(now.time));
             }
         }
     }

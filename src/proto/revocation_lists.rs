@@ -132,10 +132,10 @@ impl Protocol {
     /// Takes the host's verdict on an `Output::List`.
     pub(crate) fn list_judged(&mut self, from: &NodeId, judged: ListVerdict, now: Now) {
         match judged {
-            ListVerdict::News => self.counters.lists_taken += 1,
-            ListVerdict::Known => self.counters.lists_known += 1,
+            ListVerdict::News => self.io.counters.lists_taken += 1,
+            ListVerdict::Known => self.io.counters.lists_known += 1,
             ListVerdict::Bad => {
-                self.counters.lists_bad += 1;
+                self.io.counters.lists_bad += 1;
                 if self.members.get(from).is_some() {
                     self.lists.distrusted.insert(from.clone(), now.time);
                 }
@@ -146,7 +146,7 @@ impl Protocol {
     fn advertise_lists(&mut self, count: usize) {
         let Some(heads) = self.lists.heads() else { return };
         for peer in self.some_alive(count, &BTreeSet::new()) {
-            self.send_part(&peer, kind::LISTS, &heads);
+            self.io.send_part(&self.members, &peer, kind::LISTS, &heads);
         }
     }
 }
@@ -178,8 +178,8 @@ impl Protocol {
         }
         for (issuer, peer, index) in again {
             match index {
-                0 => self.send_part(&peer, kind::NEED_LIST, &NeedList { issuer }),
-                _ => self.send_part(&peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
+                0 => self.io.send_part(&self.members, &peer, kind::NEED_LIST, &NeedList { issuer }),
+                _ => self.io.send_part(&self.members, &peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
             }
         }
     }
@@ -195,7 +195,7 @@ impl Protocol {
     /// Advertises the lists to a peer that has just connected.
     pub(super) fn advertise_lists_to(&mut self, peer: &NodeId) {
         if let Some(heads) = self.lists.heads() {
-            self.send_part(peer, kind::LISTS, &heads);
+            self.io.send_part(&self.members, peer, kind::LISTS, &heads);
         }
     }
 
@@ -236,7 +236,7 @@ impl Protocol {
         }
         let asked = Asked::new(head.age.clone(), now);
         lists.asked.insert((head.issuer, from.clone()), asked);
-        self.send_part(from, kind::NEED_LIST, &NeedList { issuer: head.issuer });
+        self.io.send_part(&self.members, from, kind::NEED_LIST, &NeedList { issuer: head.issuer });
     }
 
     pub(super) fn on_need_list(&mut self, from: &NodeId, need: NeedList, now: Now) {
@@ -251,17 +251,22 @@ impl Protocol {
             *sent == age && (index <= *piece || !is_long) && now.time.since(*at) < SERVE_EVERY
         });
         if is_repeated {
-            self.counters.lists_withheld += 1;
+            self.io.counters.lists_withheld += 1;
             return;
         }
         self.lists.served.insert(key, (age.clone(), index, now.time));
-        self.counters.lists_served += u64::from(index == 0);
+        self.io.counters.lists_served += u64::from(index == 0);
         let mut pieces = list.chunks(PIECE_LEN);
         if !is_long {
-            self.send_part(from, kind::LIST, &TheList { issuer, list });
+            self.io.send_part(&self.members, from, kind::LIST, &TheList { issuer, list });
         } else if let Some(piece) = pieces.nth(index as usize) {
             let (is_last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
-            self.send_part(from, kind::LIST_PIECE, &ListPiece { issuer, age, index, last: is_last, bytes });
+            self.io.send_part(
+                &self.members,
+                from,
+                kind::LIST_PIECE,
+                &ListPiece { issuer, age, index, last: is_last, bytes },
+            );
         }
     }
 
@@ -271,7 +276,7 @@ impl Protocol {
         let is_next =
             self.lists.asked.get(&key).is_some_and(|of| of.is_open(now) && of.pieces == piece.index);
         let Some(mut asked) = is_next.then(|| self.lists.asked.remove(&key)).flatten() else {
-            self.counters.lists_unasked += 1;
+            self.io.counters.lists_unasked += 1;
             return;
         };
         if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
@@ -295,14 +300,14 @@ impl Protocol {
         self.lists
             .asked
             .insert(key, Asked { pieces: index, bytes: asked.bytes, ..Asked::new(asked.promised, now) });
-        self.send_part(from, kind::NEED_PIECE, &NeedPiece { issuer, index });
+        self.io.send_part(&self.members, from, kind::NEED_PIECE, &NeedPiece { issuer, index });
     }
 
     /// Passes a list to the host, but only if it was requested from this peer.
     pub(super) fn on_list(&mut self, from: &NodeId, offer: TheList, now: Now) {
         let asked = self.lists.asked.remove(&(offer.issuer, from.clone()));
         let Some(Asked { promised, .. }) = asked.filter(|asked| asked.is_open(now)) else {
-            self.counters.lists_unasked += 1;
+            self.io.counters.lists_unasked += 1;
             return;
         };
         if offer.list.len() > limits::LIST_LEN_MAX {
@@ -315,9 +320,9 @@ impl Protocol {
         // Another peer may have sent it meanwhile.
         if self.lists.is_newer(issuer, &age) {
             let list = List { issuer, age, bytes, is_alias: false };
-            self.outputs.push_back(Output::List { from: from.clone(), list });
+            self.io.outputs.push_back(Output::List { from: from.clone(), list });
         } else {
-            self.counters.lists_known += 1;
+            self.io.counters.lists_known += 1;
         }
     }
 

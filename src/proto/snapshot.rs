@@ -80,7 +80,7 @@ impl Protocol {
 
     /// Encodes the next slice of a type's records.
     pub(crate) fn snapshot_slice(&self, of: &StateType, written: &mut Written, now: Now) -> Slice {
-        let bygone = self.counters.records_bygone;
+        let bygone = self.io.counters.records_bygone;
         if *written.bygone.get_or_insert(bygone) != bygone || self.sync_state.is_purging(of) {
             return Slice::Void;
         }

@@ -110,7 +110,7 @@ impl Protocol {
             && self.vouch.is_of_unknown_root(&body.node_id, chain)
             && self.vouch.is_by(chain, &message, &signed.signature);
         if is_unknown && self.unknown.meet((body.node_id.clone(), signed.chain_hash), now.time) {
-            self.counters.claims_unknown += 1;
+            self.io.counters.claims_unknown += 1;
         }
         is_unknown
     }
@@ -131,7 +131,7 @@ impl Protocol {
 
     pub(super) fn refuse_unknown_record(&mut self, from: &NodeId, batch: &RecordBatch, seq: u64, now: Now) {
         let place = (StateType::from(&batch.state_type), batch.source.clone(), batch.epoch);
-        self.counters.records_unknown += u64::from(self.unknown.meet_record(from, place, seq, now.time));
+        self.io.counters.records_unknown += u64::from(self.unknown.meet_record(from, place, seq, now.time));
     }
 
     /// Forgets members that signed their leave under a removed root: new nodes cannot verify those claims, so member

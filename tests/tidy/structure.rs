@@ -11,12 +11,25 @@ use super::{Source, none, paths_from, sources};
 const BACK_REFERENCES: [&str; 11] =
     ["What", "Who", "Whom", "Whose", "Whoever", "Whatever", "The same", "Of", "Those", "And", "But"];
 
+/// The core's rooms from the top, each with its fields of `Protocol`. Calls go down this list.
+const ROOMS: [(&str, &[&str]); 5] = [
+    ("push_pull", &["sync", "bootstrap"]),
+    ("dissemination", &["spreader", "gossip", "confirms"]),
+    ("records", &["retirement", "signatures", "renewal", "restored"]),
+    ("membership", &["swim"]),
+    ("store", &[]),
+];
+
 type Measure = fn(&[&Source]) -> Vec<String>;
 
-const MEASURES: [(&str, Measure, usize); 5] = [
+const MEASURES: [(&str, Measure, usize); 9] = [
     ("import circles", import_circles, 0),
-    ("files and folders directly in `src/proto`", entries_of_proto, 22),
-    ("fields of `Protocol`", fields_of_protocol, 24),
+    ("entries in `src`", |sources| entries("src/", sources), 17),
+    ("entries in `src/proto`", |sources| entries("src/proto/", sources), 22),
+    ("methods of `Protocol`", methods_of_protocol, 640),
+    ("direct calls upwards among the core's rooms", upward_calls, 0),
+    ("hooks", hooks, 10),
+    ("kinds of timer", kinds_of_timer, 41),
     ("visible type names that are defined twice", duplicate_types, 0),
     ("doc comments that begin with a back-reference", back_references, 0),
 ];
@@ -33,7 +46,10 @@ fn each_measure_is_within_its_limit() {
             faults.push(format!("more than {limit} {name}:\n  {}", found.join("\n  ")));
         }
     }
-    println!("| lines | {} | |", sources.iter().map(|source| source.raw.lines().count()).sum::<usize>());
+    let is_product =
+        |source: &&&Source| !["src/dev/", "/testing/"].iter().any(|tools| source.path.contains(tools));
+    let lines = sources.iter().filter(is_product).flat_map(|source| source.product.lines());
+    println!("| lines of code in the product | {} | |", lines.filter(|line| !line.trim().is_empty()).count());
     none(&faults);
 }
 
@@ -94,18 +110,59 @@ fn reachable<'a>(start: &'a str, imports: &BTreeMap<&'a str, BTreeSet<&'a str>>)
     reached
 }
 
-fn entries_of_proto(sources: &[&Source]) -> Vec<String> {
-    let entries: BTreeSet<_> = sources
-        .iter()
-        .filter_map(|source| source.path.strip_prefix("src/proto/")?.split('/').next())
-        .collect();
+fn entries(folder: &str, sources: &[&Source]) -> Vec<String> {
+    let entries: BTreeSet<_> =
+        sources.iter().filter_map(|source| source.path.strip_prefix(folder)?.split('/').next()).collect();
     entries.into_iter().map(Into::into).collect()
 }
 
-fn fields_of_protocol(sources: &[&Source]) -> Vec<String> {
-    let (_, body) = sources.iter().find_map(|source| source.code.split_once("struct Protocol {")).unwrap();
-    let lines = body.lines().take_while(|line| *line != "}");
-    lines.filter_map(|line| Some(line.split_once(": ")?.0.trim().into())).collect()
+/// The lines within each block that begins with the line `head`.
+fn lines_in<'a>(head: &str, source: &'a Source) -> Vec<&'a str> {
+    let blocks = source.product.split(head).skip(1);
+    blocks.flat_map(|block| block.lines().take_while(|line| *line != "}")).collect()
+}
+
+/// The names of a file's methods of `Protocol`, without those that only tests have.
+fn methods(source: &Source) -> Vec<String> {
+    let lines =
+        lines_in("impl Protocol {\n", source).into_iter().filter(|_| !source.path.contains("/testing/"));
+    let heads = lines.filter(|line| !line.starts_with("     ")).filter_map(|line| line.split_once("fn "));
+    heads.filter_map(|(_, head)| head.split(['(', '<']).next()).map(Into::into).collect()
+}
+
+fn methods_of_protocol(sources: &[&Source]) -> Vec<String> {
+    sources.iter().flat_map(|source| methods(source)).collect()
+}
+
+fn hooks(sources: &[&Source]) -> Vec<String> {
+    sources.iter().filter(|source| source.path == "src/proto/hooks.rs").flat_map(|it| methods(it)).collect()
+}
+
+/// Places where a room names a method or a field of `Protocol` that belongs to a room above it.
+fn upward_calls(sources: &[&Source]) -> Vec<String> {
+    let (mut above, mut found) = (BTreeSet::<String>::new(), Vec::new());
+    for (room, fields) in ROOMS {
+        let folder = format!("src/proto/{room}/");
+        let files = || sources.iter().filter(|source| source.path.starts_with(&folder));
+        for source in files() {
+            let code: String = lines_in("impl Protocol {\n", source).concat().split_whitespace().collect();
+            let uses = ["self.", "core."].into_iter().flat_map(|receiver| code.split(receiver).skip(1));
+            let names = uses.filter_map(|rest| rest.split(|c: char| !c.is_alphanumeric() && c != '_').next());
+            found.extend(
+                names.filter(|name| above.contains(*name)).map(|name| format!("{}: {name}", source.path)),
+            );
+        }
+        above.extend(
+            files().flat_map(|source| methods(source)).chain(fields.iter().map(|field| (*field).into())),
+        );
+    }
+    found
+}
+
+fn kinds_of_timer(sources: &[&Source]) -> Vec<String> {
+    let of_core = sources.iter().filter(|source| source.path == "src/proto/timers.rs");
+    let lines = of_core.flat_map(|source| lines_in("enum Timer {\n", source));
+    lines.map(|line| line.trim().to_owned()).filter(|line| !line.is_empty()).collect()
 }
 
 fn duplicate_types(sources: &[&Source]) -> Vec<String> {
@@ -166,8 +223,36 @@ fn each_measure_counts_its_cases_and_no_others() {
     .map(|(path, raw)| Source::new(path, raw));
     let sources = sources.each_ref();
     assert_eq!(import_circles(&sources), ["src/proto/a, src/proto/b/c"]);
-    assert_eq!(entries_of_proto(&sources), ["a.rs", "b", "mod.rs"]);
-    assert_eq!(fields_of_protocol(&sources), ["a"]);
+    assert_eq!(entries("src/proto/", &sources), ["a.rs", "b", "mod.rs"]);
     assert_eq!(duplicate_types(&sources), [r#"A: {"src/proto/a.rs", "src/proto/b/c.rs"}"#]);
     assert_eq!(back_references(&sources), ["src/proto/a.rs:2: /// The same, again."]);
+}
+
+#[test]
+fn the_measures_of_the_core_count_their_cases_and_no_others() {
+    let file = |path: &str, methods: &str| {
+        Source::new(
+            &format!("src/proto/{path}.rs"),
+            &format!("impl Protocol {{\n{methods}\n}}\nfn free() {{}}"),
+        )
+    };
+    let sources = [
+        file("push_pull/a", "    fn high(&self) { self.low(); self.sync.x(); }"),
+        file("records/a", "    pub(super) fn low<T>(&self) { self\n.high(); self.gossip.x(); self.hook(); }"),
+        file("hooks", "    fn hook(&self) { self.high(); }\n    #[cfg(test)]\n    fn tested() {}"),
+        Source::new("src/proto/timers.rs", "enum Timer {\n    /// A comment.\n    A,\n    B(u64),\n}"),
+    ];
+    let sources = sources.each_ref();
+    assert_eq!(methods_of_protocol(&sources), ["high", "low", "hook"]);
+    assert_eq!(upward_calls(&sources), ["src/proto/records/a.rs: high", "src/proto/records/a.rs: gossip"]);
+    assert_eq!(hooks(&sources), ["hook"]);
+    assert_eq!(kinds_of_timer(&sources), ["A,", "B(u64),"]);
+}
+
+#[test]
+fn a_circle_through_an_exported_name_is_found() {
+    let sources =
+        [("src/lib.rs", "pub use self::a::A;"), ("src/a.rs", "use crate::b;"), ("src/b.rs", "use crate::A;")]
+            .map(|(path, raw)| Source::new(path, raw));
+    assert_eq!(import_circles(&sources.each_ref()), ["src/a, src/b"]);
 }

@@ -68,15 +68,15 @@ impl Protocol {
         handoffs.append(&mut acks.current);
         if may_wait && !is_pressing && handoffs.len() < DELAYED_MAX {
             acks.delayed.insert(to.clone(), handoffs);
-            self.timers.set_by(Timer::Acks, now.time + ACK_DELAY);
+            self.io.timers.set_by(Timer::Acks, now.time + ACK_DELAY);
         } else {
-            self.send_part(to, kind::TOOK, &Took { handoffs });
+            self.io.send_part(&self.members, to, kind::TOOK, &Took { handoffs });
         }
     }
 
     pub(in crate::proto) fn send_delayed_acks(&mut self) {
         while let Some((to, handoffs)) = self.spreader.acks.delayed.pop_first() {
-            self.send_part(&to, kind::TOOK, &Took { handoffs });
+            self.io.send_part(&self.members, &to, kind::TOOK, &Took { handoffs });
         }
     }
 }

@@ -63,7 +63,7 @@ impl Protocol {
     ) {
         let Some((source, epoch, seq, _)) = self.store.held(state_type, key) else {
             let holders = Holders { lacking: self.alive(), ..Holders::default() };
-            self.outputs.push_back(Output::Confirmed { ticket, holders });
+            self.io.outputs.push_back(Output::Confirmed { ticket, holders });
             return;
         };
         let ask = AskHeld { ticket, state_type: state_type.into(), source, epoch, seq };
@@ -78,7 +78,7 @@ impl Protocol {
             ends: now.time + limit,
             wait: FIRST_ASK,
         };
-        self.timers.set(Timer::Confirm(ticket), (now.time + FIRST_ASK).min(confirm.ends));
+        self.io.timers.set(Timer::Confirm(ticket), (now.time + FIRST_ASK).min(confirm.ends));
         self.confirms.0.insert(ticket, confirm);
         self.hold_connections(now);
         if self.confirms.0.len() > CONFIRMS_MAX {
@@ -99,14 +99,14 @@ impl Protocol {
         confirm.wait = (confirm.wait * 2).min(ASK_MAX);
         let next = (now.time + confirm.wait).min(confirm.ends);
         let (ask, poll) = (confirm.ask.clone(), confirm.asked);
-        self.timers.set(Timer::Confirm(ticket), next);
+        self.io.timers.set(Timer::Confirm(ticket), next);
         for node in self.unconfirmed(ticket).cloned().collect::<Vec<_>>() {
             if !self.is_meshed()
                 && self.members.get(&node).is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
             {
                 self.dial(&node);
             }
-            self.send_part(&node, kind::ASK_HELD, &ask);
+            self.io.send_part(&self.members, &node, kind::ASK_HELD, &ask);
             if let Some(helper) = self.helper_to_ask(&node, poll) {
                 self.ask_through(helper, node, &ask);
             } else if poll == LATE_POLL && self.is_kept(&node) {
@@ -135,7 +135,12 @@ impl Protocol {
     }
 
     fn ask_through(&mut self, helper: NodeId, target: NodeId, ask: &AskHeld) {
-        self.send_part(&helper, kind::ASK_HELD_OF, &AskHeldOf { target: target.clone(), ask: ask.clone() });
+        self.io.send_part(
+            &self.members,
+            &helper,
+            kind::ASK_HELD_OF,
+            &AskHeldOf { target: target.clone(), ask: ask.clone() },
+        );
         if let Some(confirm) = self.confirms.0.get_mut(&ask.ticket) {
             confirm.forwarded.insert((target, helper));
         }
@@ -162,7 +167,7 @@ impl Protocol {
 
     fn end_confirm(&mut self, ticket: u64) {
         let missing: BTreeSet<_> = self.unconfirmed(ticket).cloned().collect();
-        self.timers.clear(&Timer::Confirm(ticket));
+        self.io.timers.clear(&Timer::Confirm(ticket));
         if let Some(mut confirm) = self.confirms.0.remove(&ticket) {
             let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
                 missing.into_iter().partition(|node| confirm.is_lacking(node));
@@ -171,7 +176,7 @@ impl Protocol {
             }
             let holders =
                 Holders { confirmed: confirm.reached, lacking, silent, second_hand: confirm.second_hand };
-            self.outputs.push_back(Output::Confirmed { ticket, holders });
+            self.io.outputs.push_back(Output::Confirmed { ticket, holders });
         }
     }
 
@@ -181,7 +186,7 @@ impl Protocol {
             .is_some_and(|state_type| self.store.holds(&state_type, &ask.source, ask.epoch, ask.seq));
         // Older versions skip `LACKED`.
         let answer = if holds { kind::HELD } else { kind::LACKED };
-        self.send_part(from, answer, &Held { ticket: ask.ticket });
+        self.io.send_part(&self.members, from, answer, &Held { ticket: ask.ticket });
     }
 
     pub(in crate::proto) fn on_held(&mut self, from: &NodeId, held: Held) {
@@ -208,7 +213,7 @@ impl Protocol {
             return self.answer_forwarded(from, &node_id, ticket, holds);
         };
         if !confirm.forwarded.contains(&(node_id.clone(), from.clone())) {
-            self.counters.answers_ignored += 1;
+            self.io.counters.answers_ignored += 1;
         } else if !holds {
             confirm.lacking.insert(node_id, confirm.asked);
         } else if confirm.reached.insert(node_id.clone()) {

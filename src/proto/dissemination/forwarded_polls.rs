@@ -44,7 +44,7 @@ impl Protocol {
     pub(in crate::proto) fn on_ask_held_of(&mut self, from: &NodeId, request: AskHeldOf, now: Now) {
         let AskHeldOf { target, ask } = request;
         if !self.may_forward_for(from, now) || target == self.me || !self.members.is_live(&target) {
-            self.counters.helps_refused += 1;
+            self.io.counters.helps_refused += 1;
             return;
         }
         let next_hop = self.neighbour_to_ask(&target).unwrap_or_else(|| target.clone());
@@ -61,16 +61,21 @@ impl Protocol {
         polls.open.insert(ticket, poll);
         if polls.open.len() > POLLS_MAX {
             polls.open.pop_first();
-            self.counters.helps_refused += 1;
+            self.io.counters.helps_refused += 1;
         }
         let ask = AskHeld { ticket, ..ask };
         if next_hop != target {
-            return self.send_part(&next_hop, kind::ASK_HELD_OF, &AskHeldOf { target, ask });
+            return self.io.send_part(
+                &self.members,
+                &next_hop,
+                kind::ASK_HELD_OF,
+                &AskHeldOf { target, ask },
+            );
         }
         if !self.members.is_linked(&target) {
             self.dial(&target);
         }
-        self.send_part(&target, kind::ASK_HELD, &ask);
+        self.io.send_part(&self.members, &target, kind::ASK_HELD, &ask);
     }
 
     /// A connected member of the remote zone of an unconnected member, which may be behind NAT. That neighbour forwards
@@ -79,7 +84,7 @@ impl Protocol {
         let member = self.members.get(id).filter(|m| !m.is_direct() && m.body.zone != *self.my_zone())?;
         let neighbours =
             self.members.ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
-        self.rng.choice(neighbours)
+        self.io.rng.choice(neighbours)
     }
 
     /// Passes `target`'s answer back if it belongs to a forwarded poll.
@@ -89,7 +94,12 @@ impl Protocol {
             return;
         }
         if let Some(ForwardedPoll { asker, ticket, target, .. }) = open.remove(&ticket) {
-            self.send_part(&asker, kind::HELD_BY, &HeldBy { ticket, node_id: target, holds });
+            self.io.send_part(
+                &self.members,
+                &asker,
+                kind::HELD_BY,
+                &HeldBy { ticket, node_id: target, holds },
+            );
         }
     }
 }

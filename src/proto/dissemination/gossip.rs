@@ -60,7 +60,7 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn gossip(&mut self, now: Now) {
-        self.timers.set(Timer::Gossip, now.time + self.config.gossip_interval);
+        self.io.timers.set(Timer::Gossip, now.time + self.config.gossip_interval);
         if self.is_leaving() {
             return;
         }
@@ -98,16 +98,16 @@ impl Protocol {
             self.gossip.news.remove(&key);
         }
         if !list.dots.is_empty() {
-            self.counters.gossip_sent += peers.len() as u64;
+            self.io.counters.gossip_sent += peers.len() as u64;
             for peer in peers {
-                self.send_part(&peer, kind::NEWS, &list);
+                self.io.send_part(&self.members, &peer, kind::NEWS, &list);
             }
         }
     }
 
     fn gossip_partners(&mut self) -> Vec<NodeId> {
         let own = self.part_of(&self.my_zone().clone());
-        let cross = own.is_empty() || self.rng.u8(..100) < CROSS_ZONE_PERCENT;
+        let cross = own.is_empty() || self.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
         let part = if cross { 0..self.members.ring().len() } else { own };
         self.some_alive_within(part, self.config.gossip_fanout, &BTreeSet::new())
     }
@@ -120,7 +120,7 @@ impl Protocol {
             let kept = self.kept_type(&dots.state_type).filter(|of| self.signs_alike(of, from));
             let Some(state_type) = kept else { continue };
             let Some(theirs) = Ranges::from_wire(&dots.ranges) else {
-                self.counters.malformed += 1;
+                self.io.counters.malformed += 1;
                 continue;
             };
             if self.is_impersonated(&dots.source, dots.epoch, &state_type, &theirs) {
@@ -136,9 +136,9 @@ impl Protocol {
         if count == 0 {
             return;
         }
-        self.counters.gossip_useful += 1;
+        self.io.counters.gossip_useful += 1;
         if count <= limits::PULL_MAX {
-            self.send_part(from, kind::PULL, &DotList { dots: missing });
+            self.io.send_part(&self.members, from, kind::PULL, &DotList { dots: missing });
         } else {
             self.sync_early(from, now);
         }
@@ -171,8 +171,8 @@ impl Protocol {
             packet.push_raw(kind::GONE, &[]);
         }
         if !packet.is_empty() {
-            self.counters.pulls_served += 1;
-            self.send(from, packet);
+            self.io.counters.pulls_served += 1;
+            self.io.send(&self.members, from, packet);
         }
     }
 }

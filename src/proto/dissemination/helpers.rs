@@ -43,7 +43,7 @@ impl Protocol {
             for helper in helpers.into_iter().take(1 + usize::from(batch.urgent)) {
                 let routed = (helper, span.clone(), false);
                 if !handed.contains(&routed) {
-                    self.counters.detours += 1;
+                    self.io.counters.detours += 1;
                     handed.push(routed);
                 }
             }

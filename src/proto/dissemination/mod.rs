@@ -244,7 +244,7 @@ impl Protocol {
     pub(super) fn plan_flush(&mut self, now: Now) {
         match self.spreader.flushed {
             Some(flushed) if now.time.since(flushed) < BATCH_TIME => {
-                self.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
+                self.io.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
                 self.flush_urgent(now);
             }
             _ => self.flush(now),
@@ -267,9 +267,9 @@ impl Protocol {
     }
 
     pub(super) fn flush(&mut self, now: Now) {
-        let signed = self.counters.records_signed;
+        let signed = self.io.counters.records_signed;
         for _ in 0..FLUSH_MAX {
-            if self.counters.records_signed - signed > SIGNED_MAX {
+            if self.io.counters.records_signed - signed > SIGNED_MAX {
                 break;
             }
             let nothing = self.spreader.waiting.is_empty() && !self.store.has_unspread();
@@ -285,7 +285,7 @@ impl Protocol {
             self.spreader.flushed = Some(now.time);
             self.delegate(&batch, None, None, now);
         }
-        self.timers.set_by(Timer::Flush, now.time + BATCH_TIME);
+        self.io.timers.set_by(Timer::Flush, now.time + BATCH_TIME);
     }
 
     /// Builds the next batch: membership updates first, then as many records as fit.
@@ -323,7 +323,7 @@ impl Protocol {
             }
             urgent |= first;
             has_local_writes = true;
-            self.counters.records_spread += batch.records.len() as u64;
+            self.io.counters.records_spread += batch.records.len() as u64;
             if !(much && self.config.versions.1 >= 2 && packed::push(&mut payload, &batch)) {
                 payload.push(kind::RECORDS, &batch);
             }
@@ -332,7 +332,7 @@ impl Protocol {
             return None;
         }
         self.spreader.number += 1;
-        self.counters.batches_spread += 1;
+        self.io.counters.batches_spread += 1;
         let batch = Arc::new(Batch {
             origin: self.me.clone(),
             epoch: self.members.me().body.epoch,
@@ -364,7 +364,7 @@ impl Protocol {
             return Ok(());
         }
         if self.spreader.handoffs.len() > HANDOFFS_MAX {
-            self.counters.handoffs_refused += 1;
+            self.io.counters.handoffs_refused += 1;
             return Ok(()); // without an ack, another relay gets the range
         }
         let last_handoff = self.spreader.last_handoff;
@@ -377,14 +377,14 @@ impl Protocol {
             is_served(&head.span, spans) || head.origin == self.me
         };
         if is_needless {
-            self.counters.duplicates += 1;
+            self.io.counters.duplicates += 1;
         } else if !known && !self.may_relay(from, &mut parts, now) {
             // Keep the valid records. Relaying would get this node blamed, and without an ack an honest sender retries.
-            self.counters.batches_withheld += 1;
+            self.io.counters.batches_withheld += 1;
             self.deliver_all(from, parts, now);
             return Ok(());
         } else {
-            self.counters.duplicates += u64::from(known);
+            self.io.counters.duplicates += u64::from(known);
             self.remember(key, head.span.clone(), now);
             let batch = Arc::new(Batch {
                 origin: head.origin,
@@ -476,7 +476,7 @@ impl Protocol {
         let (batch, tried, sent) = (Arc::clone(batch), Vec::new(), now.time);
         let handoff =
             Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, acks_late, excused: false };
-        self.timers.set(Timer::Handoff(number), now.time + wait);
+        self.io.timers.set(Timer::Handoff(number), now.time + wait);
         self.spreader.handoffs.insert(number, handoff);
     }
 
@@ -495,11 +495,11 @@ impl Protocol {
             packet.push_raw(kind::NEEDS_HELP, &[]);
         }
         packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
-        self.counters.handoffs += 1;
+        self.io.counters.handoffs += 1;
         if self.members.get(to).is_some_and(|member| !member.linked) {
             self.dial(to);
         }
-        self.send(to, packet);
+        self.io.send(&self.members, to, packet);
     }
 }
 

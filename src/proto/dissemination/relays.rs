@@ -133,7 +133,7 @@ impl Protocol {
             |at: &&RingPlace| self.members.get(&at.node_id).is_some_and(|m| m.status == NodeStatus::Alive);
         if let Some(nearest) = nearer.min_by_key(|at| distance(at.hash)) {
             *to = nearest.node_id.clone();
-            self.counters.detours += 1;
+            self.io.counters.detours += 1;
         } else if let Some(first) = untried(span).filter(is_alive).min_by_key(|at| at.hash.abs_diff(me.place))
         {
             *to = first.node_id.clone();
@@ -156,10 +156,10 @@ impl Protocol {
         let first = self.entrance();
         let chosen = match settled.len() {
             0 => near.iter().find(|member| Some(&member.body.node_id) == first).or(near.first()),
-            count => Some(settled[self.rng.usize(..count)]),
+            count => Some(settled[self.io.rng.usize(..count)]),
         };
         if let Some(id) = chosen.map(|member| member.body.node_id.clone()) {
-            self.counters.detours += 1;
+            self.io.counters.detours += 1;
             *to = id;
         }
     }
@@ -297,7 +297,7 @@ impl Protocol {
         };
         // A few draws usually suffice and avoid a full scan.
         for _ in 0..nodes.len().min(DRAWS) {
-            let drawn = nodes[self.rng.usize(..nodes.len())];
+            let drawn = nodes[self.io.rng.usize(..nodes.len())];
             if fits(&self.members, drawn, true, false) {
                 return Some(drawn.node_id.clone());
             }
@@ -305,7 +305,7 @@ impl Protocol {
         [(true, false), (true, true), (false, true)].into_iter().find_map(|(linked, settling)| {
             let fits = |place: &&&RingPlace| fits(&self.members, place, linked, settling);
             let among: Vec<_> = nodes.iter().filter(fits).collect();
-            (!among.is_empty()).then(|| among[self.rng.usize(..among.len())].node_id.clone())
+            (!among.is_empty()).then(|| among[self.io.rng.usize(..among.len())].node_id.clone())
         })
     }
 }

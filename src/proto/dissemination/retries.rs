@@ -46,7 +46,7 @@ impl Protocol {
 
     pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took, now: Now) {
         if took.handoffs.len() > TOOK_MAX {
-            self.counters.malformed += 1;
+            self.io.counters.malformed += 1;
             return;
         }
         for number in &took.handoffs {
@@ -64,7 +64,7 @@ impl Protocol {
                 }
                 self.note_ack_time(from, sample);
             }
-            self.timers.clear(&Timer::Handoff(*number));
+            self.io.timers.clear(&Timer::Handoff(*number));
             self.spreader.handoffs.remove(number);
         }
         self.go_on(now);
@@ -94,7 +94,8 @@ impl Protocol {
         let is_busy = late > handoff.wait / 2 || self.overload_delay() > handoff.wait;
         if is_busy && !std::mem::replace(&mut handoff.excused, true) {
             // The ack may be waiting unread.
-            self.timers
+            self.io
+                .timers
                 .set(Timer::Handoff(number), now.time + late.max(handoff.wait).max(self.overload_delay()));
             self.spreader.handoffs.insert(number, handoff);
             return;
@@ -103,7 +104,7 @@ impl Protocol {
             return self.go_on(now);
         }
         let silent = handoff.to.clone();
-        self.counters.handoffs_lost += 1;
+        self.io.counters.handoffs_lost += 1;
         self.demote_helper(&silent);
         self.check_port(&silent, PortCue::MissedHandoff, now);
         // Free the bulk window, so that a silent relay does not hold up the others.
@@ -117,7 +118,7 @@ impl Protocol {
             || handoff.batch.repetitions >= SPANS_RETRIED
             || !self.spreader.may_repeat()
         {
-            self.counters.handoffs_given_up += 1;
+            self.io.counters.handoffs_given_up += 1;
             self.probe_silent(&silent, now);
             self.go_on(now);
             return;
@@ -144,7 +145,7 @@ impl Protocol {
             self.send_handoff(Packet::new(), number, &Arc::clone(&handoff.batch), &handoff.to, &handoff.span);
         }
         handoff.sent = now.time;
-        self.timers.set(Timer::Handoff(number), now.time + handoff.wait);
+        self.io.timers.set(Timer::Handoff(number), now.time + handoff.wait);
         self.spreader.handoffs.insert(number, handoff);
         self.probe_silent(&silent, now);
         self.go_on(now); // the bulk window has room, and no ack may come to notice it
@@ -221,14 +222,14 @@ impl Protocol {
             waiting.push((*number, handoff.batch.payload.len()));
         }
         for (number, len) in waiting {
-            self.timers.set_by(Timer::Handoff(number), now.time + self.ack_wait(peer, len));
+            self.io.timers.set_by(Timer::Handoff(number), now.time + self.ack_wait(peer, len));
         }
     }
 
     /// Times out the hand-offs to a disconnected peer at once.
     pub(in crate::proto) fn hurry_handoffs_to(&mut self, peer: &NodeId, now: Now) {
         for (number, _) in self.spreader.handoffs.iter().filter(|(_, handoff)| handoff.to == *peer) {
-            self.timers.set(Timer::Handoff(*number), now.time);
+            self.io.timers.set(Timer::Handoff(*number), now.time);
         }
     }
 }

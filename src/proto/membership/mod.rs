@@ -1,10 +1,11 @@
 //! SWIM membership and failure detection, with the Lifeguard extensions: the member `table`, the `detection` of failures,
-//! this node's `own` membership, and the `links` to peers.
+//! this node's `own` membership, and the `links` to peers. `wrong_clocks` names members with another time.
 
 pub(super) mod detection;
 pub(crate) mod links;
 pub(super) mod own;
 pub(super) mod table;
+pub(super) mod wrong_clocks;
 
 use crate::{
     NodeId,

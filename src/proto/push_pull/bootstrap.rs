@@ -73,7 +73,7 @@ impl Protocol {
     pub(in crate::proto) fn poll_synced(&mut self, now: Now) {
         self.check_synced(now);
         if !self.sync_state.is_synced() {
-            self.timers.set(Timer::Bootstrap, now.time + LOOK);
+            self.io.timers.set(Timer::Bootstrap, now.time + LOOK);
         }
     }
 
@@ -94,19 +94,19 @@ impl Protocol {
             None => return,
         };
         self.sync_state.set_synced();
-        self.timers.clear(&Timer::Bootstrap);
+        self.io.timers.clear(&Timer::Bootstrap);
         let exchanged: BTreeSet<_> =
             self.exchange_partners().chain(self.bootstrap.exchanged.keys()).cloned().collect();
         self.bootstrap.exchanged.clear();
         for peer in exchanged {
-            self.send_part(&peer, kind::SYNCED, &SyncStatus { synced: true });
+            self.io.send_part(&self.members, &peer, kind::SYNCED, &SyncStatus { synced: true });
         }
         self.write_deferred(now);
-        self.outputs.push_back(Output::Synced { peers });
-        self.event_data(EventKind::Synced, None, EventData::Synced { peers }, now);
+        self.io.outputs.push_back(Output::Synced { peers });
+        self.io.event_data(EventKind::Synced, None, EventData::Synced { peers }, now);
         let next = self.regular_interval(now);
-        let jitter = self.jitter(next);
-        self.timers.set(Timer::PushPull, now.time + jitter);
+        let jitter = self.io.jitter(next);
+        self.io.timers.set(Timer::PushPull, now.time + jitter);
     }
 
     /// Starts the missing exchanges of a small cluster, and returns whether there are any. Two synced peers may both

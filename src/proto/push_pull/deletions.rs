@@ -182,7 +182,7 @@ impl Protocol {
             return;
         }
         if is_too_much {
-            self.counters.bygone_refused += 1;
+            self.io.counters.bygone_refused += 1;
             return;
         }
         // A refused record may be the one that superseded a dot, so its type waits for a later exchange.
@@ -195,7 +195,7 @@ impl Protocol {
                 left.insert(of.clone());
             }
             if left.contains(&of) {
-                self.counters.bygone_refused += 1;
+                self.io.counters.bygone_refused += 1;
             } else if self.may_report_bygone(peer, &of, &source, epoch) {
                 // A purge blocks exchanges of its type, so skip empty ones.
                 let by_owner = self.has_live_owner(&of, &source, epoch);
@@ -205,7 +205,7 @@ impl Protocol {
                     begins = true;
                 }
             } else {
-                self.counters.bygone_refused += 1;
+                self.io.counters.bygone_refused += 1;
                 // Keep the coverage of this node's own dots: only it can report invented dots of its earlier epochs as
                 // bygone, so it must learn of them.
                 if source != self.me {
@@ -251,7 +251,7 @@ impl Protocol {
             let living = self.store.living(of, peer, epoch, self.store.ranges(of, peer, epoch));
             if !living.is_empty() && !self.sync_state.is_purging(of) {
                 self.sync_state.purges.push_back(((of.clone(), peer.clone(), epoch), living));
-                self.timers.set_by(Timer::Purge, now.time);
+                self.io.timers.set_by(Timer::Purge, now.time);
             }
         }
     }
@@ -297,14 +297,14 @@ impl Protocol {
             }
         }
         if !self.sync_state.purges.is_empty() {
-            self.timers.set(Timer::Purge, now.time + PURGE_PAUSE);
+            self.io.timers.set(Timer::Purge, now.time + PURGE_PAUSE);
         }
     }
 
     fn forget_bygone(&mut self, old: SyncableState, epoch: u64, now: Now) {
-        self.counters.records_bygone += 1;
+        self.io.counters.records_bygone += 1;
         self.sync_state.note_change(now.time);
-        self.outputs.push_back(Output::Apply(old.gone()));
+        self.io.outputs.push_back(Output::Apply(old.gone()));
         self.emit_dropped(StateChange::Removed { old }, epoch);
     }
 }

@@ -122,7 +122,7 @@ impl Protocol {
                 && digests.get(name) == Some(&self.store.digest(&of))
                 && self.store.lease_hash(&of, now.time + STILL).is_some_and(|mine| mine != *theirs)
             {
-                self.counters.digests_unexplained += 1;
+                self.io.counters.digests_unexplained += 1;
                 self.sync.divergence.noticed.insert((of.clone(), exchange.peer.clone()));
                 exchange.differing_leases.insert(of);
             }
@@ -131,7 +131,7 @@ impl Protocol {
 
     /// Whether a mismatch has persisted. Under constant writes, whole vectors may never be equal.
     fn has_stood_still(&mut self, sighting: Sighting) -> bool {
-        let (now, sightings) = (self.entered, &mut self.sync.divergence.sightings);
+        let (now, sightings) = (self.io.entered, &mut self.sync.divergence.sightings);
         let first = *sightings.entry(sighting).or_insert(now);
         if sightings.len() > SIGHTINGS_MAX {
             sightings.clear();
@@ -140,7 +140,7 @@ impl Protocol {
     }
 
     fn notice(&mut self, peer: &NodeId, of: StateType, source: &NodeId, epoch: u64, now: Now) {
-        self.counters.digests_unexplained += 1;
+        self.io.counters.digests_unexplained += 1;
         let whom = if self.has_live_owner(&of, source, epoch) { source } else { peer };
         self.sync.divergence.noticed.insert((of, whom.clone()));
         self.begin_early_exchange(whom, now);
@@ -168,7 +168,7 @@ impl Protocol {
 
     /// Selects the types to compare in full in this exchange.
     pub(super) fn begin_to_compare(&mut self, stream: StreamId, types: &[StateType]) -> Vec<StateType> {
-        let now = self.entered;
+        let now = self.io.entered;
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Vec::new() };
         let Divergence { noticed, compared, sightings, .. } = &mut self.sync.divergence;
         let mut due = BTreeSet::new();
@@ -245,7 +245,7 @@ impl Protocol {
             }
             for ((source, epoch), dots) in unheld.gone {
                 self.sync_state.purges.push_back(((part.of.clone(), source, epoch), dots));
-                self.timers.set_by(Timer::Purge, now.time + PURGE_PAUSE);
+                self.io.timers.set_by(Timer::Purge, now.time + PURGE_PAUSE);
             }
             let sent = !unheld.batches.is_empty();
             for mut batch in unheld.batches {
@@ -286,7 +286,7 @@ impl Protocol {
             self.on_doubled_dot(peer, &batch, now);
         }
         let mut effects = Vec::new();
-        self.counters.records_healed += self.store.heal(&batch, now, &mut effects);
+        self.io.counters.records_healed += self.store.heal(&batch, now, &mut effects);
         self.sync_state.note_change(now.time);
         self.perform_effects(effects);
     }
@@ -302,7 +302,7 @@ impl Protocol {
 
     /// Reports two records under one dot, which proves a lie. Both are kept, so that replicas converge.
     fn on_doubled_dot(&mut self, peer: &NodeId, batch: &RecordBatch, now: Now) {
-        self.counters.dots_doubled += 1;
+        self.io.counters.dots_doubled += 1;
         if batch.source == self.me {
             if batch.epoch >= self.members.me().body.epoch {
                 self.raise_epoch_for_records(peer, batch.epoch, now);

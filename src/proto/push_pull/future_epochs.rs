@@ -59,8 +59,8 @@ impl Protocol {
             let is_gone = |other: &NodeId, of_other| (other, of_other) == (source, *epoch);
             self.restored.guesses.forget(of, is_gone);
             for (old, epoch) in self.store.drop_entries(of, is_gone) {
-                self.counters.records_bygone += 1;
-                self.outputs.push_back(Output::Apply(old.gone()));
+                self.io.counters.records_bygone += 1;
+                self.io.outputs.push_back(Output::Apply(old.gone()));
                 self.emit_dropped(StateChange::Removed { old }, epoch);
             }
         }

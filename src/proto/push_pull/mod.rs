@@ -169,13 +169,13 @@ impl Protocol {
         self.check_synced(now); // an awaited peer may have died
         let synced = self.sync_state.is_synced();
         let next = if synced || alone { self.regular_interval(now) } else { self.join_retry().min(interval) };
-        let jitter = self.jitter(next / 8);
-        self.timers.set(Timer::PushPull, now.time + next - next / 16 + jitter);
+        let jitter = self.io.jitter(next / 8);
+        self.io.timers.set(Timer::PushPull, now.time + next - next / 16 + jitter);
         if self.is_leaving() {
             return;
         }
         if synced || alone {
-            self.outputs.push_back(Output::AskProviders);
+            self.io.outputs.push_back(Output::AskProviders);
         }
         // The initial sync needs distinct peers.
         let except = if synced { BTreeSet::new() } else { self.bootstrap.covered() };
@@ -239,7 +239,7 @@ impl Protocol {
         let wait = if now.time.since(earliest) > self.config.push_pull_interval { EARLY_MIN } else { wait };
         let wait = wait.clamp(EARLY_MIN, self.config.push_pull_interval.max(EARLY_MIN));
         self.members.note(peer, |member| member.notes_mut().early_sync = (now.time + wait, wait * 2));
-        self.counters.early_syncs += 1;
+        self.io.counters.early_syncs += 1;
         if !self.is_meshed() && self.members.is_live(peer) && !self.members.is_linked(peer) {
             self.dial(peer); // the exchange starts once connected
         }
@@ -255,8 +255,8 @@ impl Protocol {
         }
         self.sync.last_stream += 2;
         let stream = StreamId(self.sync.last_stream - 1);
-        self.counters.exchanges_begun += 1;
-        self.outputs.push_back(Output::OpenStream { to: peer.clone(), stream });
+        self.io.counters.exchanges_begun += 1;
+        self.io.outputs.push_back(Output::OpenStream { to: peer.clone(), stream });
         self.sync.exchanges.insert(stream, Exchange::new(peer.clone(), false, now.time));
         self.send_open(stream, now);
     }
@@ -280,7 +280,7 @@ impl Protocol {
     }
 
     fn drop_exchange(&mut self, stream: StreamId) -> Option<Exchange> {
-        self.timers.clear(&Timer::Stalled(stream));
+        self.io.timers.clear(&Timer::Stalled(stream));
         let exchange = self.sync.exchanges.remove(&stream);
         if self.sync.exchanges.is_empty() {
             self.sync.exchanges = BTreeMap::new(); // an emptied map keeps its root, which has room for eleven
@@ -290,7 +290,7 @@ impl Protocol {
 
     fn reset_exchange(&mut self, stream: StreamId) {
         self.drop_exchange(stream);
-        self.outputs.push_back(Output::Reset { stream });
+        self.io.outputs.push_back(Output::Reset { stream });
     }
 
     /// Aborts all exchanges without applying their coverage.
@@ -302,7 +302,7 @@ impl Protocol {
     }
 
     pub(super) fn give_up_stalled(&mut self, stream: StreamId) {
-        self.counters.exchanges_stalled += 1;
+        self.io.counters.exchanges_stalled += 1;
         self.reset_exchange(stream);
         self.ask_next();
     }

@@ -42,8 +42,8 @@ impl Protocol {
             StreamEvent::Lost => {
                 if self.drop_exchange(stream).is_some() && !self.sync_state.is_synced() {
                     // The peer may be at its limit because many nodes started together.
-                    let wait = self.jitter(self.join_retry());
-                    self.timers.set_by(Timer::PushPull, now.time + wait);
+                    let wait = self.io.jitter(self.join_retry());
+                    self.io.timers.set_by(Timer::PushPull, now.time + wait);
                 }
             }
             StreamEvent::Sent => {
@@ -56,14 +56,14 @@ impl Protocol {
                 }
             }
             StreamEvent::Sending => {
-                self.sync_state.note_slow_transfer(self.entered);
+                self.sync_state.note_slow_transfer(self.io.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                     exchange.progress.note_sending(now.time);
                     self.progress(stream, now);
                 }
             }
             StreamEvent::Receiving(len) => {
-                self.sync_state.note_slow_transfer(self.entered);
+                self.sync_state.note_slow_transfer(self.io.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.peer == *peer) {
                     exchange.progress.note_part(len, now.time);
                     self.progress(stream, now);
@@ -82,10 +82,10 @@ impl Protocol {
                 }
                 self.hear(peer, now);
                 if let Err(Malformed(fault)) = self.on_frame(peer, stream, &frame, now) {
-                    self.counters.malformed += 1;
+                    self.io.counters.malformed += 1;
                     self.reset_exchange(stream);
                     let code = CloseCode::PROTOCOL_VIOLATION;
-                    self.outputs.push_back(Output::Close { peer: peer.clone(), code, reason: fault });
+                    self.io.outputs.push_back(Output::Close { peer: peer.clone(), code, reason: fault });
                 }
             }
         }
@@ -102,8 +102,8 @@ impl Protocol {
         // The peer's vectors would take bandwidth from the initial sync, and this node has little to give yet.
         let is_busy = !self.sync_state.is_synced() && self.is_link_full();
         if !is_welcome || is_busy || is_full && !self.end_longest(now) {
-            self.counters.exchanges_refused += 1;
-            self.outputs.push_back(Output::Reset { stream });
+            self.io.counters.exchanges_refused += 1;
+            self.io.outputs.push_back(Output::Reset { stream });
             return;
         }
         self.sync.exchanges.insert(stream, Exchange::new(peer.clone(), true, now.time));
@@ -111,7 +111,7 @@ impl Protocol {
     }
 
     pub(super) fn progress(&mut self, stream: StreamId, now: Now) {
-        self.timers.set(Timer::Stalled(stream), now.time + STALLED);
+        self.io.timers.set(Timer::Stalled(stream), now.time + STALLED);
     }
 
     fn on_frame(
@@ -173,7 +173,7 @@ impl Protocol {
                     }
                     self.end_if_complete(stream, now);
                 }
-                kind if kind >= codec::OPTIONAL_FROM => self.counters.parts_skipped += 1,
+                kind if kind >= codec::OPTIONAL_FROM => self.io.counters.parts_skipped += 1,
                 _ => return Err(Malformed("a part that does not belong on a sync stream")),
             }
         }
@@ -203,7 +203,7 @@ impl Protocol {
         let wait = if self.sync_state.is_synced() { BACKLOG_WAIT } else { BACKLOG_WAIT_UNSYNCED };
         // Only the first counts, so that a peer cannot postpone the wants for ever.
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
-            exchange.asks_from = self.entered + wait;
+            exchange.asks_from = self.io.entered + wait;
         }
     }
 
@@ -263,7 +263,7 @@ impl Protocol {
             return Err(Malformed("wants of more types, sources or members than a cluster may have"));
         }
         if self.missed_backlog(stream, now) {
-            self.counters.exchanges_refused += 1;
+            self.io.counters.exchanges_refused += 1;
             self.reset_exchange(stream);
         } else if last {
             self.make_plan(stream, now);
@@ -303,7 +303,7 @@ impl Protocol {
         to_verify: impl FnOnce() -> Result<RecordBatch, Malformed>,
         now: Now,
     ) -> Result<(), Malformed> {
-        self.counters.records_synced += batch.records.len() as u64;
+        self.io.counters.records_synced += batch.records.len() as u64;
         let place = (StateType::from(&batch.state_type), batch.source.clone(), batch.epoch);
         let refused = if self.config.signed.covers(place.0.as_str()) {
             self.take_records(peer, to_verify()?, now)
@@ -326,7 +326,7 @@ impl Protocol {
             exchange.refuse(place, &dots);
             if exchange.refusals > REFUSED_MAX {
                 // The rest would be refused too. Accepted records stay.
-                self.counters.exchanges_refused += 1;
+                self.io.counters.exchanges_refused += 1;
                 self.reset_exchange(stream);
             }
         }

@@ -138,7 +138,7 @@ impl Protocol {
     /// Queues a frame until the transport has room.
     fn frame(&mut self, stream: StreamId, packet: Packet) {
         let Some(peer) = self.sync.exchanges.get(&stream).map(|exchange| &exchange.peer) else { return };
-        let packet = self.with_version(peer, packet);
+        let packet = self.io.with_version(&self.members, peer, packet);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.queue.push_back(packet.into_bytes());
         }
@@ -151,12 +151,12 @@ impl Protocol {
             && let Some(bytes) = exchange.queue.pop_front()
         {
             exchange.ahead += 1;
-            self.counters.sync_bytes_sent += bytes.len() as u64;
+            self.io.counters.sync_bytes_sent += bytes.len() as u64;
             #[cfg(feature = "metrics")]
             {
                 exchange.sent += bytes.len();
             }
-            self.outputs.push_back(Output::Frame { stream, bytes });
+            self.io.outputs.push_back(Output::Frame { stream, bytes });
         }
     }
 
@@ -200,7 +200,7 @@ impl Protocol {
 
     /// Sends the version vectors of the types whose digests differ.
     pub(super) fn send_wants(&mut self, stream: StreamId) {
-        let now = self.entered;
+        let now = self.io.entered;
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         exchange.asked = Some(now);
         exchange.progress.note_asked();
@@ -338,7 +338,7 @@ impl Protocol {
     }
 
     fn rows(&self) -> Vec<MemberRow> {
-        let now = self.entered;
+        let now = self.io.entered;
         let age = |since: Time| u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX);
         let row = |(id, member): (&NodeId, &Member)| MemberRow {
             node_id: id.clone(),
@@ -461,7 +461,7 @@ impl Protocol {
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
     fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>, now: Now) {
         self.adopt_ages(rows.values(), now);
-        let (first, mut looks) = (self.rng.usize(..=rows.len()), 0);
+        let (first, mut looks) = (self.io.rng.usize(..=rows.len()), 0);
         for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
             let Some(member) = self.members.get(id) else { continue };
             if (member.body.epoch, member.body.incarnation) != (row.epoch, row.incarnation) {
@@ -529,7 +529,7 @@ impl Protocol {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         if exchange.half == Half::Sent && exchange.asked.is_some() && exchange.queue.is_empty() {
             exchange.half = Half::Ended;
-            self.outputs.push_back(Output::Finish { stream });
+            self.io.outputs.push_back(Output::Finish { stream });
         }
     }
 
@@ -587,7 +587,7 @@ impl Protocol {
                 self.store.slice_in_place(&part.of, (&part.theirs, &mut part.postponed), FRAME_LEN, now);
             part.note_sent(&self.store, &batches);
             for batch in &batches {
-                if self.version_with(peer) < 2 || !packed::push(packet, batch) {
+                if self.io.version_with(&self.members, peer) < 2 || !packed::push(packet, batch) {
                     packet.push_long(kind::RECORDS, batch, if more { FRAME_LEN } else { 0 });
                 }
             }
@@ -596,7 +596,7 @@ impl Protocol {
         let (mut batches, more) =
             self.store.slice(&part.of, (&part.theirs, &mut part.postponed), SIGNED_FRAME_LEN, now);
         part.note_sent(&self.store, &batches);
-        if self.version_with(peer) < 2 {
+        if self.io.version_with(&self.members, peer) < 2 {
             batches.iter_mut().for_each(undate_tombstones);
         }
         for batch in &mut batches {
@@ -650,9 +650,9 @@ impl Protocol {
         let Some(exchange) = self.drop_exchange(stream) else { return };
         if exchange.half != Half::Ended {
             // The peer finished before this side sent its wants.
-            self.outputs.push_back(Output::Finish { stream });
+            self.io.outputs.push_back(Output::Finish { stream });
         }
-        self.counters.exchanges_completed += 1;
+        self.io.counters.exchanges_completed += 1;
         #[cfg(feature = "metrics")]
         self.measured(crate::proto::Sample::Exchange {
             took: now.time.since(exchange.begun),
@@ -690,7 +690,7 @@ impl Protocol {
             } else {
                 self.join_retry()
             };
-            self.timers.set_by(Timer::PushPull, now.time + wait);
+            self.io.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }
 }

@@ -72,7 +72,7 @@ impl Transfer {
 impl Protocol {
     /// Sends the wants of the exchanges whose turn has come.
     pub(in crate::proto) fn ask_next(&mut self) {
-        let now = self.entered;
+        let now = self.io.entered;
         self.end_trial(now);
         while self.sync.exchanges.values().any(Exchange::waits) {
             let source = self.slow_source(now);
@@ -82,14 +82,14 @@ impl Protocol {
             let first = waiting.map(|(stream, it)| (is_repeated(it), it.asks_from.max(now), *stream)).min();
             let Some((is_repeated, at, stream)) = first else { return };
             if at > now {
-                return self.timers.set_by(Timer::AskNext, at);
+                return self.io.timers.set_by(Timer::AskNext, at);
             }
             if is_repeated
                 || source.is_some_and(|source| self.rival_of(source).is_some())
                 || self.sync.exchanges.values().any(|exchange| exchange.is_worth_waiting_for(now))
             {
                 // A silent peer causes no event that would run this again.
-                return self.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
+                return self.io.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
             }
             for exchange in self.sync.exchanges.values_mut() {
                 exchange.progress.rate_alone = exchange.best_rate(now);
@@ -100,7 +100,7 @@ impl Protocol {
 
     /// Whether a trial has shown that a running transfer takes all the bandwidth that there is.
     pub(super) fn is_link_full(&self) -> bool {
-        self.sync.exchanges.values().any(|exchange| exchange.has_won_trial(self.entered))
+        self.sync.exchanges.values().any(|exchange| exchange.has_won_trial(self.io.entered))
     }
 
     /// The exchange that was asked first among those that deliver, if it is slow.
@@ -171,7 +171,7 @@ impl Protocol {
     }
 
     fn yield_exchange(&mut self, stream: StreamId) {
-        self.counters.exchanges_refused += 1;
+        self.io.counters.exchanges_refused += 1;
         self.reset_exchange(stream);
     }
 }

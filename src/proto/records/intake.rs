@@ -45,7 +45,7 @@ impl Protocol {
             self.on_violation(from, "a version that no clock of the cluster can have come to");
         }
         if self.is_beyond_claim(&batch.source, batch.epoch) {
-            self.counters.records_refused += batch.records.len() as u64;
+            self.io.counters.records_refused += batch.records.len() as u64;
             self.sync_early(from, now); // the records may have overtaken the claim
             return batch.records.iter().map(|record| record.seq).collect();
         }
@@ -58,10 +58,10 @@ impl Protocol {
         if let Some(written_ms) = outcome.written_ms.filter(|written_ms| *written_ms > now.wall_ms) {
             self.compare_clock(&batch.source, written_ms, now);
         }
-        self.counters.records_accepted += outcome.accepted;
-        self.counters.records_superseded += outcome.superseded;
-        self.counters.records_known += outcome.known;
-        self.counters.records_refused += outcome.refused.len() as u64;
+        self.io.counters.records_accepted += outcome.accepted;
+        self.io.counters.records_superseded += outcome.superseded;
+        self.io.counters.records_known += outcome.known;
+        self.io.counters.records_refused += outcome.refused.len() as u64;
         if outcome.new_dots
             && let Some(state_type) = self.kept_type(&batch.state_type)
         {

@@ -57,7 +57,7 @@ impl Protocol {
         let now_ms = self.store.calendar_ms(now);
         let (first, last) = self.restored.file.as_of_ms.unwrap_or((now_ms, now_ms));
         // Relays have brought records since the last exchange, and an exchange brings them before the node is synced.
-        let has_later = self.sync_state.is_synced() || self.counters.records_accepted > 0;
+        let has_later = self.sync_state.is_synced() || self.io.counters.records_accepted > 0;
         Retired {
             types: self.store.retired().iter().map(|(of, times)| (of.into(), times.to_wire())).collect(),
             as_of_ms: (first, if has_later { now_ms } else { last }),
@@ -137,8 +137,8 @@ impl Protocol {
         };
         self.restored.guesses.forget(of, is_gone);
         for (old, epoch) in self.store.drop_entries(of, is_gone) {
-            self.counters.records_bygone += 1;
-            self.outputs.push_back(Output::Apply(old.gone()));
+            self.io.counters.records_bygone += 1;
+            self.io.outputs.push_back(Output::Apply(old.gone()));
             self.emit_dropped(StateChange::Removed { old }, epoch);
         }
     }

@@ -82,8 +82,8 @@ impl Protocol {
             if !self.sync_state.is_synced() || self.sync_state.is_purging(&record.state_type) {
                 deferred += usize::from(self.restored.writes.defer(record));
             } else if self.place_of(&record).is_none() && self.has_forgotten(&record.state_type, limit_ms) {
-                self.counters.records_bygone += 1;
-                self.outputs.push_back(Output::Apply(record.gone()));
+                self.io.counters.records_bygone += 1;
+                self.io.outputs.push_back(Output::Apply(record.gone()));
             } else {
                 states.push(record);
             }
@@ -120,20 +120,20 @@ impl Protocol {
         });
         for of_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
             if self.check_many(of_type, now).is_err() {
-                self.counters.records_refused += of_type.len() as u64; // the sync has used up the types
+                self.io.counters.records_refused += of_type.len() as u64; // the sync has used up the types
                 continue;
             }
             self.take_many(of_type.to_vec(), now);
         }
         // The provider has received the removed records from peers meanwhile.
         page.retain(|record| record.deleted && !self.is_live(record));
-        self.outputs.extend(page.into_iter().map(Output::Apply));
+        self.io.outputs.extend(page.into_iter().map(Output::Apply));
         self.plan_deferred(now);
     }
 
     fn plan_deferred(&mut self, now: Now) {
         if self.sync_state.is_synced() && !self.restored.writes.deferred.is_empty() {
-            self.timers.set_by(Timer::Deferred, now.time + PAUSE);
+            self.io.timers.set_by(Timer::Deferred, now.time + PAUSE);
         }
     }
 

@@ -235,7 +235,7 @@ impl Protocol {
     pub(in crate::proto) fn perform_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Apply(record) => self.outputs.push_back(Output::Apply(record)),
+                Effect::Apply(record) => self.io.outputs.push_back(Output::Apply(record)),
                 Effect::Change(change) => self.emit_change(change),
             }
         }
@@ -247,16 +247,16 @@ impl Protocol {
         let record = change.record().filter(|record| record.state_type.stops_counting_at_death());
         if let Some(SyncableState { state_type, key, source_node, .. }) = record {
             let epoch = self.store.register_epoch(state_type, key, source_node).unwrap_or(0);
-            self.outputs.push_back(Output::Stored(change.clone(), epoch));
+            self.io.outputs.push_back(Output::Stored(change.clone(), epoch));
         }
         if self.is_shown(&change) {
-            self.outputs.push_back(Output::Change(change));
+            self.io.outputs.push_back(Output::Change(change));
         }
     }
 
     fn arm_expiry(&mut self) {
         if let Some(at) = self.store.next_expiry() {
-            self.timers.set_by(Timer::Expire, at);
+            self.io.timers.set_by(Timer::Expire, at);
         }
     }
 
@@ -275,7 +275,7 @@ impl Protocol {
             self.store.set_kept(state_type, true);
             for (new, epoch) in self.store.of_source(state_type, &self.me.clone()) {
                 if self.is_visible(state_type, &self.me, epoch) {
-                    self.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
+                    self.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
                 }
             }
             return;
@@ -303,13 +303,13 @@ impl Protocol {
     /// Reports a dropped record to the tables, and to readers if it was visible.
     pub(in crate::proto) fn emit_dropped(&mut self, change: StateChange, epoch: u64) {
         if change.record().is_some_and(|record| record.state_type.stops_counting_at_death()) {
-            self.outputs.push_back(Output::Stored(change.clone(), epoch));
+            self.io.outputs.push_back(Output::Stored(change.clone(), epoch));
         }
         let counted = change
             .record()
             .is_some_and(|record| self.is_visible_if_kept(&record.state_type, &record.source_node, epoch));
         if counted {
-            self.outputs.push_back(Output::Change(change));
+            self.io.outputs.push_back(Output::Change(change));
         }
     }
 }
@@ -446,12 +446,12 @@ impl Protocol {
             let after = self.visible_registers(id);
             for (register, old) in &before {
                 if !after.contains_key(register) {
-                    self.outputs.push_back(Output::Change(StateChange::Removed { old: old.clone() }));
+                    self.io.outputs.push_back(Output::Change(StateChange::Removed { old: old.clone() }));
                 }
             }
             for (register, new) in after {
                 if !before.contains_key(&register) {
-                    self.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
+                    self.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
                 }
             }
         }

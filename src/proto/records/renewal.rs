@@ -72,7 +72,7 @@ impl Protocol {
     pub(super) fn resend_at(&mut self, at: Time) {
         let types = self.store.types().into_iter().filter(|of| self.config.signed.covers(of.as_str()));
         self.renewal.unsent = types.map(|of| (of, 0)).collect();
-        self.timers.set(Timer::Resend, at);
+        self.io.timers.set(Timer::Resend, at);
     }
 
     /// Queues the next page of local records to be signed and sent again.
@@ -86,7 +86,7 @@ impl Protocol {
             self.flush_soon(now);
         }
         if !self.renewal.unsent.is_empty() {
-            self.timers.set(Timer::Resend, now.time + PAGE_PAUSE);
+            self.io.timers.set(Timer::Resend, now.time + PAGE_PAUSE);
         }
     }
 
@@ -97,7 +97,7 @@ impl Protocol {
         for record in &batch.records {
             if codec::decode::<Proof>(&record.proof).is_ok_and(|proof| proof.chain_hash != chain_hash) {
                 self.store.resend(&of, &record.key);
-                self.timers.set_by(Timer::Flush, now.time);
+                self.io.timers.set_by(Timer::Flush, now.time);
             }
         }
     }
@@ -118,21 +118,21 @@ impl Protocol {
                 if self.members.is_live(writer) {
                     awaited.due = awaited.due.min(now.time + QUIET_MAX); // it may have been gone
                 }
-                self.timers.set_by(Timer::PullRenewals, awaited.due);
+                self.io.timers.set_by(Timer::PullRenewals, awaited.due);
             }
         }
     }
 
     /// Counts a replaced signature. After an answer the next pull follows at once; while the writer spreads, it waits.
     pub(super) fn note_renewed(&mut self, writer: &NodeId, (from, way): (&NodeId, RecordPath), now: Now) {
-        self.counters.records_renewed += 1;
+        self.io.counters.records_renewed += 1;
         let Some(awaited) = self.renewal.awaited.get_mut(writer) else { return };
         awaited.quiet = QUIET;
         (awaited.due, awaited.helper) = match way {
             RecordPath::Direct => (now.time, Some(from.clone())),
             RecordPath::Spread | RecordPath::Resent => (now.time + QUIET, None),
         };
-        self.timers.set_by(Timer::PullRenewals, awaited.due);
+        self.io.timers.set_by(Timer::PullRenewals, awaited.due);
     }
 
     /// Pulls a page of records of each writer that is due.
@@ -140,7 +140,7 @@ impl Protocol {
         let mut all = std::mem::take(&mut self.renewal.awaited);
         all.retain(|writer, awaited| now.time < awaited.due || self.pull_page(writer, awaited, now));
         if let Some(due) = all.values().map(|awaited| awaited.due).min() {
-            self.timers.set(Timer::PullRenewals, due);
+            self.io.timers.set(Timer::PullRenewals, due);
         }
         self.renewal.awaited = all;
     }
@@ -167,7 +167,7 @@ impl Protocol {
                 epoch: *epoch,
                 ranges: dots.to_wire(),
             });
-            self.send_part(&peer, kind::PULL, &DotList { dots: dots.collect() });
+            self.io.send_part(&self.members, &peer, kind::PULL, &DotList { dots: dots.collect() });
         }
         true
     }

@@ -51,7 +51,7 @@ impl Protocol {
             |id: &NodeId| members.get(id).map(|member| (member.body.epoch, member.is_live() || id == me));
         let is_complete = self.retirement.founded.is_none_or(|at| now.time.since(at) >= STRAGGLERS.min(wait));
         for (old, epoch) in self.store.retire(&Attendance { member: &member, absence_ms, is_complete }, now) {
-            self.outputs.push_back(Output::Apply(old.gone()));
+            self.io.outputs.push_back(Output::Apply(old.gone()));
             self.emit_dropped(StateChange::Removed { old }, epoch);
         }
     }

@@ -185,12 +185,12 @@ impl Protocol {
         record.proof = codec::encode(proof).into();
         let dot = (&batch.source, batch.epoch, record.seq);
         self.store.set_proof(&StateType::from(&batch.state_type), &record.key, dot, &record.proof);
-        self.counters.records_signed += 1;
+        self.io.counters.records_signed += 1;
     }
 
     /// Counts a failure of the key, and returns when to try again.
     pub(super) fn rest_key(&mut self, now: Now) -> Time {
-        self.counters.sign_failures += 1;
+        self.io.counters.sign_failures += 1;
         *self.signatures.rests.insert(now.time + RETRY)
     }
 
@@ -204,7 +204,7 @@ impl Protocol {
 
     /// The hash of the certificate in force, which is ahead of the claim's while that waits for its signature.
     pub(super) fn current_chain_hash(&self) -> u64 {
-        match self.timers.at(&Timer::Sign) {
+        match self.io.timers.at(&Timer::Sign) {
             Some(_) => chain_hash(&self.vouch.chain()),
             None => self.members.me().signed.chain_hash,
         }
@@ -379,7 +379,7 @@ impl Protocol {
         if !waits && self.signatures.needed.len() < NEEDED_MAX {
             self.signatures.needed.insert(place.clone(), now.time);
             let need = NeedChain { node_id: place.0, chain_hash: place.1 };
-            self.send_part(from, kind::NEED_CHAIN, &need);
+            self.io.send_part(&self.members, from, kind::NEED_CHAIN, &need);
         }
         Err(Fault::Unproved)
     }
@@ -398,7 +398,7 @@ impl Protocol {
     pub(in crate::proto) fn on_need_chain(&mut self, from: &NodeId, need: NeedChain) {
         let place = (need.node_id, need.chain_hash);
         if let Some(chain) = self.chain_of(&place) {
-            self.send_part(from, kind::CHAIN, &Chain { node_id: place.0, chain });
+            self.io.send_part(&self.members, from, kind::CHAIN, &Chain { node_id: place.0, chain });
         }
     }
 
@@ -411,14 +411,14 @@ impl Protocol {
             return;
         }
         if sent.chain.len() > limits::CHAIN_LEN_MAX || !self.take_token(from, now) {
-            self.counters.records_unproved += 1;
+            self.io.counters.records_unproved += 1;
         } else if self.vouch.has_issued(&place.0, &sent.chain) {
             self.keep_signer(&place, sent.chain.clone());
             if asked {
                 self.sync_early(from, now); // fetches the refused records
             }
         } else if !self.is_signer_of_unknown_root(&place, &sent.chain, now) {
-            self.counters.records_forged += 1;
+            self.io.counters.records_forged += 1;
             let what = format!("certificates that no trusted authority issued to {}", place.0);
             self.report_forger(from, &what, now);
         }
@@ -434,16 +434,16 @@ impl Protocol {
     ) {
         let what = match fault {
             Fault::Unproved | Fault::Early => {
-                self.counters.records_unproved += 1;
+                self.io.counters.records_unproved += 1;
                 return;
             }
             Fault::Unknown => return self.refuse_unknown_record(from, batch, record.seq, now),
             Fault::Unsigned => {
-                self.counters.records_unsigned += 1;
+                self.io.counters.records_unsigned += 1;
                 "without a signature"
             }
             Fault::Forged => {
-                self.counters.records_forged += 1;
+                self.io.counters.records_forged += 1;
                 "with an invalid signature"
             }
         };
@@ -462,7 +462,7 @@ impl Protocol {
         if named.is_none_or(|named| now.time.since(*named) >= NAMED_EVERY) {
             self.signatures.named.insert(sender.clone(), now.time);
             let data = EventData::Reason(format!("it sent {what}"));
-            self.event_data(EventKind::RecordForged, Some(sender.clone()), data, now);
+            self.io.event_data(EventKind::RecordForged, Some(sender.clone()), data, now);
         }
     }
 }

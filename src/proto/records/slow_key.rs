@@ -204,7 +204,7 @@ impl Protocol {
         let Some((_, entry, proof)) = self.signatures.queue.signing.take() else { return };
         let mut batch = self.batch_of(&entry, now);
         self.attach_proof(&mut batch, 0, &Proof { signature, ..proof });
-        self.counters.records_spread += 1;
+        self.io.counters.records_spread += 1;
         self.on_new_dots(&entry.of, &batch.source, entry.epoch, now);
         self.spread(Packet::of(kind::RECORDS, &batch), entry.urgent, now);
         self.end_leave_if_spread();

@@ -106,5 +106,5 @@ pub(crate) fn made(name: &str, seed: u64, change: impl FnOnce(&mut ProtocolConfi
 }
 
 pub(crate) fn drain(core: &mut Protocol) -> Vec<Output> {
-    core.outputs.drain(..).collect()
+    core.io.outputs.drain(..).collect()
 }

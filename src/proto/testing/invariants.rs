@@ -54,7 +54,7 @@ impl Protocol {
     }
 
     fn check_timers(&self) {
-        let is_set = |timer: Timer| self.timers.at(&timer).is_some();
+        let is_set = |timer: Timer| self.io.timers.at(&timer).is_some();
         for timer in [Timer::Period, Timer::Gossip, Timer::PushPull, Timer::Greet, Timer::Sweep] {
             assert!(is_set(timer.clone()), "{timer:?} runs for a node's whole life");
         }
@@ -86,7 +86,7 @@ impl Protocol {
             assert!(is_set(Timer::Leave), "a leave never ends");
         }
         if let Some(at) = self.store.next_expiry() {
-            let set = self.timers.at(&Timer::Expire);
+            let set = self.io.timers.at(&Timer::Expire);
             assert!(set.is_some_and(|set| set <= at), "a record outlives its time: {at:?}, {set:?}");
         }
         let (handoffs, waits) = self.spreader.waits();

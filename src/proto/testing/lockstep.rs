@@ -89,7 +89,7 @@ impl Lockstep {
         }
         ends[0].begin_exchange(&ids[0], now);
         let mut bytes = 0;
-        while ends.iter().any(|core| !core.outputs.is_empty()) {
+        while ends.iter().any(|core| !core.io.outputs.is_empty()) {
             let [one, other] = &mut ends;
             bytes += deliver(one, other, now) + deliver(other, one, now);
         }

@@ -31,7 +31,7 @@ fn a_leaf_acknowledges_several_batches_together_and_its_sender_waits_for_that() 
     b.handle_timeout(at(103));
     let [took] = &parts_sent(&mut b, kind::TOOK)[..] else { panic!("one ack") };
     a.handle_message(&id("b"), &message(kind::TOOK, &codec::decode::<Took>(took).unwrap()), at(103));
-    assert_eq!((a.spreader.waiting_for(), a.counters.handoffs_lost), (0, 0));
+    assert_eq!((a.spreader.waiting_for(), a.io.counters.handoffs_lost), (0, 0));
     assert!(a.node(&id("b")).unwrap().rtt <= rtt, "the delay is no round trip");
 }
 

@@ -140,6 +140,6 @@ fn the_last_node_keeps_nothing_of_forgotten_members() {
     assert!(matches!(a.view(), ClusterView::Isolated(_)));
     assert!(run(&mut a, 500_000).contains(&Output::Forgotten(id("pod-1"))));
     assert_eq!(a.view(), ClusterView::Connected);
-    let kept = format!("{:?}", (&a.members, &a.swim, &a.spreader, &a.gossip, &a.bootstrap, &a.timers));
+    let kept = format!("{:?}", (&a.members, &a.swim, &a.spreader, &a.gossip, &a.bootstrap, &a.io.timers));
     assert!(!kept.contains("pod-"), "{kept}");
 }

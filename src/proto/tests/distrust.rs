@@ -267,7 +267,7 @@ fn the_timeout_and_nack_of_an_indirect_ping_follow_the_round_trip_times() {
         let (mut a, helper, request, asked_ms) = asking_over(took(rtt_ms));
         a.handle_message(&helper, &message(kind::NACK, &Nack { seq: request.seq }), at(asked_ms));
         // A period may begin in between, so that other probes end as well.
-        let runs = |a: &Protocol| a.timers.at(&Timer::ProbeEnd(request.seq)).is_some();
+        let runs = |a: &Protocol| a.io.timers.at(&Timer::ProbeEnd(request.seq)).is_some();
         let mut later = asked_ms;
         while runs(&a) {
             later += 1;
@@ -307,7 +307,7 @@ fn a_helper_caps_the_wait_for_an_indirect_ping() {
     drain(&mut b);
     b.handle_timeout(at(1_000));
     assert!(kinds(&sent(&drain(&mut b))).contains(&kind::NACK));
-    assert_eq!(b.timers.at(&Timer::HelpEnd(1)), None);
+    assert_eq!(b.io.timers.at(&Timer::HelpEnd(1)), None);
 }
 
 #[test]

@@ -88,5 +88,5 @@ fn forwarded_polls_are_limited_for_each_peer() {
     for _ in 0..2_001 {
         a.handle_message(&id("b"), &request, at(11));
     }
-    assert_eq!((parts_to(&mut a, "c", kind::ASK_HELD).len(), a.counters.helps_refused), (2_000, 1));
+    assert_eq!((parts_to(&mut a, "c", kind::ASK_HELD).len(), a.io.counters.helps_refused), (2_000, 1));
 }

@@ -16,7 +16,7 @@ fn a_node_that_misses_messages_needs_repeated_acks_from_its_control_group() {
         for (other, _) in others.values_mut() {
             connect(&mut a, other, at(0));
         }
-        a.timers.clear(&Timer::Period);
+        a.io.timers.clear(&Timer::Period);
         accuse(&mut a, 0, true, "c", 1);
         run(&mut a, 700);
         assert_eq!(a.counters().self_checks_void, 1);

@@ -15,7 +15,7 @@ use crate::{
 /// A node without probes of its own, which `c` has asked to ping the silent `b`.
 fn solicited() -> Protocol {
     let mut a = a_knowing_b(0);
-    a.timers.clear(&Timer::Period);
+    a.io.timers.clear(&Timer::Period);
     let solicit = Solicit { node_id: id("b"), epoch: config("b").epoch, incarnation: 0 };
     a.handle_message(&id("c"), &message(kind::SOLICIT, &solicit), at(1));
     a.handle_message(&id("c"), &message(codec::OPTIONAL_FROM, &()), at(2));

@@ -246,6 +246,6 @@ fn bytes_in_either_direction_keep_an_exchange_from_stalling() {
     for event in [StreamEvent::Receiving(2_000), StreamEvent::Sending] {
         let (mut a, stream) = fetching_from_b();
         a.handle_stream(&id("b"), stream, event, at(9_000));
-        assert_eq!(a.timers.at(&crate::proto::timers::Timer::Stalled(stream)), Some(at(19_000).time));
+        assert_eq!(a.io.timers.at(&crate::proto::timers::Timer::Stalled(stream)), Some(at(19_000).time));
     }
 }

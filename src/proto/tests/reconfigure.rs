@@ -51,7 +51,7 @@ fn a_running_suspicion_goes_by_the_new_settings() {
         let ends = a.explain(&id("b")).unwrap().suspicion_ends_in.unwrap();
         // Three nodes: the longest suspicion is 6 · 3 intervals.
         assert_eq!(ends.as_millis().div_ceil(10), u128::from(interval_ms * 18).div_ceil(10), "{ends:?}");
-        let looked = a.timers.at(&crate::proto::timers::Timer::Suspicion(id("b"))).unwrap();
+        let looked = a.io.timers.at(&crate::proto::timers::Timer::Suspicion(id("b"))).unwrap();
         assert!(looked <= at(dead_by_ms).time, "{looked:?}");
     }
 }

@@ -109,7 +109,7 @@ impl Protocol {
         let probe = self.swim.ports.next_probe();
         let check = PortCheck { stage: Stage::FirstProbe, tries: 0, probe, refused: None, is_reported };
         let crowd = if is_reported { self.members.live().saturating_sub(ICMP_BURST) } else { 0 };
-        let wait = self.jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
+        let wait = self.io.jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
         self.await_port_check(id, check, now.time + wait);
     }
 
@@ -236,9 +236,9 @@ impl Protocol {
         let mut wait =
             suspicion::shortest(&self.config, self.members.live()).saturating_sub(self.config.ping_timeout);
         if check.is_reported {
-            wait += self.config.ping_timeout / 4 + self.jitter(self.config.ping_timeout);
+            wait += self.config.ping_timeout / 4 + self.io.jitter(self.config.ping_timeout);
         }
-        self.timers.set(Timer::ReportDeath(id.clone()), now.time + wait);
+        self.io.timers.set(Timer::ReportDeath(id.clone()), now.time + wait);
     }
 
     /// Spreads an early death, unless the member is back. A peer's report cancels the timer.
@@ -252,17 +252,21 @@ impl Protocol {
 
     pub(super) fn probe_port(&mut self, id: &NodeId, probe: u64) {
         if let Some(member) = self.members.get(id) {
-            self.outputs.push_back(Output::ProbePort { of: id.clone(), address: member.body.address, probe });
+            self.io.outputs.push_back(Output::ProbePort {
+                of: id.clone(),
+                address: member.body.address,
+                probe,
+            });
         }
     }
 
     fn await_port_check(&mut self, id: &NodeId, check: PortCheck, until: Time) {
         self.swim.ports.running.insert(id.clone(), check);
-        self.timers.set(Timer::PortCheck(id.clone()), until);
+        self.io.timers.set(Timer::PortCheck(id.clone()), until);
     }
 
     pub(in crate::proto) fn end_port_check(&mut self, id: &NodeId) {
-        self.timers.clear(&Timer::PortCheck(id.clone()));
+        self.io.timers.clear(&Timer::PortCheck(id.clone()));
         if let Some(PortCheck { stage: Stage::Pings(seq), .. }) = self.swim.ports.running.remove(id) {
             self.cancel_probe(seq);
         }

@@ -45,7 +45,7 @@ impl Protocol {
         if !self.config.has(Rule::VoidProbes) {
             return Duration::ZERO;
         }
-        let alarms = self.swim.false_alarms.recent(self.entered).saturating_sub(1);
+        let alarms = self.swim.false_alarms.recent(self.io.entered).saturating_sub(1);
         (self.config.ping_timeout * alarms).min(suspicion::shortest(&self.config, self.members.live()))
     }
 }

@@ -111,7 +111,7 @@ impl Protocol {
     /// Emits `IsolationSuspected`; `end_isolation` emits its counterpart.
     pub(super) fn report_isolation(&mut self, alive: usize, before: usize, now: Now) {
         self.swim.isolation.reported = Some(before);
-        self.event_data(EventKind::IsolationSuspected, None, EventData::Isolation { alive, before }, now);
+        self.io.event_data(EventKind::IsolationSuspected, None, EventData::Isolation { alive, before }, now);
     }
 
     /// Ends the isolation once half of the members are back, or all missing ones have left or been forgotten.
@@ -128,7 +128,7 @@ impl Protocol {
         if let Some(before) = self.swim.isolation.reported.filter(|_| self.view() == ClusterView::Connected) {
             self.swim.isolation.reported = None;
             let alive = self.members.live();
-            self.event_data(EventKind::IsolationEnded, None, EventData::Isolation { alive, before }, now);
+            self.io.event_data(EventKind::IsolationEnded, None, EventData::Isolation { alive, before }, now);
         }
     }
 }

@@ -74,9 +74,9 @@ impl Protocol {
             return self.declare_dead(suspect, now);
         }
         if let Some(until) = self.excused_until(suspect).filter(|until| now.time < *until) {
-            return self.timers.set(Timer::Suspicion(suspect.clone()), until);
+            return self.io.timers.set(Timer::Suspicion(suspect.clone()), until);
         }
-        self.counters.self_checks += 1;
+        self.io.counters.self_checks += 1;
         let Some(member) = self.members.get(suspect) else { return };
         // An early check is more patient: a false report plus a short pause or a lost packet must not cause a death.
         let is_early = member.suspicion.as_ref().is_some_and(|suspicion| suspicion.is_early(now.time));
@@ -109,7 +109,7 @@ impl Protocol {
         let check = Check { begun: now.time, asked, pings, answered: 0, neighbours };
         self.swim.checks.0.insert(suspect.clone(), check);
         let wait = wait.max(CHECK_MIN).min(self.config.ping_timeout.max(CHECK_MIN)).max(to_dial);
-        self.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait);
+        self.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait);
     }
 
     /// Picks the control group, from the local zone if that yields at least two.
@@ -139,20 +139,20 @@ impl Protocol {
         } else if sure && silence == Silence::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so ask again.
             let wait = suspicion::shortest(&self.config, self.members.live());
-            self.timers.set(Timer::Suspicion(suspect.clone()), now.time + wait);
+            self.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + wait);
             self.solicit(suspect);
         } else if sure {
             self.declare_dead(suspect, now);
         } else {
-            self.counters.self_checks_void += 1;
+            self.io.counters.self_checks_void += 1;
             self.swim.awareness.degrade(1);
-            self.timers.set(Timer::Suspicion(suspect.clone()), now.time + self.config.ping_interval);
+            self.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + self.config.ping_interval);
         }
     }
 
     fn drop_check(&mut self, suspect: &NodeId) -> Option<Check> {
         let check = self.swim.checks.0.remove(suspect)?;
-        self.timers.clear(&Timer::CheckEnd(suspect.clone()));
+        self.io.timers.clear(&Timer::CheckEnd(suspect.clone()));
         self.swim.prober.cancel_check_pings(suspect);
         Some(check)
     }
@@ -162,7 +162,7 @@ impl Protocol {
         for timer in
             [Timer::Suspicion(id.clone()), Timer::EarlyCheck(id.clone()), Timer::CheckEnd(id.clone())]
         {
-            self.timers.clear(&timer);
+            self.io.timers.clear(&timer);
         }
         self.drop_check(id);
     }
@@ -192,7 +192,7 @@ impl Protocol {
     pub(super) fn postpone_checks(&mut self, now: Now) {
         for suspect in self.running_checks().cloned().collect::<Vec<_>>() {
             self.drop_check(&suspect);
-            self.timers.set(Timer::Suspicion(suspect), now.time + self.config.ping_interval);
+            self.io.timers.set(Timer::Suspicion(suspect), now.time + self.config.ping_interval);
         }
     }
 

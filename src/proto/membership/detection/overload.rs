@@ -60,14 +60,14 @@ impl Protocol {
             && let Some(path) = self.members.get(from).and_then(Member::rtt)
             && took >= path.least * 2 + QUEUED
         {
-            self.swim.overload.note_slow_ack(from, took.saturating_sub(path.least), self.entered);
+            self.swim.overload.note_slow_ack(from, took.saturating_sub(path.least), self.io.entered);
         }
         self.members.note_rtt(from, took);
     }
 
     /// The extra time to allow for a round trip.
     pub(super) fn queueing_delay(&self) -> Duration {
-        self.swim.overload.delay(self.entered)
+        self.swim.overload.delay(self.io.entered)
     }
 
     /// The extra wait for retries and dials. The trees of a full mesh are too shallow for retries to multiply.

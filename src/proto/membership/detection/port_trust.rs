@@ -28,7 +28,7 @@ impl Protocol {
         if self.needs_port_test(id) && self.swim.port_tests.due.iter().all(|(due, _)| due != id) {
             self.swim.port_tests.due.push_back((id.clone(), 0));
             if self.swim.port_tests.running.is_none() {
-                self.timers.set_by(Timer::PortTest, now.time + TEST_EVERY);
+                self.io.timers.set_by(Timer::PortTest, now.time + TEST_EVERY);
             }
         }
     }
@@ -46,7 +46,7 @@ impl Protocol {
                 self.probe_port(&id, probe);
                 self.swim.port_tests.due.push_back((id.clone(), tries + 1));
                 self.swim.port_tests.running = Some((id, probe));
-                return self.timers.set(Timer::PortTest, now.time + self.config.ping_timeout);
+                return self.io.timers.set(Timer::PortTest, now.time + self.config.ping_timeout);
             }
         }
     }
@@ -59,7 +59,7 @@ impl Protocol {
             let trust = if is_open { PortTrust::Answers } else { PortTrust::Misleads };
             self.members.note(id, |member| member.port = trust);
         }
-        self.timers.set(Timer::PortTest, now.time + TEST_EVERY);
+        self.io.timers.set(Timer::PortTest, now.time + TEST_EVERY);
     }
 
     /// Discards all that is known of a member's port, because it has restarted or moved.
@@ -83,7 +83,7 @@ impl Protocol {
         for peer in self.members.ids_where(|member| member.linked) {
             let mut packet = Packet::new();
             packet.push_raw(kind::HANDING_OVER, &[]);
-            self.send(&peer, packet);
+            self.io.send(&self.members, &peer, packet);
         }
     }
 }

@@ -48,8 +48,8 @@ impl Protocol {
     pub(in crate::proto) fn plan_measurement(&mut self, id: &NodeId, pings: u32, now: Now) {
         if pings < REMEASURE.1 && self.seems_far(id) {
             let wait = REMEASURE.0 * (1 << pings);
-            let jitter = self.jitter(wait);
-            self.timers.set(Timer::Measure(id.clone(), pings), now.time + wait + jitter);
+            let jitter = self.io.jitter(wait);
+            self.io.timers.set(Timer::Measure(id.clone(), pings), now.time + wait + jitter);
         }
     }
 

@@ -51,7 +51,7 @@ impl Protocol {
     /// The ring indexes to draw a push-pull partner from.
     pub(in crate::proto) fn part_to_compare_with(&mut self) -> Range<usize> {
         let (home, all) = (self.local_part(), 0..self.members.ring().len());
-        if home == all || self.rng.u8(..100) < REMOTE_PERCENT { all } else { home }
+        if home == all || self.io.rng.u8(..100) < REMOTE_PERCENT { all } else { home }
     }
 
     /// The remote probe target of this period, if any. A zone's nodes work through the remote members together.
@@ -88,7 +88,7 @@ impl Protocol {
         let part = self.part_of(&zone);
         let others = self.members.ring()[part].iter().map(|place| place.node_id.clone());
         let mut others: Vec<_> = others.filter(|other| other != id).collect();
-        self.rng.shuffle(&mut others);
+        self.io.rng.shuffle(&mut others);
         let status = |id: &NodeId| self.members.get(id).map(|member| (member.status, !member.linked));
         others.sort_by_key(status);
         others.truncate(count);
@@ -144,7 +144,7 @@ impl Protocol {
     /// Marks a zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
     pub(super) fn lose_zone_of(&mut self, id: &NodeId, now: Now) {
         let Some(zone) = self.members.get(id).map(|member| member.body.zone.clone()) else { return };
-        self.counters.zones_lost += 1;
+        self.io.counters.zones_lost += 1;
         let nodes = self.members.ids_where(|member| member.body.zone == zone && member.is_live());
         // A zone that was lost before this node started gets only the rest of its time.
         let silent = |member: &Member| {
@@ -174,7 +174,7 @@ impl Protocol {
             self.event(EventKind::NodeSuspect, id, cause, now);
         }
         self.clear_suspicion(id);
-        self.timers.set(Timer::Suspicion(id.clone()), until.max(now.time));
+        self.io.timers.set(Timer::Suspicion(id.clone()), until.max(now.time));
     }
 
     /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life there.
@@ -206,8 +206,8 @@ impl Protocol {
                     self.event(EventKind::NodeAlive, id, cause, now);
                 }
                 Some(true) => {
-                    let wait = wait + self.jitter(wait);
-                    self.timers.set(Timer::Suspicion(id.clone()), now.time + wait);
+                    let wait = wait + self.io.jitter(wait);
+                    self.io.timers.set(Timer::Suspicion(id.clone()), now.time + wait);
                 }
                 None => {}
             }
@@ -224,7 +224,7 @@ impl Protocol {
     }
 
     fn zone_event(&mut self, kind: EventKind, zone: Zone, nodes: usize, now: Now) {
-        self.event_data(kind, None, EventData::Zone { zone, nodes }, now);
+        self.io.event_data(kind, None, EventData::Zone { zone, nodes }, now);
     }
 
     fn live_in_lost_zones(&self) -> usize {
@@ -238,7 +238,7 @@ impl Protocol {
             return None;
         }
         let lost = self.members.ids_where(|m| m.is_live() && !m.linked && self.is_zone_lost(&m.body.zone));
-        (!lost.is_empty()).then(|| lost[self.rng.usize(..lost.len())].clone())
+        (!lost.is_empty()).then(|| lost[self.io.rng.usize(..lost.len())].clone())
     }
 }
 

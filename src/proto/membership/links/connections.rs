@@ -155,7 +155,7 @@ impl Protocol {
         self.enter(now);
         self.end_dial(peer, now);
         let Ok(hello) = codec::decode::<CoreHello>(&introduction.core) else {
-            self.counters.malformed += 1;
+            self.io.counters.malformed += 1;
             return;
         };
         let known = self.members.get(peer).is_some();
@@ -178,7 +178,7 @@ impl Protocol {
             member.notes_mut().disabled = hello.disabled.iter().map(Into::into).collect();
             member.notes_mut().signed_types = hello.signed;
         });
-        self.timers.clear(&Timer::Dial(peer.clone()));
+        self.io.timers.clear(&Timer::Dial(peer.clone()));
         self.swim.dials.entrance.get_or_insert_with(|| peer.clone());
         self.on_member(peer, MemberChange::Connected, now);
         self.hear(peer, now);
@@ -201,7 +201,7 @@ impl Protocol {
     fn send_seen_at(&mut self, peer: &NodeId, from: SocketAddr) {
         let advertised = self.members.get(peer).map(|member| member.body.address.ip().to_canonical());
         if advertised.is_some_and(|advertised| advertised != from.ip().to_canonical()) {
-            self.send_part(peer, kind::SEEN_AT, &SeenAt { address: from });
+            self.io.send_part(&self.members, peer, kind::SEEN_AT, &SeenAt { address: from });
         }
     }
 
@@ -212,7 +212,7 @@ impl Protocol {
         }
         self.members.note(from, |member| member.notes_mut().seen_at = Some(seen.address));
         if self.seen_elsewhere_by(from).is_some() {
-            self.outputs.push_back(Output::SeenAt { by: from.clone(), address: seen.address });
+            self.io.outputs.push_back(Output::SeenAt { by: from.clone(), address: seen.address });
         }
     }
 
@@ -224,17 +224,6 @@ impl Protocol {
 
     pub(crate) fn seen_elsewhere(&self) -> Option<SocketAddr> {
         self.members.others().find_map(|(id, _)| self.seen_elsewhere_by(id))
-    }
-
-    /// The newest wire version shared with a peer; the oldest if not connected, as it may return as an older build.
-    pub(crate) fn version_with(&self, peer: &NodeId) -> u8 {
-        let (oldest, newest) = self.config.versions;
-        let common = self
-            .members
-            .get(peer)
-            .filter(|member| member.linked)
-            .map_or(oldest, |member| member.speaks.clamp(oldest, newest));
-        u8::try_from(common).unwrap_or(u8::MAX)
     }
 
     /// The last connection to a peer is gone.
@@ -315,8 +304,8 @@ impl Protocol {
                 .unwrap_or(u32::MAX);
         let spread = DIAL_SPREAD_PER_MEMBER.saturating_mul(members).min(DIAL_SPREAD_MAX);
         let spread = if back_off.is_zero() { spread.max(self.weaving_spread()) } else { spread };
-        let jitter = self.jitter(spread.max(back_off / 4));
-        self.timers.set(Timer::Dial(id.clone()), now.time + back_off + jitter);
+        let jitter = self.io.jitter(spread.max(back_off / 4));
+        self.io.timers.set(Timer::Dial(id.clone()), now.time + back_off + jitter);
     }
 
     /// Like `plan_dial`, unless one is planned or running.
@@ -328,7 +317,7 @@ impl Protocol {
 
     fn is_dial_pending(&self, id: &NodeId) -> bool {
         let Dials { due, running, .. } = &self.swim.dials;
-        self.timers.at(&Timer::Dial(id.clone())).is_some() || due.contains(id) || running.contains_key(id)
+        self.io.timers.at(&Timer::Dial(id.clone())).is_some() || due.contains(id) || running.contains_key(id)
     }
 
     /// Whether to wait for a member's planned first dial, because this node has just started or is behind with its
@@ -337,7 +326,7 @@ impl Protocol {
         let is_new = |member: &Member| !member.linked && member.rtt().is_none() && member.failed_dials == 0;
         self.members.get(id).is_some_and(is_new)
             && (!self.swim.dials.due.is_empty() || self.is_starting(now) || self.is_weaving())
-            && (self.is_dial_pending(id) || self.timers.at(&Timer::Overlay).is_some())
+            && (self.is_dial_pending(id) || self.io.timers.at(&Timer::Overlay).is_some())
     }
 
     /// The first peer, while connected. When many nodes start together, it is a seed that is connected to most.
@@ -381,7 +370,7 @@ impl Protocol {
     pub(in crate::proto) fn dial(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get(id) {
             let address = member.body.address;
-            self.outputs.push_back(Output::Dial { to: id.clone(), address });
+            self.io.outputs.push_back(Output::Dial { to: id.clone(), address });
         }
     }
 
@@ -390,7 +379,7 @@ impl Protocol {
     pub(in crate::proto) fn redial(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get(id).filter(|member| member.linked) {
             let address = member.body.address;
-            self.outputs.push_back(Output::Redial { to: id.clone(), address });
+            self.io.outputs.push_back(Output::Redial { to: id.clone(), address });
         }
     }
 

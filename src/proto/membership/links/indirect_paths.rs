@@ -163,7 +163,7 @@ impl Protocol {
         let solicit =
             Solicit { node_id: id.clone(), epoch: member.body.epoch, incarnation: member.body.incarnation };
         for helper in self.helpers_of_any([id]) {
-            self.send_part(&helper, kind::SOLICIT, &solicit);
+            self.io.send_part(&self.members, &helper, kind::SOLICIT, &solicit);
         }
     }
 
@@ -260,7 +260,7 @@ impl Protocol {
         for zone in ring.chunk_by(|a, b| a.zone == b.zone) {
             if zone[0].zone != place.zone && zone[0].zone != *self.my_zone() {
                 let connected: Vec<_> = zone.iter().filter(|at| self.can_help(&at.node_id)).collect();
-                chosen.extend(self.rng.choice(connected).map(|at| at.node_id.clone()));
+                chosen.extend(self.io.rng.choice(connected).map(|at| at.node_id.clone()));
             }
         }
         self.members.put_ring(ring);

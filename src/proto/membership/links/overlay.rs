@@ -75,7 +75,7 @@ impl Protocol {
     /// Schedules `plan_overlay`, because the ring has changed.
     pub(in crate::proto) fn replan_overlay(&mut self, now: Now) {
         if !self.is_meshed() || !self.swim.overlay.kept.is_empty() {
-            self.timers.set_by(Timer::Overlay, now.time + REPLAN);
+            self.io.timers.set_by(Timer::Overlay, now.time + REPLAN);
         }
     }
 
@@ -125,7 +125,7 @@ impl Protocol {
             member.status == NodeStatus::Alive && now.time.since(member.since) > KNOWN_TO_ALL
         };
         let unlisted = self.members.ids_where(|member| is_old(member) && !is_listed(&member.body.node_id));
-        if let Some(id) = self.rng.choice(unlisted) {
+        if let Some(id) = self.io.rng.choice(unlisted) {
             self.probe_now(&id, now);
         }
     }
@@ -153,7 +153,7 @@ impl Protocol {
         let surplus = self.members.ids_where(|m| m.linked && m.is_live() && !kept.contains(&m.body.node_id));
         let before = std::mem::replace(&mut self.swim.overlay.surplus, surplus.into_iter().collect());
         for peer in self.swim.overlay.surplus.intersection(&before) {
-            self.outputs.push_back(Output::Release { peer: peer.clone() });
+            self.io.outputs.push_back(Output::Release { peer: peer.clone() });
         }
     }
 }

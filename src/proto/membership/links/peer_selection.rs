@@ -67,7 +67,7 @@ impl Protocol {
         };
         // A few draws usually suffice and avoid scanning a large ring.
         for _ in 0..nodes.len().min(DRAWS * count) {
-            let drawn = &nodes[self.rng.usize(..nodes.len())].node_id;
+            let drawn = &nodes[self.io.rng.usize(..nodes.len())].node_id;
             if some.len() < count && fits(&self.members, &some, drawn, true) {
                 some.push(drawn.clone());
             }
@@ -78,7 +78,7 @@ impl Protocol {
             }
             let rest = nodes.iter().map(|place| &place.node_id);
             let rest = rest.filter(|id| fits(&self.members, &some, id, linked));
-            let drawn = self.rng.choose_multiple(rest, count - some.len());
+            let drawn = self.io.rng.choose_multiple(rest, count - some.len());
             some.extend(drawn.into_iter().cloned());
         }
         self.members.put_ring(ring);

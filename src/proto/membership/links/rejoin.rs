@@ -38,14 +38,14 @@ impl Protocol {
     /// The delay before the first call to a missing member.
     pub(super) fn first_return(&mut self) -> Duration {
         let spread = self.shared_out(EVERY).saturating_sub(EVERY);
-        FIRST + self.jitter(spread)
+        FIRST + self.io.jitter(spread)
     }
 
     /// Starts calling a member that left, died or does not answer.
     pub(in crate::proto) fn await_return(&mut self, id: &NodeId, now: Now) {
         if !self.is_leaving() {
             let wait = self.first_return();
-            self.timers.set_by(Timer::Call(id.clone()), now.time + wait);
+            self.io.timers.set_by(Timer::Call(id.clone()), now.time + wait);
             self.ask_seeds_of(id, now);
         }
     }
@@ -61,7 +61,7 @@ impl Protocol {
             CloseCode::TOO_MANY_CONNECTIONS,
         ];
         if code.is_some_and(|code| !passing.contains(&code)) {
-            self.timers.clear(&Timer::Call(id.clone()));
+            self.io.timers.clear(&Timer::Call(id.clone()));
             self.members.note(id, |member| member.refuses = true);
         }
     }
@@ -86,7 +86,7 @@ impl Protocol {
         }
         // A member that left is still shutting down while its connection is open.
         if status != NodeStatus::Left || !linked {
-            self.outputs.push_back(Output::Call { to: id.clone(), address });
+            self.io.outputs.push_back(Output::Call { to: id.clone(), address });
         }
         match status {
             NodeStatus::Suspect => self.ask_sign_of_life(id, now),
@@ -95,12 +95,12 @@ impl Protocol {
             _ => {}
         }
         let next = self.shared_out(EVERY);
-        self.timers.set(Timer::Call(id.clone()), now.time + next);
+        self.io.timers.set(Timer::Call(id.clone()), now.time + next);
     }
 
     pub(in crate::proto) fn plan_absent_calls(&mut self, now: Now) {
-        if self.timers.at(&Timer::CallAbsent).is_none() {
-            self.timers.set(Timer::CallAbsent, now.time + FIRST);
+        if self.io.timers.at(&Timer::CallAbsent).is_none() {
+            self.io.timers.set(Timer::CallAbsent, now.time + FIRST);
         }
     }
 
@@ -112,11 +112,11 @@ impl Protocol {
         let absent = self.latest_absent();
         let every = EVERY.max(self.config.ping_interval);
         let rounds = if absent.len() > ABSENT_PER_ROUND { 2 } else { 1 };
-        self.timers.set(Timer::CallAbsent, now.time + every * rounds);
+        self.io.timers.set(Timer::CallAbsent, now.time + every * rounds);
         let hears_nobody = now.time.since(self.swim.isolation.heard()) > every;
         for (place, address) in absent {
             if hears_nobody || self.is_successor_of(&place) {
-                self.outputs.push_back(Output::Call { to: place.node_id, address });
+                self.io.outputs.push_back(Output::Call { to: place.node_id, address });
             }
         }
     }
@@ -129,7 +129,7 @@ impl Protocol {
         gone.sort_by_key(|member| Reverse(member.since));
         gone.into_iter()
             .filter(|member| taken.insert(member.body.address) && !member.refuses)
-            .filter(|member| self.timers.at(&Timer::Call(member.body.node_id.clone())).is_none())
+            .filter(|member| self.io.timers.at(&Timer::Call(member.body.node_id.clone())).is_none())
             .filter(|member| member.status == NodeStatus::Dead || !member.linked)
             .take(ABSENT_MAX)
             .map(|member| (RingPlace::of(member), member.body.address))
@@ -147,7 +147,7 @@ impl Protocol {
     /// Contacts a random dead member, so that a healed partition merges. Includes members that left without a signed
     /// claim, or a false report of a leave could keep the halves apart.
     pub(in crate::proto) fn greet(&mut self, now: Now) {
-        self.timers.set(Timer::Greet, now.time + self.config.push_pull_interval / 4);
+        self.io.timers.set(Timer::Greet, now.time + self.config.push_pull_interval / 4);
         let dead = self.members.ids_where(Member::is_gone_unsigned);
         if let Some(id) = self.random_lost_member().filter(|_| !self.is_leaving()) {
             self.dial(&id);
@@ -155,14 +155,14 @@ impl Protocol {
         if dead.is_empty() || self.is_leaving() {
             return;
         }
-        let id = &dead[self.rng.usize(..dead.len())];
+        let id = &dead[self.io.rng.usize(..dead.len())];
         if self.members.is_linked(id) { self.send_dead(id) } else { self.dial(id) }
     }
 
     /// Informs a member that this node considers it dead, so that it can refute.
     pub(in crate::proto) fn send_dead(&mut self, id: &NodeId) {
         if let Some(accusation) = self.accusation(id, true) {
-            self.send_part(id, kind::ACCUSATION, &accusation);
+            self.io.send_part(&self.members, id, kind::ACCUSATION, &accusation);
         }
     }
 }

@@ -58,12 +58,12 @@ impl Protocol {
             .seeds
             .0
             .insert(number, Seed { asked: now.time, answer: None, since: now.time, refusals: 0 });
-        self.outputs.push_back(Output::AskSeed { number });
+        self.io.outputs.push_back(Output::AskSeed { number });
     }
 
     pub(crate) fn drop_seed(&mut self, number: u64) {
         self.swim.seeds.0.remove(&number);
-        self.timers.clear(&Timer::Seed(number));
+        self.io.timers.clear(&Timer::Seed(number));
     }
 
     pub(in crate::proto) fn on_seed_answer(&mut self, number: u64, answer: Answer, now: Now) {
@@ -74,7 +74,7 @@ impl Protocol {
         }
         seed.answer = Some(answer);
         match self.next_question(number, now) {
-            Some(at) => self.timers.set(Timer::Seed(number), at.max(now.time)),
+            Some(at) => self.io.timers.set(Timer::Seed(number), at.max(now.time)),
             None => self.watch_seed(number, now),
         }
     }
@@ -92,7 +92,7 @@ impl Protocol {
             Answer::Refused => REFUSED.0.saturating_mul(1 << seed.refusals.min(7) >> 1).min(REFUSED.1),
             Answer::Silence => self.shared_out(if silent < LONG { SILENT } else { SILENT_LONG }),
         };
-        Some(asked + wait + self.jitter(wait / 4))
+        Some(asked + wait + self.io.jitter(wait / 4))
     }
 
     pub(in crate::proto) fn ask_seed(&mut self, number: u64, now: Now) {
@@ -104,7 +104,7 @@ impl Protocol {
         if let Some(seed) = self.swim.seeds.0.get_mut(&number) {
             seed.asked = now.time;
         }
-        self.outputs.push_back(Output::AskSeed { number });
+        self.io.outputs.push_back(Output::AskSeed { number });
     }
 
     /// Whether a member is connected, or needs no connection because its neighbours in the overlay watch it.
@@ -128,14 +128,14 @@ impl Protocol {
             self.ask_sign_of_life(&id, now);
         }
         let next = self.shared_out(UNHEARD);
-        self.timers.set(Timer::Seed(number), now.time + next);
+        self.io.timers.set(Timer::Seed(number), now.time + next);
     }
 
     /// Ends the back-off of the seeds that refused this node.
     pub(in crate::proto) fn ask_refusing_seeds(&mut self, now: Now) {
         for (number, seed) in self.swim.seeds.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
             seed.refusals = 0;
-            self.timers.set(Timer::Seed(*number), now.time);
+            self.io.timers.set(Timer::Seed(*number), now.time);
         }
     }
 
@@ -146,7 +146,7 @@ impl Protocol {
             self.swim.seeds.0.iter().filter(|(_, seed)| of_it(seed)).map(|(number, _)| *number).collect();
         for number in numbers {
             let wait = self.first_return();
-            self.timers.set_by(Timer::Seed(number), now.time + wait);
+            self.io.timers.set_by(Timer::Seed(number), now.time + wait);
         }
     }
 }

@@ -91,7 +91,7 @@ impl Protocol {
         if used > latest || !self.swim.epoch_guard.allow_for_report(now.time) {
             return; // a later exchange reveals it again
         }
-        self.counters.impersonations += 1;
+        self.io.counters.impersonations += 1;
         let reason = format!("{sender} holds records of this node that this process did not write");
         self.report_conflict(&reason, now);
         self.raise_epoch(self.members.me().body.epoch.max(used), now);
@@ -106,7 +106,7 @@ impl Protocol {
     /// have left the same epoch, and two writers in one epoch would reuse dots.
     fn draw_epoch(&mut self, above: u64, now: Now) -> u64 {
         let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
-        above.saturating_add(self.rng.u64(1..=EPOCH_STEP_MAX_MS)).max(now.wall_ms).min(latest)
+        above.saturating_add(self.io.rng.u64(1..=EPOCH_STEP_MAX_MS)).max(now.wall_ms).min(latest)
     }
 
     /// Switches to a later epoch and republishes this node's records.
@@ -141,7 +141,7 @@ impl Protocol {
     }
 
     fn switch_epoch(&mut self, epoch: u64, now: Now) {
-        self.counters.epochs_begun += 1;
+        self.io.counters.epochs_begun += 1;
         self.change_member(&self.me.clone(), |core| {
             core.store.new_epoch(epoch, now);
             core.update_claim(now, |body| {

@@ -31,7 +31,7 @@ impl Protocol {
         self.flush_now(now);
         self.swim.leave.begun = true;
         self.members.update(&self.me.clone(), now.time, |member| member.status = NodeStatus::Left);
-        self.timers.set(Timer::Leave, now.time + LEAVE_MAX);
+        self.io.timers.set(Timer::Leave, now.time + LEAVE_MAX);
         self.end_leave_if_spread();
     }
 
@@ -43,7 +43,7 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn end_leave_if_spread(&mut self) {
-        let is_signed = self.timers.at(&Timer::Sign).is_none();
+        let is_signed = self.io.timers.at(&Timer::Sign).is_none();
         if self.is_leaving() && is_signed && !self.is_last_source() && !self.has_unsent() {
             self.end_leave();
         }
@@ -51,8 +51,8 @@ impl Protocol {
 
     pub(in crate::proto) fn end_leave(&mut self) {
         if !std::mem::replace(&mut self.swim.leave.done, true) {
-            self.timers.clear(&Timer::Leave);
-            self.outputs.push_back(Output::LeaveSpread);
+            self.io.timers.clear(&Timer::Leave);
+            self.io.outputs.push_back(Output::LeaveSpread);
         }
     }
 

@@ -74,7 +74,7 @@ impl Protocol {
             let signature = self.vouch.sign(&self.claim_message(&body));
             return self.spread_own_claim(&body, signature, now);
         }
-        self.timers.set_by(Timer::Sign, now.time + OVERDUE);
+        self.io.timers.set_by(Timer::Sign, now.time + OVERDUE);
         if matches!(self.swim.own_claim, OwnClaim::Idle) {
             self.swim.own_claim = OwnClaim::Wanted;
         }
@@ -108,10 +108,10 @@ impl Protocol {
 
     fn spread_own_claim(&mut self, body: &ClaimBody, signature: Option<Bytes>, now: Now) {
         let Some(signature) = signature else {
-            self.counters.sign_failures += 1;
-            return self.timers.set(Timer::Sign, now.time + RETRY);
+            self.io.counters.sign_failures += 1;
+            return self.io.timers.set(Timer::Sign, now.time + RETRY);
         };
-        self.timers.clear(&Timer::Sign);
+        self.io.timers.clear(&Timer::Sign);
         let (chain, before) = (self.vouch.chain(), self.members.me().signed.chain_hash);
         let signed = self.with_signature(body, signature, &chain);
         // The chain is attached only when new; peers that lack it request it.
@@ -125,7 +125,7 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn retry_signing(&mut self, now: Now) {
-        self.counters.sign_failures += u64::from(matches!(self.swim.own_claim, OwnClaim::Signing(_)));
+        self.io.counters.sign_failures += u64::from(matches!(self.swim.own_claim, OwnClaim::Signing(_)));
         self.publish_claim(now);
         self.continue_leave(now);
     }
@@ -146,7 +146,7 @@ impl Protocol {
     /// Signs a claim at once. The signature is empty if the key fails.
     pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &Bytes) -> SignedClaim {
         let signature = self.vouch.sign(&self.claim_message(body));
-        self.counters.sign_failures += u64::from(signature.is_none());
+        self.io.counters.sign_failures += u64::from(signature.is_none());
         self.with_signature(body, signature.unwrap_or_default(), chain)
     }
 

@@ -58,7 +58,7 @@ impl Protocol {
         if earliest <= now.time {
             self.refute_now(now);
         } else {
-            self.timers.set_by(Timer::Refute, earliest);
+            self.io.timers.set_by(Timer::Refute, earliest);
         }
     }
 
@@ -68,7 +68,7 @@ impl Protocol {
             return; // another change has raised it meanwhile
         }
         self.swim.refutation.last = Some(now.time);
-        self.counters.refutations += 1;
+        self.io.counters.refutations += 1;
         if std::mem::take(&mut self.swim.refutation.is_new_sender) {
             self.swim.awareness.degrade(1);
         }

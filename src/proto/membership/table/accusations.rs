@@ -23,7 +23,7 @@ impl Protocol {
         let said = (accusation.epoch, accusation.incarnation);
         let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS);
         if said.0 > latest || said.1 > latest || !self.take_token(from, now) {
-            self.counters.accusations_ignored += 1;
+            self.io.counters.accusations_ignored += 1;
             return;
         }
         if accusation.node_id == self.me {
@@ -58,7 +58,7 @@ impl Protocol {
                 }
             }
         } else if accusation.dead {
-            self.timers.clear(&Timer::ReportDeath(accusation.node_id.clone()));
+            self.io.timers.clear(&Timer::ReportDeath(accusation.node_id.clone()));
         }
     }
 
@@ -69,7 +69,7 @@ impl Protocol {
             return;
         }
         self.members.note(&accusation.node_id, |member| member.notes_mut().warned = Some(now.time));
-        self.send_part(&accusation.node_id, kind::ACCUSATION, accusation);
+        self.io.send_part(&self.members, &accusation.node_id, kind::ACCUSATION, accusation);
     }
 
     /// Suspects a live member, or counts one more accuser.
@@ -87,9 +87,9 @@ impl Protocol {
             if let Some(warned) = member.notes().warned.filter(|warned| member.heard < Some(*warned)) {
                 suspicion.note_forwarded(warned);
             }
-            self.timers.set(Timer::Suspicion(id.clone()), (suspicion.ends() - lead).max(now.time));
+            self.io.timers.set(Timer::Suspicion(id.clone()), (suspicion.ends() - lead).max(now.time));
             self.members.update(id, now.time, |member| member.set_suspect(suspicion, cause));
-            self.counters.suspicions += 1;
+            self.io.counters.suspicions += 1;
             self.event(EventKind::NodeSuspect, id, cause, now);
         } else {
             let mut ends = None;
@@ -104,7 +104,7 @@ impl Protocol {
             });
             // A running last check sets the timer itself when it ends.
             if let Some(ends) = ends.filter(|_| !self.swim.checks.is_running(id)) {
-                self.timers.set(Timer::Suspicion(id.clone()), ends.max(now.time));
+                self.io.timers.set(Timer::Suspicion(id.clone()), ends.max(now.time));
             }
         }
         if accusation.dead && !self.swim.checks.is_running(id) && self.config.has(Rule::VerifyFirst) {
@@ -114,8 +114,8 @@ impl Protocol {
 
     /// Schedules an early check, with jitter, because all members receive an accusation at the same time.
     fn check_soon(&mut self, id: &NodeId, now: Now) {
-        let jitter = self.jitter(self.config.ping_timeout / 4);
-        self.timers.set_by(Timer::EarlyCheck(id.clone()), now.time + jitter);
+        let jitter = self.io.jitter(self.config.ping_timeout / 4);
+        self.io.timers.set_by(Timer::EarlyCheck(id.clone()), now.time + jitter);
     }
 
     /// Starts the last check of a suspect that was reported dead. Any other suspect gets a ping, so that a peer that
@@ -173,7 +173,7 @@ impl Protocol {
             Solicit { node_id: id.clone(), epoch: member.body.epoch, incarnation: member.body.incarnation };
         let count = suspicion::confirmations_needed(&self.config, self.members.live()) + 2;
         for peer in self.some_alive_near(id, count) {
-            self.send_part(&peer, kind::SOLICIT, &solicit);
+            self.io.send_part(&self.members, &peer, kind::SOLICIT, &solicit);
         }
     }
 
@@ -252,7 +252,7 @@ impl Protocol {
         self.clear_suspicion(id);
         self.forget_probes_of(id);
         self.end_path(id);
-        self.counters.deaths += 1;
+        self.io.counters.deaths += 1;
         self.note_death(id, now);
         let is_doubtful = self.is_isolated();
         self.change_member(id, |core| {
@@ -262,7 +262,7 @@ impl Protocol {
             });
         });
         self.event(EventKind::NodeDead, id, cause, now);
-        self.outputs.push_back(Output::NodeFailed(id.clone()));
+        self.io.outputs.push_back(Output::NodeFailed(id.clone()));
         self.replan_overlay(now);
         self.await_return(id, now);
     }

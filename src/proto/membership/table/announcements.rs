@@ -22,9 +22,9 @@ pub(in crate::proto) struct Announcements(BTreeMap<NodeId, Time>);
 
 impl Protocol {
     pub(in crate::proto) fn announce_later(&mut self, id: &NodeId, now: Now) {
-        let at = now.time + WAIT + self.jitter(SPREAD);
+        let at = now.time + WAIT + self.io.jitter(SPREAD);
         self.swim.announcements.0.entry(id.clone()).or_insert(at);
-        self.timers.set_by(Timer::Announce, at);
+        self.io.timers.set_by(Timer::Announce, at);
     }
 
     /// Cancels an announcement because another node has spread the claim.
@@ -55,7 +55,7 @@ impl Protocol {
             }
         }
         if let Some(next) = self.swim.announcements.0.values().min() {
-            self.timers.set(Timer::Announce, *next);
+            self.io.timers.set(Timer::Announce, *next);
         }
     }
 }

@@ -125,7 +125,7 @@ impl Protocol {
         now: Now,
     ) -> ClaimOutcome {
         let Some(body) = Self::read_claim(signed, now) else {
-            self.counters.claims_refused += 1;
+            self.io.counters.claims_refused += 1;
             return ClaimOutcome::Refused;
         };
         if body.node_id == self.me {
@@ -150,7 +150,7 @@ impl Protocol {
         let is_counted = doubled || origin == ClaimOrigin::Relayed;
         let may = if is_counted { self.take_token(sender, now) } else { self.has_token(sender, now) };
         if origin != ClaimOrigin::Directly && !may {
-            self.counters.claims_over_budget += 1;
+            self.io.counters.claims_over_budget += 1;
             return ClaimOutcome::Nothing;
         }
         if chain_hash(&chain) != signed.chain_hash || !self.is_signed(&body, signed, &chain) {
@@ -161,7 +161,7 @@ impl Protocol {
                 return if news { self.on_revoked_claim(last, now) } else { ClaimOutcome::Nothing };
             }
             if !self.is_claim_of_unknown_root(&body, signed, &chain, now) {
-                self.counters.claims_forged += 1;
+                self.io.counters.claims_forged += 1;
             }
             self.take_token(sender, now);
             return ClaimOutcome::Refused;
@@ -181,7 +181,7 @@ impl Protocol {
         match self.members.get(&id) {
             Some(_) => self.apply_claim(body, signed, origin, now),
             None if self.members.len() >= MEMBERS_MAX => {
-                self.counters.members_refused += 1;
+                self.io.counters.members_refused += 1;
                 return ClaimOutcome::Refused;
             }
             None => self.admit(body, signed, origin, now),
@@ -231,7 +231,7 @@ impl Protocol {
     ) -> ClaimOutcome {
         let is_gone = standing.is_gone_unsigned() || body.left;
         if !is_gone || self.members.is_live(&body.node_id) || self.members.len() >= MEMBERS_MAX {
-            self.counters.claims_refused += 1;
+            self.io.counters.claims_refused += 1;
             return ClaimOutcome::Refused;
         }
         self.members.keep_chain(signed.chain_hash, chain);
@@ -259,7 +259,7 @@ impl Protocol {
             return;
         }
         requests.insert(node_id.clone(), now.time);
-        self.send_part(sender, kind::NEED_CLAIM, &NeedClaim { node_id: node_id.clone() });
+        self.io.send_part(&self.members, sender, kind::NEED_CLAIM, &NeedClaim { node_id: node_id.clone() });
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
@@ -269,7 +269,7 @@ impl Protocol {
 
     pub(in crate::proto) fn send_claim(&mut self, to: &NodeId, node_id: &NodeId) {
         if let Some(signed) = self.claim_with_chain(node_id) {
-            self.send_part(to, kind::CLAIM, &signed);
+            self.io.send_part(&self.members, to, kind::CLAIM, &signed);
         }
     }
 
@@ -418,13 +418,13 @@ impl Protocol {
         };
         // Each costs a signature check, valid or not.
         if !self.take_token(sender, now) {
-            self.counters.claims_over_budget += 1;
+            self.io.counters.claims_over_budget += 1;
             return;
         }
         let mine = &self.members.me().body;
         if chain_hash(&chain) != signed.chain_hash || !self.is_signed(body, signed, &chain) {
             if !self.is_claim_of_unknown_root(body, signed, &chain, now) {
-                self.counters.claims_forged += 1;
+                self.io.counters.claims_forged += 1;
             }
             return;
         }
@@ -449,14 +449,14 @@ impl Protocol {
     pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str, now: Now) {
         if self.members.get(id).is_some_and(|member| may_report(member.notes().doubled, now)) {
             self.members.note(id, |member| member.notes_mut().doubled = Some(now.time));
-            self.counters.signed_twice += 1;
+            self.io.counters.signed_twice += 1;
             let data = EventData::Reason(format!("it signed {what}: its key is used twice"));
-            self.event_data(EventKind::NodeConflict, Some(id.clone()), data, now);
+            self.io.event_data(EventKind::NodeConflict, Some(id.clone()), data, now);
         }
     }
 
     pub(in crate::proto) fn report_conflict(&mut self, reason: &str, now: Now) {
-        self.counters.conflicts += 1;
+        self.io.counters.conflicts += 1;
         self.emit_conflict(&self.me.clone(), reason, now);
     }
 
@@ -486,7 +486,7 @@ impl Protocol {
         }
         self.members.note(node, |member| member.notes_mut().conflict = Some(now.time));
         let data = EventData::Reason(reason.into());
-        self.event_data(EventKind::NodeConflict, Some(node.clone()), data, now);
+        self.io.event_data(EventKind::NodeConflict, Some(node.clone()), data, now);
         true
     }
 }

@@ -74,8 +74,8 @@ impl Protocol {
         self.change_member(id, |core| removed = core.members.remove(id, now.time));
         if let Some(member) = removed {
             self.members.remember_forgotten(&member.body, now.time);
-            self.timers.clear(&Timer::Dial(id.clone()));
-            self.timers.clear(&Timer::Call(id.clone()));
+            self.io.timers.clear(&Timer::Dial(id.clone()));
+            self.io.timers.clear(&Timer::Call(id.clone()));
             self.forget_probes_of(id);
             self.swim.isolation.forget_death(id);
             self.swim.piggyback.forget(id);
@@ -84,11 +84,15 @@ impl Protocol {
             self.swim.indirect.forget(id);
             self.end_dial(id, now);
             self.on_member(id, MemberChange::Removed, now);
-            self.outputs.push_back(Output::Forgotten(id.clone()));
+            self.io.outputs.push_back(Output::Forgotten(id.clone()));
             if member.linked {
                 // A new handshake readmits it.
                 let (peer, code) = (id.clone(), CloseCode::UNSPECIFIED);
-                self.outputs.push_back(Output::Close { peer, code, reason: "this node has forgotten you" });
+                self.io.outputs.push_back(Output::Close {
+                    peer,
+                    code,
+                    reason: "this node has forgotten you",
+                });
             }
         }
     }

@@ -61,7 +61,7 @@ impl Protocol {
             joiners.extend(others.into_iter().map(|other| (other, now.time)));
         }
         joiners.push((id.clone(), now.time));
-        self.timers.set(Timer::Joiners, (now.time + GATHER.0).min(joiners[0].1 + GATHER.1));
+        self.io.timers.set(Timer::Joiners, (now.time + GATHER.0).min(joiners[0].1 + GATHER.1));
     }
 
     /// Spreads the gathered claims. The joiners also get those of earlier ones, as their turn to push-pull is far off.
@@ -71,7 +71,7 @@ impl Protocol {
         let joiners: Vec<_> = joiners.filter(|id| self.members.is_live(id)).collect();
         let earlier = self.pack_claims(&mut self.new_peers(now).iter().filter(|id| !joiners.contains(id)));
         for joiner in joiners.iter().filter(|_| !earlier.is_empty()) {
-            self.send(joiner, earlier.clone());
+            self.io.send(&self.members, joiner, earlier.clone());
         }
         let mut rest = joiners.iter();
         while rest.len() > 0 {
@@ -107,7 +107,7 @@ impl Protocol {
         let Some(member) = self.members.get(id).filter(|member| is_settling(member, now)) else { return };
         if !self.is_starting(now) && !self.is_weaving() {
             let rest = member.body.epoch.saturating_add(SETTLING_MS).saturating_sub(now.wall_ms);
-            self.timers.set(Timer::Settled(id.clone()), now.time + Duration::from_millis(rest));
+            self.io.timers.set(Timer::Settled(id.clone()), now.time + Duration::from_millis(rest));
         }
     }
 
@@ -133,7 +133,7 @@ impl Protocol {
 
     /// Whether the overlay of a mass start is still being dialled.
     pub(in crate::proto) fn is_weaving(&self) -> bool {
-        !self.is_meshed() && self.swim.mass_start.ends.is_some_and(|ends| self.entered < ends)
+        !self.is_meshed() && self.swim.mass_start.ends.is_some_and(|ends| self.io.entered < ends)
     }
 
     /// The extra time over which planned dials are spread.

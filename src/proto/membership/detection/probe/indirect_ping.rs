@@ -31,11 +31,11 @@ impl Protocol {
             return; // no helpers: the direct ping gets the whole timeout
         }
         let wait = self.indirect_timeout(&helpers, &target).min(limit);
-        self.timers.set_by(Timer::ProbeEnd(seq), now.time + wait);
+        self.io.timers.set_by(Timer::ProbeEnd(seq), now.time + wait);
         let needs_help =
             self.members.get(&target).is_some_and(|m| m.indirect && m.body.zone == *self.my_zone());
         for helper in helpers.iter().chain(&further) {
-            self.counters.indirect_probes += 1;
+            self.io.counters.indirect_probes += 1;
             // Late enough for the helper to try, early enough for its nack to arrive (Lifeguard: 80 %).
             let nack = wait.saturating_sub(self.path_wait(helper)).max(wait / 2) * 4 / 5;
             let nack_ms = u32::try_from(nack.as_millis()).unwrap_or(u32::MAX);
@@ -44,7 +44,7 @@ impl Protocol {
             if needs_help {
                 packet.push_raw(kind::NEEDS_HELP, &[]);
             }
-            self.send(helper, packet);
+            self.io.send(&self.members, helper, packet);
         }
         if let Some(probe) = self.swim.prober.probes.get_mut(&seq) {
             probe.helpers = helpers.into_iter().map(|helper| (helper, false)).collect();
@@ -70,7 +70,7 @@ impl Protocol {
         if let Some(nacked) = probe.and_then(|probe| probe.helpers.get_mut(from)) {
             *nacked = true;
         } else if !is_further {
-            self.counters.answers_ignored += 1;
+            self.io.counters.answers_ignored += 1;
         }
     }
 
@@ -79,11 +79,11 @@ impl Protocol {
         // Sequence numbers can be guessed, so only a chosen helper counts.
         let was_asked = |probe: &Probe| probe.helpers.contains_key(from) || probe.further.contains(from);
         if !self.swim.prober.probes.get(&reached.seq).is_some_and(was_asked) {
-            self.counters.answers_ignored += u64::from(!self.swim.indirect.add_helper(from, reached.seq));
+            self.io.counters.answers_ignored += u64::from(!self.swim.indirect.add_helper(from, reached.seq));
             return;
         }
         if let Some(probe) = self.take_probe(reached.seq) {
-            self.counters.probes_saved += 1;
+            self.io.counters.probes_saved += 1;
             self.disprove_refusal(&probe.target);
             self.report_probe(reached.seq, &probe, ProbeOutcome::Reached, now);
             self.swim.awareness.improve();
@@ -102,19 +102,19 @@ impl Protocol {
     pub(in crate::proto) fn on_ping_req(&mut self, from: &NodeId, request: &PingReq, now: Now) {
         if !self.take_token(from, now) {
             // A peer over its rate limit does not even get a nack.
-            self.counters.helps_refused += 1;
+            self.io.counters.helps_refused += 1;
             return;
         }
         if request.target == self.me || !self.members.is_live(&request.target) || self.helps() >= HELPS_MAX {
-            self.counters.helps_refused += 1;
-            self.send_part(from, kind::NACK, &Nack { seq: request.seq });
+            self.io.counters.helps_refused += 1;
+            self.io.send_part(&self.members, from, kind::NACK, &Nack { seq: request.seq });
             return;
         }
         let why = PingPurpose::Help { asker: from.clone(), seq: request.seq };
         let seq = self.ping(&request.target, why, None, now);
         let nack = Duration::from_millis(request.nack_ms.into()).min(self.config.ping_timeout * 2);
-        self.timers.set(Timer::HelpNack(seq), now.time + nack);
-        self.timers.set(Timer::HelpEnd(seq), now.time + self.config.ping_timeout * 2);
+        self.io.timers.set(Timer::HelpNack(seq), now.time + nack);
+        self.io.timers.set(Timer::HelpEnd(seq), now.time + self.config.ping_timeout * 2);
     }
 
     fn helps(&self) -> usize {
@@ -125,7 +125,7 @@ impl Protocol {
         if let Some(Pinged { why: PingPurpose::Help { asker, seq }, .. }) = self.swim.prober.pings.get(&ping)
         {
             let (asker, nack) = (asker.clone(), Nack { seq: *seq });
-            self.send_part(&asker, kind::NACK, &nack);
+            self.io.send_part(&self.members, &asker, kind::NACK, &nack);
         }
     }
 

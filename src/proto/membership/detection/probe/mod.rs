@@ -124,13 +124,13 @@ impl Protocol {
     pub(super) fn probe_on_all_paths(&mut self, target: &NodeId, limit: Duration, now: Now) -> (u64, Time) {
         let seq = self.begin_probe(target, now);
         self.ask_sign_of_life(target, now); // one lost packet must not decide
-        self.timers.clear(&Timer::ProbeDirect(seq));
+        self.io.timers.clear(&Timer::ProbeDirect(seq));
         self.ask_helpers(seq, limit, now);
-        (seq, self.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(now.time))
+        (seq, self.io.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(now.time))
     }
 
     fn begin_probe(&mut self, target: &NodeId, now: Now) -> u64 {
-        self.counters.probes += 1;
+        self.io.counters.probes += 1;
         let linked = self.members.is_linked(target);
         let factor = self.swim.awareness.factor();
         let direct = if linked {
@@ -143,8 +143,8 @@ impl Protocol {
         let probe =
             Probe { target: target.clone(), since: now.time, helpers: BTreeMap::new(), further: Vec::new() };
         self.swim.prober.probes.insert(seq, probe);
-        self.timers.set(Timer::ProbeDirect(seq), now.time + direct);
-        self.timers.set(Timer::ProbeEnd(seq), now.time + end);
+        self.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
+        self.io.timers.set(Timer::ProbeEnd(seq), now.time + end);
         seq
     }
 
@@ -170,7 +170,7 @@ impl Protocol {
         let Some(probe) = self.take_probe(seq) else { return };
         if self.swim.ports.awaits_pings(&probe.target, seq) {
             // All members run this probe at once, so an accusation from each would flood the cluster.
-            self.counters.probes_failed += 1;
+            self.io.counters.probes_failed += 1;
             self.report_probe(seq, &probe, ProbeOutcome::Failed, now);
             return self.on_port_pings_failed(&probe.target, &probe.helpers, now);
         }
@@ -184,12 +184,12 @@ impl Protocol {
             && self.config.has(Rule::VoidProbes);
         if void && !self.is_cut_off(now) {
             // Nothing arrived from any member, so the fault is probably local.
-            self.counters.probes_void += 1;
+            self.io.counters.probes_void += 1;
             self.report_probe(seq, &probe, ProbeOutcome::Void, now);
             self.swim.awareness.degrade(1);
             return;
         }
-        self.counters.probes_failed += 1;
+        self.io.counters.probes_failed += 1;
         self.report_probe(seq, &probe, ProbeOutcome::Failed, now);
         self.end_path(&probe.target);
         if self.excused_until(&probe.target).is_some_and(|until| now.time < until) {
@@ -210,7 +210,7 @@ impl Protocol {
         let Some(probe) = self.swim.prober.probes.get(&seq) else { return false };
         // Nacks are the control group: the short timeouts hold only while paths are as quick as they were measured.
         let nacks = probe.helpers.values().filter(|nacked| **nacked).count();
-        let is_queued = 2 * nacks < probe.helpers.len() || self.sync_state.has_slow_transfer(self.entered);
+        let is_queued = 2 * nacks < probe.helpers.len() || self.sync_state.has_slow_transfer(self.io.entered);
         let is_late = is_queued && self.config.has(Rule::VoidProbes);
         let least = if is_late { self.config.ping_interval + self.queueing_delay() } else { Duration::ZERO };
         let (target, until) = (probe.target.clone(), probe.since + least.max(self.patience()));
@@ -221,15 +221,15 @@ impl Protocol {
             ping.is_timed = false;
         }
         let digests = self.digests(&target, now);
-        self.send_part(&target, kind::PING, &Ping { seq, digests });
-        self.timers.set(Timer::ProbeEnd(seq), until.min(now.time + self.config.ping_timeout));
+        self.io.send_part(&self.members, &target, kind::PING, &Ping { seq, digests });
+        self.io.timers.set(Timer::ProbeEnd(seq), until.min(now.time + self.config.ping_timeout));
         true
     }
 
     fn report_probe(&mut self, seq: u64, probe: &Probe, outcome: ProbeOutcome, now: Now) {
         self.members.note(&probe.target, |member| member.notes_mut().probed = Some((outcome, now.wall_ms)));
         let (peer, took) = (probe.target.clone(), now.time.since(probe.since));
-        self.outputs.push_back(Output::Probed { peer, probe: seq, took, outcome });
+        self.io.outputs.push_back(Output::Probed { peer, probe: seq, took, outcome });
     }
 
     pub(super) fn cancel_probe(&mut self, seq: u64) {
@@ -237,8 +237,8 @@ impl Protocol {
     }
 
     fn take_probe(&mut self, seq: u64) -> Option<Probe> {
-        self.timers.clear(&Timer::ProbeDirect(seq));
-        self.timers.clear(&Timer::ProbeEnd(seq));
+        self.io.timers.clear(&Timer::ProbeDirect(seq));
+        self.io.timers.clear(&Timer::ProbeEnd(seq));
         self.swim.prober.pings.remove(&seq);
         self.swim.prober.probes.remove(&seq)
     }
@@ -254,7 +254,7 @@ impl Protocol {
         let solicited =
             pings.iter().filter(|(_, ping)| matches!(ping.why, PingPurpose::Solicited) && matches(&ping.to));
         for seq in probes.chain(solicited.map(|(seq, _)| *seq)).collect::<Vec<_>>() {
-            self.timers.clear(&Timer::SolicitEnd(seq));
+            self.io.timers.clear(&Timer::SolicitEnd(seq));
             self.take_probe(seq);
         }
     }
@@ -264,13 +264,13 @@ impl Protocol {
         if !self.config.has(Rule::VoidProbes) {
             return;
         }
-        self.counters.late_wakeups += 1;
+        self.io.counters.late_wakeups += 1;
         self.swim.overload.note_late_wakeup(late, now.time);
         self.swim.awareness.note_late_wakeup();
         self.swim.isolation.note_heard(self.swim.isolation.heard().max(now.time));
         self.cancel_probes(|_| true);
         self.postpone_checks(now);
-        self.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
+        self.io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
@@ -314,7 +314,7 @@ impl Protocol {
             self.dial(to);
         }
         self.swim.prober.pings.insert(seq, Pinged { to: to.clone(), sent: now.time, is_timed: linked, why });
-        self.send(to, packet);
+        self.io.send(&self.members, to, packet);
         seq
     }
 
@@ -327,14 +327,14 @@ impl Protocol {
         let mut packet = Packet::new();
         packet.push(kind::ACK, &Ack { seq: ping.seq, digests: self.digests(from, now) });
         self.add_piggybacked(&mut packet, from);
-        self.send(from, packet);
+        self.io.send(&self.members, from, packet);
         self.on_digests(from, &ping.digests, now);
     }
 
     pub(in crate::proto) fn on_ack(&mut self, from: &NodeId, ack: &Ack, now: Now) {
         self.on_digests(from, &ack.digests, now);
         if self.swim.prober.pings.get(&ack.seq).is_none_or(|ping| ping.to != *from) {
-            self.counters.answers_ignored += 1; // late, duplicate or forged
+            self.io.counters.answers_ignored += 1; // late, duplicate or forged
             return;
         }
         let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else { return };
@@ -351,11 +351,11 @@ impl Protocol {
                 self.swim.awareness.improve();
             }
             PingPurpose::Help { asker, seq } => {
-                self.timers.clear(&Timer::HelpNack(ack.seq));
-                self.timers.clear(&Timer::HelpEnd(ack.seq));
-                self.send_part(&asker, kind::REACHED, &Reached { seq });
+                self.io.timers.clear(&Timer::HelpNack(ack.seq));
+                self.io.timers.clear(&Timer::HelpEnd(ack.seq));
+                self.io.send_part(&self.members, &asker, kind::REACHED, &Reached { seq });
             }
-            PingPurpose::Solicited => self.timers.clear(&Timer::SolicitEnd(ack.seq)),
+            PingPurpose::Solicited => self.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
             // `hear` has already ended the suspicion or noted that the zone is reachable.
             PingPurpose::Sign | PingPurpose::Check | PingPurpose::CheckNeighbour(_) => {}
             PingPurpose::CheckOther(suspect) => self.swim.checks.note_answer(&suspect),
@@ -365,11 +365,11 @@ impl Protocol {
     /// Handles a request to confirm a suspicion.
     pub(in crate::proto) fn on_solicit(&mut self, from: &NodeId, solicit: &Solicit, now: Now) {
         if !self.take_token(from, now) {
-            self.counters.helps_refused += 1;
+            self.io.counters.helps_refused += 1;
             return;
         }
         if let Some(accusation) = self.confirm_for_remote(from, solicit) {
-            return self.send_part(from, kind::ACCUSATION, &accusation);
+            return self.io.send_part(&self.members, from, kind::ACCUSATION, &accusation);
         }
         let accusation = Accusation {
             node_id: solicit.node_id.clone(),
@@ -391,7 +391,8 @@ impl Protocol {
             return;
         }
         let seq = self.ping(id, PingPurpose::Solicited, Some(accusation), now);
-        self.timers
+        self.io
+            .timers
             .set(Timer::SolicitEnd(seq), now.time + self.config.ping_timeout * self.swim.awareness.factor());
     }
 
@@ -400,7 +401,7 @@ impl Protocol {
         // The ping may need a handshake, and so several round trips.
         let until = ping.sent + self.patience().max(self.config.ping_timeout + self.queueing_delay() * 2);
         if now.time < until {
-            return self.timers.set(Timer::SolicitEnd(seq), until);
+            return self.io.timers.set(Timer::SolicitEnd(seq), until);
         }
         let Some(ping) = self.swim.prober.pings.remove(&seq) else { return };
         if self.swim.isolation.heard() > ping.sent {

@@ -49,7 +49,7 @@ impl Protocol {
             Some(turn) => self.start_of(period, now) + turn.probes_at,
             None => now.time + interval * factor,
         };
-        self.timers.set(Timer::Period, next);
+        self.io.timers.set(Timer::Period, next);
         if self.swim.prober.turns.expected.is_none() {
             self.expect_ping(self.period(now) + 1, now);
         }
@@ -66,7 +66,7 @@ impl Protocol {
                 && member.heard < Some(since)
         });
         if is_missing && self.swim.awareness.period_factor() == 1 {
-            self.counters.pings_missed += 1;
+            self.io.counters.pings_missed += 1;
             self.probe_now(&prober, now);
         }
         let current = self.period(now);
@@ -79,7 +79,7 @@ impl Protocol {
         // One timeout is for the path, and one for the difference between the clocks.
         let overdue = due + self.direct_timeout(&turn.prober) * 2;
         if overdue > now.time {
-            self.timers.set(Timer::ExpectedPing, overdue);
+            self.io.timers.set(Timer::ExpectedPing, overdue);
             self.swim.prober.turns.expected = Some((period, turn.prober, due));
         }
     }
@@ -89,7 +89,7 @@ impl Protocol {
         if self.config.has(Rule::SharedSchedule) {
             now.wall_ms / self.period_ms()
         } else {
-            self.counters.probes
+            self.io.counters.probes
         }
     }
 
@@ -153,6 +153,6 @@ mod tests {
                 }
             }
         }
-        assert_eq!((a.counters.probes, a.counters.pings_missed), (20, 0));
+        assert_eq!((a.io.counters.probes, a.io.counters.pings_missed), (20, 0));
     }
 }

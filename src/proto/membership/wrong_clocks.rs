@@ -15,22 +15,22 @@ const NAMED_MAX: usize = 16;
 
 /// When each node was last named.
 #[derive(Clone, Debug, Default)]
-pub(super) struct WrongClocks(BTreeMap<NodeId, Time>);
+pub(in crate::proto) struct WrongClocks(BTreeMap<NodeId, Time>);
 
 impl Protocol {
     /// Warns if a node's clock has just shown a time that is far from this node's.
-    pub(super) fn compare_clock(&mut self, node: &NodeId, wall_ms: u64, now: Now) {
+    pub(in crate::proto) fn compare_clock(&mut self, node: &NodeId, wall_ms: u64, now: Now) {
         let by_ms = wall_ms.abs_diff(now.wall_ms);
         if by_ms < DIFFERENCE_MIN_MS {
             return;
         }
-        self.counters.clock_differences += 1;
+        self.io.counters.clock_differences += 1;
         let named = &mut self.wrong_clocks.0;
         named.retain(|_, at| now.time.since(*at) < NAMED_EVERY);
         if named.len() < NAMED_MAX && !named.contains_key(node) {
             named.insert(node.clone(), now.time);
             let (by, is_ahead) = (Duration::from_millis(by_ms), wall_ms > now.wall_ms);
-            self.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
+            self.io.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
         }
     }
 }

@@ -21,14 +21,14 @@ pub(crate) enum Sample {
 }
 
 impl Protocol {
-    pub(super) fn measured(&mut self, sample: Sample) {
+    pub(in crate::proto) fn measured(&mut self, sample: Sample) {
         if self.samples.len() < WAITING_MAX {
             self.samples.push(sample);
         }
     }
 
     /// Samples a batch's propagation delay, except during the initial sync, whose records are old.
-    pub(super) fn measure_spread<K, B>(&mut self, batch: &RecordBatch<WireRecord<K, B>>, now: Now) {
+    pub(in crate::proto) fn measure_spread<K, B>(&mut self, batch: &RecordBatch<WireRecord<K, B>>, now: Now) {
         let newest = batch.records.iter().map(|record| record.timestamp_ms).max();
         if let Some(newest) = newest.filter(|_| self.sync_state.is_synced()) {
             // Clock skew can make the delay negative.
