@@ -164,8 +164,12 @@ impl Running {
             None => routes::at_start(bound, &setup.checked.seeds),
         };
         let settings = driver.protocol_config(net.cluster.clone(), advertised, epoch);
-        let vouch = Arc::clone(&crypto) as Arc<dyn CoreCrypto>;
-        let mut protocol = Protocol::new(settings, vouch, clock::entropy(), clock.now());
+        let mut protocol = Protocol::new(
+            settings,
+            Arc::clone(&crypto) as Arc<dyn CoreCrypto>,
+            clock::entropy(),
+            clock.now(),
+        );
         protocol.set_listeners(driver.audience());
         protocol.set_clock(driver.versions.share());
         protocol.take_lists(identity_reload::lists_of(identity), clock.now());
@@ -388,7 +392,7 @@ impl Running {
             Output::Send { to, bytes } => drop(transport.send(&to, bytes)), // drops are counted
             Output::Dial { to, address } => transport.dial(&to, address),
             Output::Redial { to, address } => transport.redial(&to, address),
-            Output::Call { to, address } => transport.call(&to, address),
+            Output::DialMissing { to, address } => transport.dial_missing(&to, address),
             Output::ProbePort { of, address, probe } => transport.probe_port(of, address, probe),
             Output::AskSeed { number } => lock(&self.asked).wake(number),
             Output::SeenAt { by, address } => {

@@ -238,7 +238,7 @@ async fn try_seed(run: &Arc<Running>, seed: &SeedOrigin, met: &mut Met, patience
         // A member outside the overlay is watched by its own neighbours.
         let watched = |protocol: &Protocol| {
             let member = protocol.node(node).filter(|member| member.status == NodeStatus::Alive)?;
-            protocol.is_woven().then_some(member.address)
+            protocol.has_overlay().then_some(member.address)
         };
         run.remote_of(node)
             .or_else(|| run.read(watched)?)

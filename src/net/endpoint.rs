@@ -53,7 +53,7 @@ const INCOMING_BYTES_ALL: u64 = 4 << 20;
 /// A lost first packet is resent after three times this, then with back-off. quinn's 333 ms would make that a second.
 const FIRST_RTT: Duration = Duration::from_millis(100);
 /// The initial RTT when dialling a peer that may start at any moment: with a call each second, it is found in 0.4 s.
-const FIRST_RTT_OF_CALL: Duration = Duration::from_millis(33);
+const FIRST_RTT_OF_MISSING: Duration = Duration::from_millis(33);
 
 fn transport(dialled: bool, first_rtt: Duration) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
@@ -86,10 +86,10 @@ pub(crate) fn establish_flow(connection: &Connection) {
     connection.set_receive_window(VarInt::from_u32(WINDOW + 1));
 }
 
-/// The configurations for `Transport::dial` and for `Transport::call`.
+/// The configurations for `Transport::dial` and for `Transport::dial_missing`.
 pub(crate) fn client_configs(tls: &Arc<Tls>) -> Result<[ClientConfig; 2], Error> {
     let tls = Arc::new(tls.client_config()?);
-    Ok([FIRST_RTT, FIRST_RTT_OF_CALL].map(|first_rtt| {
+    Ok([FIRST_RTT, FIRST_RTT_OF_MISSING].map(|first_rtt| {
         let mut config = ClientConfig::new(Arc::clone(&tls) as _);
         config.transport_config(transport(true, first_rtt));
         config

@@ -311,8 +311,8 @@ impl Transport {
 
     /// Dials briefly to see whether a peer is back, regardless of other connections and dials. Ends in `connected`, or
     /// in `dial_failed` if the peer refuses.
-    pub(crate) fn call(&self, peer: &NodeId, address: SocketAddr) {
-        if !lock(&self.shared.pool).begin_call(peer) {
+    pub(crate) fn dial_missing(&self, peer: &NodeId, address: SocketAddr) {
+        if !lock(&self.shared.pool).begin_missing_dial(peer) {
             return;
         }
         let (shared, peer) = (Arc::clone(&self.shared), peer.clone());
@@ -331,7 +331,7 @@ impl Transport {
                 }
                 tokio::time::sleep(CALL_AGAIN).await;
             };
-            shared.call_ended(&peer, address, failure);
+            shared.missing_dialled(&peer, address, failure);
         });
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct Pool {
 struct Slot {
     current: Option<Arc<Conn>>,
     dialling: bool,
-    /// A `Transport::call` is in progress, independently of `dialling`.
+    /// A `Transport::dial_missing` is in progress, independently of `dialling`.
     calling: bool,
     waiting: DialQueue,
 }
@@ -217,11 +217,11 @@ impl Pool {
     }
 
     /// Registers a call; `false` if one is in progress.
-    pub(crate) fn begin_call(&mut self, peer: &NodeId) -> bool {
+    pub(crate) fn begin_missing_dial(&mut self, peer: &NodeId) -> bool {
         !self.stopped && !std::mem::replace(&mut self.slots.entry(peer.clone()).or_default().calling, true)
     }
 
-    pub(super) fn end_call(&mut self, peer: &NodeId) {
+    pub(super) fn end_missing_dial(&mut self, peer: &NodeId) {
         if let Some(slot) = self.slots.get_mut(peer) {
             slot.calling = false;
         }

@@ -147,8 +147,13 @@ impl Shared {
     }
 
     /// Finishes a call. Only a refusal is reported, since silence is expected.
-    pub(crate) fn call_ended(self: &Arc<Self>, peer: &NodeId, address: SocketAddr, failure: Option<Error>) {
-        lock(&self.pool).end_call(peer);
+    pub(crate) fn missing_dialled(
+        self: &Arc<Self>,
+        peer: &NodeId,
+        address: SocketAddr,
+        failure: Option<Error>,
+    ) {
+        lock(&self.pool).end_missing_dial(peer);
         if let Some(error @ Error::Refused { .. }) = failure {
             self.events.add(HostEvent::DialFailed(peer.clone(), address, error));
         }

@@ -23,7 +23,7 @@ pub(super) struct SessionConfigs {
     credentials: Arc<Credentials>,
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: ClientConfig,
-    /// The client configuration for `Transport::call`.
+    /// The client configuration for `Transport::dial_missing`.
     pub(super) caller: ClientConfig,
 }
 

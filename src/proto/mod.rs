@@ -89,7 +89,7 @@ pub(crate) const QUEUES: usize = 10;
 pub(crate) struct Protocol {
     config: ProtocolConfig,
     me: NodeId,
-    vouch: Arc<dyn CoreCrypto>,
+    crypto: Arc<dyn CoreCrypto>,
     io: Io,
 
     members: Members,
@@ -113,7 +113,7 @@ pub(crate) struct Protocol {
 }
 
 impl Protocol {
-    pub(crate) fn new(config: ProtocolConfig, vouch: Arc<dyn CoreCrypto>, seed: u64, now: Now) -> Self {
+    pub(crate) fn new(config: ProtocolConfig, crypto: Arc<dyn CoreCrypto>, seed: u64, now: Now) -> Self {
         let me = config.node_id.clone();
         let hash_key = key_of(&config.cluster);
         let (mut rng, mut own) = (fastrand::Rng::with_seed(seed), fastrand::Rng::with_seed(!seed));
@@ -136,7 +136,7 @@ impl Protocol {
             sync_state: SyncState::new(now.time),
             retirement: Retirement::new(now),
             me,
-            vouch,
+            crypto,
             io: Io::new(rng, config.versions, now.time),
             swim: Swim::new(&config, schedule_key, now.time),
             spreader: Spreader::new(),
@@ -169,7 +169,7 @@ impl Protocol {
             (Timer::Period, self.config.ping_interval),
             (Timer::Gossip, self.config.gossip_interval),
             (Timer::PushPull, self.config.push_pull_interval),
-            (Timer::Greet, self.config.push_pull_interval / 4),
+            (Timer::HealPartition, self.config.push_pull_interval / 4),
             (Timer::Sweep, self.sweep_interval()),
         ]
     }
@@ -208,11 +208,11 @@ impl Protocol {
             Timer::Sign => self.retry_signing(now),
             Timer::Dial(id) => self.dial_planned(&id, now),
             Timer::Overlay => self.plan_overlay(now),
-            Timer::Call(id) => self.call(&id, now),
-            Timer::CallAbsent => self.call_absent(now),
+            Timer::DialMissing(id) => self.dial_missing(&id, now),
+            Timer::DialAbsent => self.dial_absent(now),
             Timer::Seed(number) => self.ask_seed(number, now),
             Timer::Bootstrap => self.poll_synced(now),
-            Timer::Greet => self.greet(now),
+            Timer::HealPartition => self.heal_partition(now),
             Timer::Announce => self.announce(now),
             Timer::Joiners => self.announce_gathered(now),
             Timer::Flush => self.flush(now),

@@ -20,9 +20,9 @@ pub(crate) enum Output {
     Dial { to: NodeId, address: SocketAddr },
     /// Replace a silent connection. The core is notified neither of the old one's end nor of a failure.
     Redial { to: NodeId, address: SocketAddr },
-    /// Dial a member that may have restarted, even if connected or dialling. Give up within a second, since the call is
+    /// Dial a member that may have restarted, even if connected or dialling. Give up within a second, since the dial is
     /// repeated. Only a refusal goes to `handle_dial_failed`.
-    Call { to: NodeId, address: SocketAddr },
+    DialMissing { to: NodeId, address: SocketAddr },
     /// Find out whether a member's port is open, and pass the answer to `handle_port` if there is one.
     ProbePort { of: NodeId, address: SocketAddr, probe: u64 },
     /// Contact a seed, then call `seed_answered`.

@@ -214,7 +214,7 @@ impl Protocol {
             ));
         }
         for head in &offer.heads {
-            if self.lists.is_newer(head.issuer, &head.age) && self.vouch.trusts_issuer(head.issuer) {
+            if self.lists.is_newer(head.issuer, &head.age) && self.crypto.trusts_issuer(head.issuer) {
                 self.need_list(from, head, now);
             }
         }

@@ -157,7 +157,7 @@ impl Protocol {
             match kind {
                 kind::CHAIN => {
                     let Chain { node_id, chain } = codec::decode(&body)?;
-                    if self.vouch.has_issued(&node_id, &chain) {
+                    if self.crypto.has_issued(&node_id, &chain) {
                         self.keep_signer(&(node_id, chain_hash(&chain)), chain);
                     }
                 }

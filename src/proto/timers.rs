@@ -44,15 +44,15 @@ pub(crate) enum Timer {
     Sign,
     Dial(NodeId),
     /// Dial a member that may have restarted.
-    Call(NodeId),
+    DialMissing(NodeId),
     /// Dial members that have been gone for long.
-    CallAbsent,
+    DialAbsent,
     /// Contact a seed again, or ping its member.
     Seed(u64),
     /// Check whether the initial sync is complete.
     Bootstrap,
     /// Contact a random dead member.
-    Greet,
+    HealPartition,
     Announce,
     /// Send the next batch to the relays.
     Flush,

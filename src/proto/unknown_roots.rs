@@ -107,8 +107,8 @@ impl Protocol {
     ) -> bool {
         let message = super::membership::table::claims::signed_message(&self.config.cluster, &signed.body);
         let is_unknown = chain_hash(chain) == signed.chain_hash
-            && self.vouch.is_of_unknown_root(&body.node_id, chain)
-            && self.vouch.is_by(chain, &message, &signed.signature);
+            && self.crypto.is_of_unknown_root(&body.node_id, chain)
+            && self.crypto.is_by(chain, &message, &signed.signature);
         if is_unknown && self.unknown.meet((body.node_id.clone(), signed.chain_hash), now.time) {
             self.io.counters.claims_unknown += 1;
         }
@@ -122,7 +122,7 @@ impl Protocol {
         chain: &[u8],
         now: Now,
     ) -> bool {
-        let is_unknown = self.vouch.is_of_unknown_root(&place.0, chain);
+        let is_unknown = self.crypto.is_of_unknown_root(&place.0, chain);
         if is_unknown {
             self.unknown.meet(place.clone(), now.time);
         }
@@ -139,7 +139,7 @@ impl Protocol {
     pub(super) fn on_roots_changed(&mut self, now: Now) {
         self.unknown = UnknownRoots::default();
         let is_lost = |id: &NodeId, hash: u64| {
-            self.members.chain(hash).is_some_and(|chain| self.vouch.is_of_unknown_root(id, &chain))
+            self.members.chain(hash).is_some_and(|chain| self.crypto.is_of_unknown_root(id, &chain))
         };
         for id in self
             .members

@@ -167,7 +167,7 @@ impl CheckedCore {
             Output::Dial { to, .. }
             | Output::Redial { to, .. }
             | Output::Release { peer: to }
-            | Output::Call { to, .. }
+            | Output::DialMissing { to, .. }
             | Output::ProbePort { of: to, .. } => {
                 assert_ne!(*to, self.me, "it dials itself");
             }

@@ -244,7 +244,7 @@ impl World {
                 }
                 (!self.procs[from].conns.contains_key(&peer)).then_some(peer)
             }
-            DialReason::Call(peer) => refused.is_some().then_some(peer),
+            DialReason::Missing(peer) => refused.is_some().then_some(peer),
             DialReason::Seed(_) => {
                 let answer = if refused.is_some() { Answer::Refused } else { Answer::Silence };
                 return self.answer_seed(number, answer);

@@ -58,9 +58,9 @@ impl World {
         }
         let (secret, revoked) = (self.secret, Arc::clone(&self.revoked));
         let renewals = Arc::clone(self.renewals.entry(id.clone()).or_default());
-        let vouch = Arc::new(KeyedHashes { id: id.clone(), renewals, secret, revoked });
+        let crypto = Arc::new(KeyedHashes { id: id.clone(), renewals, secret, revoked });
         let seed = self.rng.u64(..);
-        let core = Protocol::new(config, vouch, seed, Now { time: Time::ZERO, wall_ms });
+        let core = Protocol::new(config, crypto, seed, Now { time: Time::ZERO, wall_ms });
         self.note(&id, &format!("starts with epoch {epoch}"));
         self.procs.push(Process {
             id: id.clone(),
@@ -266,7 +266,7 @@ impl World {
         match output {
             Output::Send { to, bytes } => self.send(pid, &to, bytes),
             Output::Dial { to, address } => self.dial(pid, to, address),
-            Output::Call { to, address } => self.begin_dial(pid, DialReason::Call(to), address),
+            Output::DialMissing { to, address } => self.begin_dial(pid, DialReason::Missing(to), address),
             Output::ProbePort { of, address, probe } => self.probe_port(pid, of, address, probe),
             Output::AskSeed { number } => self.at(Duration::ZERO, Step::AskSeed(pid, number)),
             Output::Redial { to, address } => self.redial(pid, to, address),
@@ -398,7 +398,7 @@ impl World {
         };
         let core = &self.procs[pid].core;
         let there = self.at_address.get(&address).map(|there| &self.procs[*there].id);
-        let member = || there.filter(|id| core.is_woven() && core.alive().contains(*id)).cloned();
+        let member = || there.filter(|id| core.has_overlay() && core.alive().contains(*id)).cloned();
         match self.peer_at(pid, address).or_else(member) {
             Some(peer) => self.feed(pid, CoreInput::Seed { number, answer: Answer::Member(peer) }),
             None => self.begin_dial(pid, DialReason::Seed(number), address),

@@ -75,7 +75,7 @@ pub(crate) enum DialReason {
     /// The core needs a connection to this member.
     Wanted(NodeId),
     /// This member may have come back.
-    Call(NodeId),
+    Missing(NodeId),
     /// Contacts the seed with this number.
     Seed(u64),
 }
@@ -83,13 +83,13 @@ pub(crate) enum DialReason {
 impl DialReason {
     pub(super) fn peer(&self) -> Option<&NodeId> {
         match self {
-            Self::Wanted(peer) | Self::Call(peer) => Some(peer),
+            Self::Wanted(peer) | Self::Missing(peer) => Some(peer),
             Self::Seed(_) => None,
         }
     }
 
     pub(super) fn limit(&self) -> Duration {
-        if matches!(self, Self::Call(_)) { limits::ANSWER } else { DIAL_LIMIT }
+        if matches!(self, Self::Missing(_)) { limits::ANSWER } else { DIAL_LIMIT }
     }
 }
 

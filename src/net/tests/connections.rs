@@ -312,12 +312,12 @@ async fn a_peer_that_is_called_is_found_as_soon_as_it_serves_and_its_absence_is_
     let caller = world.node("a");
     let (peer, at) = (id("x"), address(2));
     for _ in 0..3 {
-        caller.transport.call(&peer, at);
-        caller.transport.call(&peer, at); // one is enough
+        caller.transport.dial_missing(&peer, at);
+        caller.transport.dial_missing(&peer, at); // one is enough
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(caller.transport.counters().dials, 3);
-    caller.transport.call(&peer, at);
+    caller.transport.dial_missing(&peer, at);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let back = world.node("x");
     assert_eq!(back.address(), at);
@@ -332,13 +332,13 @@ async fn a_peer_on_its_way_out_is_called_until_the_next_process_serves() {
     let world = world(Weather::default());
     let (caller, old) = (world.node("a"), world.node("x"));
     *lock(&old.host.judgement) = Judgement::Refuse(CloseCode::LEFT, "it stops".into());
-    caller.transport.call(&old.id(), old.address());
+    caller.transport.dial_missing(&old.id(), old.address());
     tokio::time::sleep(Duration::from_millis(300)).await;
     *lock(&old.host.judgement) = Judgement::Admit;
     until(|| caller.host.said("connected x") == 1).await;
     assert_eq!(caller.host.said("dial-failed"), 0);
     // Another says so at once.
     let other = world.node("y");
-    caller.transport.call(&id("z"), other.address());
+    caller.transport.dial_missing(&id("z"), other.address());
     until(|| caller.host.said("dial-failed z") == 1).await;
 }

@@ -24,7 +24,7 @@ const WAIT_UNKNOWN: Duration = Duration::from_millis(50);
 /// The extra wait per amount of payload.
 const WAIT_PER: (usize, Duration) = (16 * 1024, Duration::from_millis(1));
 /// While the dials of a mass start are spread out, this part of their span is added to the wait.
-const WEAVING_PART: u32 = 8;
+const CONNECTING_PART: u32 = 8;
 /// A longer payload has a large value, since a bulk batch is full at half of this.
 const LARGE: usize = 2 * super::BULK_LEN;
 /// Attempts per range before it is left to gossip.
@@ -40,7 +40,7 @@ impl Protocol {
         let path = self.members.get(to).filter(|member| member.linked).and_then(Member::rtt);
         let wait = path.map_or(WAIT_UNKNOWN, |rtt| rtt.smooth * 2 + rtt.var * 4).max(WAIT_MIN);
         let bulk = WAIT_PER.1 * u32::try_from(len / WAIT_PER.0).unwrap_or(u32::MAX);
-        let busy = self.overload_delay().max(self.weaving_spread() / WEAVING_PART);
+        let busy = self.overload_delay().max(self.connecting_spread() / CONNECTING_PART);
         wait.min(self.config.gossip_interval / 2).max(WAIT_MIN) + bulk + busy
     }
 

@@ -53,7 +53,7 @@ impl Protocol {
     /// After a certificate change: resends local records, and has cached chains verified against the new roots.
     pub(in crate::proto) fn re_sign_records(&mut self, now: Now) {
         if !self.config.signed.is_none() {
-            if self.vouch.is_slow() {
+            if self.crypto.is_slow() {
                 self.signatures.queue.take_back();
                 // Records are sent with their old signatures until it is their turn.
                 let former = (self.me.clone(), self.members.me().signed.chain_hash);

@@ -113,7 +113,7 @@ impl Protocol {
         if !self.is_to_sign(batch) {
             return true;
         }
-        if self.vouch.is_slow() {
+        if self.crypto.is_slow() {
             return self.queue_for_key(batch, false, now);
         }
         self.resend_outdated(batch, now);
@@ -146,7 +146,7 @@ impl Protocol {
         if !self.is_to_sign(batch) {
             return true;
         }
-        if self.vouch.is_slow() {
+        if self.crypto.is_slow() {
             self.queue_for_key(batch, urgent, now);
             return !batch.records.is_empty();
         }
@@ -161,14 +161,14 @@ impl Protocol {
     fn sign_record(&mut self, batch: &mut RecordBatch, at: usize, now: Now) -> Result<(), Time> {
         self.key_rests_until(now).map_or(Ok(()), Err)?;
         let (proof, message) = self.draft_proof(batch, &batch.records[at], now);
-        let signature = self.vouch.sign(&message).ok_or_else(|| self.rest_key(now))?;
+        let signature = self.crypto.sign(&message).ok_or_else(|| self.rest_key(now))?;
         self.attach_proof(batch, at, &Proof { signature, ..proof });
         Ok(())
     }
 
     /// A record's proof without its signature, and the message to sign.
     pub(super) fn draft_proof(&self, batch: &RecordBatch, record: &WireRecord, now: Now) -> (Proof, Vec<u8>) {
-        let value = self.vouch.digest(&record.value);
+        let value = self.crypto.digest(&record.value);
         let lease = codec::decode::<Proof>(&record.proof).ok().and_then(|proof| proof.lease).or_else(|| {
             let ends_ms = now.wall_ms.saturating_add(record.ttl_ms.filter(|_| !record.deleted)?);
             Some(Lease { ends_ms, value: value.clone() })
@@ -205,7 +205,7 @@ impl Protocol {
     /// The hash of the certificate in force, which is ahead of the claim's while that waits for its signature.
     pub(super) fn current_chain_hash(&self) -> u64 {
         match self.io.timers.at(&Timer::Sign) {
-            Some(_) => chain_hash(&self.vouch.chain()),
+            Some(_) => chain_hash(&self.crypto.chain()),
             None => self.members.me().signed.chain_hash,
         }
     }
@@ -335,7 +335,7 @@ impl Protocol {
         proof: &Proof,
         now: Now,
     ) -> Result<(), Fault> {
-        let sent = self.vouch.digest(&record.value);
+        let sent = self.crypto.digest(&record.value);
         let value = match &proof.lease {
             None if !record.deleted && record.ttl_ms.is_some() => return Err(Fault::Forged),
             None => &sent,
@@ -345,7 +345,7 @@ impl Protocol {
         };
         let chain = self.signer(from, (batch.source.clone(), proof.chain_hash), now)?;
         let message = signed_message(&self.config.cluster, batch, record, proof, value);
-        if !self.vouch.is_by(&chain, &message, &proof.signature) {
+        if !self.crypto.is_by(&chain, &message, &proof.signature) {
             return Err(Fault::Forged);
         }
         let Some(lease) = &proof.lease else { return Ok(()) };
@@ -367,7 +367,7 @@ impl Protocol {
             Some((chain, false)) => Some(chain.clone()),
             None => self.members.chain(place.1),
         };
-        if let Some(chain) = chain.filter(|chain| self.vouch.has_issued(&place.0, chain)) {
+        if let Some(chain) = chain.filter(|chain| self.crypto.has_issued(&place.0, chain)) {
             self.keep_signer(&place, chain.clone());
             return Ok(chain);
         }
@@ -412,7 +412,7 @@ impl Protocol {
         }
         if sent.chain.len() > limits::CHAIN_LEN_MAX || !self.take_token(from, now) {
             self.io.counters.records_unproved += 1;
-        } else if self.vouch.has_issued(&place.0, &sent.chain) {
+        } else if self.crypto.has_issued(&place.0, &sent.chain) {
             self.keep_signer(&place, sent.chain.clone());
             if asked {
                 self.sync_early(from, now); // fetches the refused records

@@ -9,7 +9,7 @@ use crate::{
 impl Protocol {
     /// Signs a claim and attaches this node's chain.
     pub(crate) fn forge_claim(&mut self, body: &ClaimBody) -> SignedClaim {
-        let chain = self.vouch.chain();
+        let chain = self.crypto.chain();
         SignedClaim { chain: Some(chain.clone()), ..self.sign(body, &chain) }
     }
 

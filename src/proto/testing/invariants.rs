@@ -55,7 +55,7 @@ impl Protocol {
 
     fn check_timers(&self) {
         let is_set = |timer: Timer| self.io.timers.at(&timer).is_some();
-        for timer in [Timer::Period, Timer::Gossip, Timer::PushPull, Timer::Greet, Timer::Sweep] {
+        for timer in [Timer::Period, Timer::Gossip, Timer::PushPull, Timer::HealPartition, Timer::Sweep] {
             assert!(is_set(timer.clone()), "{timer:?} runs for a node's whole life");
         }
         for (id, _) in self.members.others().filter(|(_, member)| member.status == NodeStatus::Suspect) {

@@ -119,7 +119,7 @@ fn calls_to_absent_members_are_bounded_and_end_at_a_refusal() {
     }
     a.handle_dial_failed(&id("pod-49"), Some(CloseCode::IDENTITY_MISMATCH), at(49));
     let called = |output| match output {
-        Output::Call { to, .. } => to.as_str().strip_prefix("pod-")?.parse::<u8>().ok(),
+        Output::DialMissing { to, .. } => to.as_str().strip_prefix("pod-")?.parse::<u8>().ok(),
         _ => None,
     };
     let called: Vec<_> = run(&mut a, 10_000).into_iter().filter_map(called).collect();

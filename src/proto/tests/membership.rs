@@ -262,7 +262,7 @@ fn an_accused_node_refutes_at_most_once_a_gossip_tick() {
 }
 
 #[test]
-fn a_silent_member_is_suspected_then_declared_dead_then_greeted() {
+fn a_silent_member_is_suspected_then_declared_dead_then_dialled() {
     let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));
@@ -290,7 +290,7 @@ fn a_silent_member_is_suspected_then_declared_dead_then_greeted() {
     assert!(all.contains(&Output::NodeFailed(id("b"))));
     let dials =
         all.iter().filter(|output| matches!(output, Output::Dial { to, .. } if to.as_str() == "b")).count();
-    assert!(dials >= 2, "greeted {dials} times");
+    assert!(dials >= 2, "dialled {dials} times");
     let why = a.explain(&id("b")).unwrap();
     assert!(why.cause.contains("reported by a"), "{}", why.cause);
 }
@@ -337,7 +337,7 @@ fn a_probe_without_any_sign_of_life_accuses_nobody() {
 }
 
 #[test]
-fn a_node_that_hears_no_peer_reports_isolation_and_greets_the_dead() {
+fn a_node_that_hears_no_peer_reports_isolation_and_dials_the_dead() {
     let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
     connect(&mut a, &mut b, at(0));
     connect(&mut a, &mut c, at(0));

@@ -122,7 +122,7 @@ fn the_last_synced_node_leaves_once_a_newcomer_has_the_state() {
 
 /// When a member is called between two moments.
 fn calls(core: &mut Protocol, member: &str, from: u64, to: u64) -> Vec<u64> {
-    let is_call = |output: &Output| matches!(output, Output::Call { to, .. } if to.as_str() == member);
+    let is_call = |output: &Output| matches!(output, Output::DialMissing { to, .. } if to.as_str() == member);
     (from..to).step_by(10).filter(|ms| run(core, *ms).iter().any(is_call)).collect()
 }
 

@@ -223,7 +223,7 @@ fn a_leave_that_nobody_has_signed_ends_when_the_node_is_heard() {
     let mut ms = 1;
     while !drain(&mut a).iter().any(|output| matches!(output, Output::Dial { to, .. } if *to == id("b"))) {
         ms += 100;
-        assert!(ms < 60_000, "it is never greeted");
+        assert!(ms < 60_000, "it is never dialled");
         a.handle_timeout(at(ms));
     }
     connect(&mut a, &mut b, at(ms));

@@ -10,7 +10,7 @@ const NODES: usize = 24;
 const KEPT: usize = 10;
 
 /// A cluster that has released the connections of its start.
-fn woven(world: &mut World) -> Vec<NodeId> {
+fn with_overlay(world: &mut World) -> Vec<NodeId> {
     world.settings.kept_connections = KEPT;
     let nodes = settled(world, NODES);
     world.run(secs(30));
@@ -33,7 +33,7 @@ fn spreads_within(world: &mut World, origin: &NodeId, limit_ms: u64) {
 fn surplus_connections_are_released_and_updates_and_probes_need_no_others() {
     seeds(0..4, |world| {
         world.zones = Zones::drawn(world.seed, world.link);
-        let nodes = woven(world);
+        let nodes = with_overlay(world);
         assert!(nodes.iter().all(|node| open(world, node) < NODES - 1), "not even the seed keeps all");
         let made = world.conns.len();
         for origin in &nodes {
@@ -48,7 +48,7 @@ fn surplus_connections_are_released_and_updates_and_probes_need_no_others() {
 #[ignore = "slow without optimisation"]
 fn a_range_whose_relay_has_crashed_is_served_without_a_handshake() {
     seeds(0..6, |world| {
-        let nodes = woven(world);
+        let nodes = with_overlay(world);
         let made = world.conns.len();
         world.crash(&nodes[0]);
         for origin in &nodes[1..12] {
@@ -62,7 +62,7 @@ fn a_range_whose_relay_has_crashed_is_served_without_a_handshake() {
 #[ignore = "slow without optimisation"]
 fn unconnected_members_know_of_a_kill_at_once_and_spare_a_pause() {
     seeds(0..6, |world| {
-        let nodes = woven(world);
+        let nodes = with_overlay(world);
         world.pause(&nodes[2], secs(3));
         world.falsify_port(&nodes, &nodes[3], PortFault::Refusing);
         world.run(secs(10));
@@ -76,7 +76,7 @@ fn unconnected_members_know_of_a_kill_at_once_and_spare_a_pause() {
 #[test]
 fn a_confirmed_write_reaches_unconnected_members() {
     seeds(0..2, |world| {
-        let nodes = woven(world);
+        let nodes = with_overlay(world);
         world.broadcast(&nodes[5], &StateType::DRAIN, "b1", "on");
         let pid = world.pid_of(&nodes[5]);
         world.command(pid, |core, now| core.confirm(&StateType::DRAIN, "b1", secs(5), 1, now));
@@ -88,7 +88,7 @@ fn a_confirmed_write_reaches_unconnected_members() {
 #[ignore = "slow without optimisation"]
 fn a_cluster_that_shrinks_becomes_a_full_mesh_again() {
     seeds(0..4, |world| {
-        let nodes = woven(world);
+        let nodes = with_overlay(world);
         for node in &nodes[..NODES - 6] {
             world.crash(node);
         }
@@ -119,7 +119,7 @@ fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_clust
 #[ignore = "slow without optimisation"]
 fn a_member_that_the_others_have_forgotten_does_not_stay_alive_at_a_stranger() {
     seeds(0..3, |world| {
-        let nodes = woven(world);
+        let nodes = with_overlay(world);
         let (gone, others) = nodes.split_last().unwrap();
         let stranger = others[1..].iter().find(|node| !world.process(node).conns.contains_key(gone)).unwrap();
         let rest: Vec<_> = others.iter().filter(|node| *node != stranger).cloned().collect();

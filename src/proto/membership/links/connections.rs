@@ -258,7 +258,7 @@ impl Protocol {
     }
 
     /// Marks a member as left on the evidence of a close code alone. Other nodes declare it dead until a push-pull
-    /// corrects them. That needs no signature, since the member is greeted and can return either way.
+    /// corrects them. That needs no signature, since the member is dialled and can return either way.
     pub(in crate::proto) fn note_left(&mut self, id: &NodeId, cause: &str, now: Now) {
         self.clear_suspicion(id);
         self.forget_probes_of(id);
@@ -296,14 +296,14 @@ impl Protocol {
         };
         let back_off = match member.failed_dials {
             0 if self.me < *id => Duration::ZERO,
-            0 => DIAL_WAIT + self.weaving_spread(),
+            0 => DIAL_WAIT + self.connecting_spread(),
             failed => DIAL_WAIT.saturating_mul(1 << failed.min(6)).min(DIAL_BACK_OFF_MAX),
         };
         let members =
             u32::try_from(if self.is_meshed() { self.members.live() } else { self.config.kept_connections })
                 .unwrap_or(u32::MAX);
         let spread = DIAL_SPREAD_PER_MEMBER.saturating_mul(members).min(DIAL_SPREAD_MAX);
-        let spread = if back_off.is_zero() { spread.max(self.weaving_spread()) } else { spread };
+        let spread = if back_off.is_zero() { spread.max(self.connecting_spread()) } else { spread };
         let jitter = self.io.jitter(spread.max(back_off / 4));
         self.io.timers.set(Timer::Dial(id.clone()), now.time + back_off + jitter);
     }
@@ -325,7 +325,7 @@ impl Protocol {
     pub(in crate::proto) fn is_awaited(&self, id: &NodeId, now: Now) -> bool {
         let is_new = |member: &Member| !member.linked && member.rtt().is_none() && member.failed_dials == 0;
         self.members.get(id).is_some_and(is_new)
-            && (!self.swim.dials.due.is_empty() || self.is_starting(now) || self.is_weaving())
+            && (!self.swim.dials.due.is_empty() || self.is_starting(now) || self.is_connecting())
             && (self.is_dial_pending(id) || self.io.timers.at(&Timer::Overlay).is_some())
     }
 
@@ -353,7 +353,7 @@ impl Protocol {
 
     fn dial_next(&mut self, now: Now) {
         self.swim.dials.running.retain(|_, begun| now.time.since(*begun) < DIAL_MAX);
-        let ahead = if self.weaving_spread().is_zero() { DIALS_AHEAD } else { 1 };
+        let ahead = if self.connecting_spread().is_zero() { DIALS_AHEAD } else { 1 };
         while self.swim.dials.running.len() < ahead
             && let Some(id) = self.swim.dials.due.pop_front()
         {

@@ -123,7 +123,7 @@ impl Protocol {
     /// Probes quiet members of the same zone, which the same cause may affect. The schedule would take minutes.
     fn probe_others_like(&mut self, id: &NodeId, now: Now) {
         let Some(zone) = self.members.get(id).map(|member| &member.body.zone) else { return };
-        if self.is_weaving() || self.is_mass_start(now) {
+        if self.is_connecting() || self.is_mass_start(now) {
             return; // slow handshakes made the path, and these probes would add more
         }
         let is_quiet = |member: &Member| {
@@ -246,7 +246,8 @@ impl Protocol {
     /// or every prober would ask a liar, which could then hide any death.
     pub(super) fn seems_out_of_reach(&self, id: &NodeId) -> bool {
         self.members.get(id).is_some_and(|member| {
-            let is_unmet = member.heard.is_none() && !member.linked && self.is_kept(id) && !self.is_weaving();
+            let is_unmet =
+                member.heard.is_none() && !member.linked && self.is_kept(id) && !self.is_connecting();
             member.indirect || member.missed || is_unmet || has_failed(member)
         })
     }

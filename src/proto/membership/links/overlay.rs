@@ -53,7 +53,7 @@ impl Protocol {
     }
 
     /// Whether this node is part of an overlay. One that reaches few of its chosen members needs any connection.
-    pub(crate) fn is_woven(&self) -> bool {
+    pub(crate) fn has_overlay(&self) -> bool {
         let kept = &self.swim.overlay.kept;
         2 * kept.iter().filter(|id| self.members.is_linked(id)).count() > kept.len()
     }
@@ -144,7 +144,7 @@ impl Protocol {
             self.plan_overlay(now);
         }
         let Overlay { kept, held_until, .. } = &self.swim.overlay;
-        if !self.is_woven()
+        if !self.has_overlay()
             || !self.sync_state.is_synced()
             || held_until.is_some_and(|until| now.time < until)
         {

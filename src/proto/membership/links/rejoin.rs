@@ -45,7 +45,7 @@ impl Protocol {
     pub(in crate::proto) fn await_return(&mut self, id: &NodeId, now: Now) {
         if !self.is_leaving() {
             let wait = self.first_return();
-            self.io.timers.set_by(Timer::Call(id.clone()), now.time + wait);
+            self.io.timers.set_by(Timer::DialMissing(id.clone()), now.time + wait);
             self.ask_seeds_of(id, now);
         }
     }
@@ -61,12 +61,12 @@ impl Protocol {
             CloseCode::TOO_MANY_CONNECTIONS,
         ];
         if code.is_some_and(|code| !passing.contains(&code)) {
-            self.io.timers.clear(&Timer::Call(id.clone()));
+            self.io.timers.clear(&Timer::DialMissing(id.clone()));
             self.members.note(id, |member| member.refuses = true);
         }
     }
 
-    pub(in crate::proto) fn call(&mut self, id: &NodeId, now: Now) {
+    pub(in crate::proto) fn dial_missing(&mut self, id: &NodeId, now: Now) {
         let Some(member) = self.members.get(id).filter(|_| !self.is_leaving()) else { return };
         let (status, linked, address) = (member.status, member.linked, member.body.address);
         let is_over = match status {
@@ -80,13 +80,13 @@ impl Protocol {
         };
         if is_over || is_taken() {
             if !member.is_live() {
-                self.plan_absent_calls(now);
+                self.plan_absent_dials(now);
             }
             return;
         }
         // A member that left is still shutting down while its connection is open.
         if status != NodeStatus::Left || !linked {
-            self.io.outputs.push_back(Output::Call { to: id.clone(), address });
+            self.io.outputs.push_back(Output::DialMissing { to: id.clone(), address });
         }
         match status {
             NodeStatus::Suspect => self.ask_sign_of_life(id, now),
@@ -95,28 +95,28 @@ impl Protocol {
             _ => {}
         }
         let next = self.shared_out(EVERY);
-        self.io.timers.set(Timer::Call(id.clone()), now.time + next);
+        self.io.timers.set(Timer::DialMissing(id.clone()), now.time + next);
     }
 
-    pub(in crate::proto) fn plan_absent_calls(&mut self, now: Now) {
-        if self.io.timers.at(&Timer::CallAbsent).is_none() {
-            self.io.timers.set(Timer::CallAbsent, now.time + FIRST);
+    pub(in crate::proto) fn plan_absent_dials(&mut self, now: Now) {
+        if self.io.timers.at(&Timer::DialAbsent).is_none() {
+            self.io.timers.set(Timer::DialAbsent, now.time + FIRST);
         }
     }
 
     /// Calls absent members until they are forgotten. One that returns with no seed up would found an empty cluster.
-    pub(in crate::proto) fn call_absent(&mut self, now: Now) {
+    pub(in crate::proto) fn dial_absent(&mut self, now: Now) {
         if self.is_leaving() || self.members.len() == self.members.live() {
             return;
         }
         let absent = self.latest_absent();
         let every = EVERY.max(self.config.ping_interval);
         let rounds = if absent.len() > ABSENT_PER_ROUND { 2 } else { 1 };
-        self.io.timers.set(Timer::CallAbsent, now.time + every * rounds);
+        self.io.timers.set(Timer::DialAbsent, now.time + every * rounds);
         let hears_nobody = now.time.since(self.swim.isolation.heard()) > every;
         for (place, address) in absent {
             if hears_nobody || self.is_successor_of(&place) {
-                self.io.outputs.push_back(Output::Call { to: place.node_id, address });
+                self.io.outputs.push_back(Output::DialMissing { to: place.node_id, address });
             }
         }
     }
@@ -129,7 +129,7 @@ impl Protocol {
         gone.sort_by_key(|member| Reverse(member.since));
         gone.into_iter()
             .filter(|member| taken.insert(member.body.address) && !member.refuses)
-            .filter(|member| self.io.timers.at(&Timer::Call(member.body.node_id.clone())).is_none())
+            .filter(|member| self.io.timers.at(&Timer::DialMissing(member.body.node_id.clone())).is_none())
             .filter(|member| member.status == NodeStatus::Dead || !member.linked)
             .take(ABSENT_MAX)
             .map(|member| (RingPlace::of(member), member.body.address))
@@ -146,8 +146,8 @@ impl Protocol {
 
     /// Contacts a random dead member, so that a healed partition merges. Includes members that left without a signed
     /// claim, or a false report of a leave could keep the halves apart.
-    pub(in crate::proto) fn greet(&mut self, now: Now) {
-        self.io.timers.set(Timer::Greet, now.time + self.config.push_pull_interval / 4);
+    pub(in crate::proto) fn heal_partition(&mut self, now: Now) {
+        self.io.timers.set(Timer::HealPartition, now.time + self.config.push_pull_interval / 4);
         let dead = self.members.ids_where(Member::is_gone_unsigned);
         if let Some(id) = self.random_lost_member().filter(|_| !self.is_leaving()) {
             self.dial(&id);

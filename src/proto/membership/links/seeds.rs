@@ -111,7 +111,7 @@ impl Protocol {
     fn is_here(&self, id: &NodeId) -> bool {
         self.members
             .get(id)
-            .is_some_and(|member| member.status == NodeStatus::Alive && (member.linked || self.is_woven()))
+            .is_some_and(|member| member.status == NodeStatus::Alive && (member.linked || self.has_overlay()))
     }
 
     /// Pings a seed's member if it has been quiet.

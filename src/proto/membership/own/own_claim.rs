@@ -47,8 +47,8 @@ impl Protocol {
             zone: self.config.zone.clone(),
             tags: self.config.tags.clone(),
         };
-        let chain = self.vouch.chain();
-        let signed = if self.vouch.is_slow() {
+        let chain = self.crypto.chain();
+        let signed = if self.crypto.is_slow() {
             self.publish_claim(now);
             self.with_signature(&body, Bytes::new(), &chain)
         } else {
@@ -69,9 +69,9 @@ impl Protocol {
 
     /// Signs and spreads the claim. Until the key answers, peers get the previous one: unsigned would look forged.
     fn publish_claim(&mut self, now: Now) {
-        if !self.vouch.is_slow() {
+        if !self.crypto.is_slow() {
             let body = self.members.me().body.clone();
-            let signature = self.vouch.sign(&self.claim_message(&body));
+            let signature = self.crypto.sign(&self.claim_message(&body));
             return self.spread_own_claim(&body, signature, now);
         }
         self.io.timers.set_by(Timer::Sign, now.time + OVERDUE);
@@ -112,7 +112,7 @@ impl Protocol {
             return self.io.timers.set(Timer::Sign, now.time + RETRY);
         };
         self.io.timers.clear(&Timer::Sign);
-        let (chain, before) = (self.vouch.chain(), self.members.me().signed.chain_hash);
+        let (chain, before) = (self.crypto.chain(), self.members.me().signed.chain_hash);
         let signed = self.with_signature(body, signature, &chain);
         // The chain is attached only when new; peers that lack it request it.
         let first = body.incarnation == 0 || signed.chain_hash != before;
@@ -145,7 +145,7 @@ impl Protocol {
 
     /// Signs a claim at once. The signature is empty if the key fails.
     pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &Bytes) -> SignedClaim {
-        let signature = self.vouch.sign(&self.claim_message(body));
+        let signature = self.crypto.sign(&self.claim_message(body));
         self.io.counters.sign_failures += u64::from(signature.is_none());
         self.with_signature(body, signature.unwrap_or_default(), chain)
     }

@@ -113,7 +113,7 @@ impl Protocol {
 
     pub(in crate::proto) fn is_signed(&self, body: &ClaimBody, signed: &SignedClaim, chain: &[u8]) -> bool {
         let message = signed_message(&self.config.cluster, &signed.body);
-        self.vouch.verify((&body.node_id, body.zone.as_deref()), chain, &message, &signed.signature)
+        self.crypto.verify((&body.node_id, body.zone.as_deref()), chain, &message, &signed.signature)
     }
 
     /// Verifies and applies a claim.
@@ -194,7 +194,7 @@ impl Protocol {
     /// Notes the validity of the certificate behind a member's claim, which may be newer than its connection's.
     fn note_term(&mut self, id: &NodeId) {
         let chain = self.members.get(id).and_then(|member| self.members.chain(member.signed.chain_hash));
-        let term = chain.and_then(|chain| self.vouch.term(&chain));
+        let term = chain.and_then(|chain| self.crypto.term(&chain));
         self.members.note(id, |member| member.term = term);
     }
 
@@ -218,8 +218,8 @@ impl Protocol {
     fn was_signed(&self, body: &ClaimBody, signed: &SignedClaim, chain: &Bytes) -> bool {
         let message = signed_message(&self.config.cluster, &signed.body);
         chain_hash(chain) == signed.chain_hash
-            && self.vouch.has_issued(&body.node_id, chain)
-            && self.vouch.is_by(chain, &message, &signed.signature)
+            && self.crypto.has_issued(&body.node_id, chain)
+            && self.crypto.is_by(chain, &message, &signed.signature)
     }
 
     /// Stores the last claim of a revoked node that the sender reports dead or left. This never revives the node, but
@@ -286,10 +286,10 @@ impl Protocol {
         let mut member = Member::new(body, signed, self.members.place_of(&id), now.time, now.wall_ms);
         member.cause = "first seen".into();
         if let Some(status) = gone {
-            // No event, but the member can be queried and greeted.
+            // No event, but the member can be queried and dialled.
             member.set_status(status, "already gone when first seen", now.time - origin.age());
             self.members.insert(member, now.time);
-            return self.plan_absent_calls(now);
+            return self.plan_absent_dials(now);
         }
         if let ClaimOrigin::Row(RowStatus::Suspect, age) = origin {
             member.notes_mut().suspected_since = Some(now.time - age);

@@ -75,7 +75,7 @@ impl Protocol {
         if let Some(member) = removed {
             self.members.remember_forgotten(&member.body, now.time);
             self.io.timers.clear(&Timer::Dial(id.clone()));
-            self.io.timers.clear(&Timer::Call(id.clone()));
+            self.io.timers.clear(&Timer::DialMissing(id.clone()));
             self.forget_probes_of(id);
             self.swim.isolation.forget_death(id);
             self.swim.piggyback.forget(id);

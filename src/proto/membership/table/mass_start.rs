@@ -16,7 +16,7 @@ use crate::{
 /// A node this young is not fully connected yet. Clock skew only costs a few extra copies or dials.
 const SETTLING_MS: u64 = 4_000;
 /// A node this young may lack connections of the overlay, whose dials may be spread out.
-const WEAVING_MS: u64 = 15_000;
+const CONNECTING_MS: u64 = 15_000;
 /// After an overload, the dials of a mass start are spread over this time per member, with a cap. Nodes that share
 /// processors would otherwise do nothing but handshakes for seconds.
 const DIAL_SPREAD: (Duration, Duration) = (Duration::from_millis(60), Duration::from_secs(6));
@@ -105,7 +105,7 @@ impl Protocol {
     /// Plans `forget_slow_start` for a member that has just started, unless this node is starting too.
     pub(in crate::proto) fn await_settling(&mut self, id: &NodeId, now: Now) {
         let Some(member) = self.members.get(id).filter(|member| is_settling(member, now)) else { return };
-        if !self.is_starting(now) && !self.is_weaving() {
+        if !self.is_starting(now) && !self.is_connecting() {
             let rest = member.body.epoch.saturating_add(SETTLING_MS).saturating_sub(now.wall_ms);
             self.io.timers.set(Timer::Settled(id.clone()), now.time + Duration::from_millis(rest));
         }
@@ -114,38 +114,38 @@ impl Protocol {
     /// Whether planned dials must wait, because members are still joining or the last handshakes caused an overload.
     pub(in crate::proto) fn awaits_calm(&self, now: Now) -> bool {
         self.is_starting(now) && now.time.since(self.members.changed) < CALM + self.overload_delay()
-            || self.is_weaving() && !self.overload_delay().is_zero()
+            || self.is_connecting() && !self.overload_delay().is_zero()
     }
 
     /// Whether a member is too new to have the connections of a relay.
     pub(in crate::proto) fn is_new_relay(&self, member: &Member, now: Now) -> bool {
-        now.wall_ms.abs_diff(member.body.epoch) < if self.is_meshed() { SETTLING_MS } else { WEAVING_MS }
+        now.wall_ms.abs_diff(member.body.epoch) < if self.is_meshed() { SETTLING_MS } else { CONNECTING_MS }
     }
 
     /// Notes whether this node has started together with most others. Runs whenever the overlay is chosen.
     pub(in crate::proto) fn detect_mass_start(&mut self, now: Now) {
         let me = self.members.me();
         if is_settling(me, now) && self.is_mass_start(now) {
-            let rest = Duration::from_millis(WEAVING_MS - now.wall_ms.abs_diff(me.body.epoch));
+            let rest = Duration::from_millis(CONNECTING_MS - now.wall_ms.abs_diff(me.body.epoch));
             self.swim.mass_start.ends.get_or_insert(now.time + rest);
         }
     }
 
     /// Whether the overlay of a mass start is still being dialled.
-    pub(in crate::proto) fn is_weaving(&self) -> bool {
+    pub(in crate::proto) fn is_connecting(&self) -> bool {
         !self.is_meshed() && self.swim.mass_start.ends.is_some_and(|ends| self.io.entered < ends)
     }
 
     /// The extra time over which planned dials are spread.
-    pub(in crate::proto) fn weaving_spread(&self) -> Duration {
-        let is_busy = self.is_weaving() && self.swim.overload.was_ever_seen();
+    pub(in crate::proto) fn connecting_spread(&self) -> Duration {
+        let is_busy = self.is_connecting() && self.swim.overload.was_ever_seen();
         let members = if is_busy { self.members.live() } else { 0 };
         DIAL_SPREAD.0.saturating_mul(u32::try_from(members).unwrap_or(u32::MAX)).min(DIAL_SPREAD.1)
     }
 
     /// The seed that relays to this node's zone until its own connections stand. None at such a seed.
     pub(in crate::proto) fn hub(&self) -> Option<&NodeId> {
-        if !self.is_weaving() || 2 * self.links() > self.members.live() || !self.lacks_connections() {
+        if !self.is_connecting() || 2 * self.links() > self.members.live() || !self.lacks_connections() {
             return None;
         }
         let fits = |hub: &Member| hub.status == NodeStatus::Alive && hub.body.zone == *self.my_zone();

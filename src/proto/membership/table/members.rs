@@ -226,7 +226,7 @@ impl Member {
         }
     }
 
-    /// Dead, or left without a signed claim. Such a member is greeted periodically and revives when heard.
+    /// Dead, or left without a signed claim. Such a member is dialled periodically and revives when heard.
     pub(crate) fn is_gone_unsigned(&self) -> bool {
         self.standing().is_gone_unsigned()
     }
