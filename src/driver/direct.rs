@@ -35,7 +35,10 @@ use crate::{
     },
     wire::{
         direct::{Head, Outcome},
-        limits::{DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING, DIRECT_WAITING_OF_PEER},
+        limits::{
+            DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING_BYTES_MAX, DIRECT_WAITING_MAX,
+            DIRECT_WAITING_SHARES,
+        },
     },
 };
 
@@ -197,7 +200,7 @@ impl Channels {
         if readers.contains_key(name) {
             return Err(Error::HandlerExists { channel: name.into() });
         }
-        let (queue, messages) = mpsc::channel(DIRECT_WAITING.0);
+        let (queue, messages) = mpsc::channel(DIRECT_WAITING_MAX);
         let id = self.last_id.fetch_add(1, SeqCst) + 1;
         readers.insert(name.into(), Arc::new(Channel { id, queue, quota: Arc::default() }));
         Ok(DirectMessages { messages, channels: Arc::downgrade(self), name: name.into(), id })
@@ -349,9 +352,11 @@ struct Used {
 }
 
 impl Used {
-    fn with(self, bytes: usize, (messages_max, bytes_max): (usize, usize)) -> Option<Self> {
+    /// Adds a message, if it fits into one of that many shares of the channel's limits.
+    fn with(self, bytes: usize, shares: usize) -> Option<Self> {
         let used = Self { messages: self.messages + 1, bytes: self.bytes + bytes };
-        (used.messages <= messages_max && used.bytes <= bytes_max).then_some(used)
+        (used.messages <= DIRECT_WAITING_MAX / shares && used.bytes <= DIRECT_WAITING_BYTES_MAX / shares)
+            .then_some(used)
     }
 
     fn without(self, bytes: usize) -> Self {
@@ -371,7 +376,7 @@ impl Reservation {
         let mut used = lock(&quota.used);
         let (all, of_peer) = &mut *used;
         let before = of_peer.get(peer).copied().unwrap_or_default();
-        let (more, mine) = (all.with(bytes, DIRECT_WAITING)?, before.with(bytes, DIRECT_WAITING_OF_PEER)?);
+        let (more, mine) = (all.with(bytes, 1)?, before.with(bytes, DIRECT_WAITING_SHARES)?);
         *all = more;
         quota.longest.note(more.messages);
         of_peer.insert(peer.clone(), mine);

@@ -9,7 +9,11 @@ use std::{
 
 use tokio::time::Instant;
 
-use crate::{NodeId, util::sync::lock, wire::limits};
+use crate::{
+    NodeId,
+    util::sync::lock,
+    wire::limits::{self, Allowance},
+};
 
 /// The most addresses tracked. At the limit, those with a full bucket are forgotten.
 const ADDRESSES_MAX: usize = 4_096;
@@ -53,9 +57,8 @@ impl Bucket {
         (!debt.is_zero()).then(|| now + debt.max(PAUSE_MIN))
     }
 
-    fn is_full(&mut self, now: Instant) -> bool {
-        self.refill(now);
-        self.left >= self.burst
+    fn is_full(&self, now: Instant) -> bool {
+        self.left_at(now) >= self.burst
     }
 
     /// Takes a token, or returns when to try again.
@@ -64,9 +67,12 @@ impl Bucket {
     }
 
     fn refill(&mut self, now: Instant) {
+        (self.left, self.at) = (self.left_at(now), now);
+    }
+
+    fn left_at(&self, now: Instant) -> f64 {
         let elapsed = now.saturating_duration_since(self.at).as_secs_f64();
-        self.left = elapsed.mul_add(self.per_second, self.left).min(self.burst);
-        self.at = now;
+        elapsed.mul_add(self.per_second, self.left).min(self.burst)
     }
 }
 
@@ -87,7 +93,7 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    pub(crate) fn new((per_second, burst): (u32, u32), now: Instant) -> Self {
+    pub(crate) fn new(Allowance { per_second, burst }: Allowance, now: Instant) -> Self {
         Self { bucket: Bucket::new(per_second, burst, now), dry: None }
     }
 
@@ -118,7 +124,7 @@ pub(crate) struct Budgets {
 
 impl Budgets {
     fn new(now: Instant) -> Self {
-        let bucket = |(per_second, burst)| Bucket::new(per_second, burst, now);
+        let bucket = |Allowance { per_second, burst }| Bucket::new(per_second, burst, now);
         Self {
             datagrams: Budget::new(limits::DATAGRAMS, now),
             records: bucket(limits::RECORDS),
@@ -139,9 +145,9 @@ impl Budgets {
         self.datagrams.spend(1, now)
     }
 
-    fn are_full(&mut self, now: Instant) -> bool {
+    fn are_full(&self, now: Instant) -> bool {
         let Self { datagrams, records, streams, exchanges, datagrams_sent, directs_sent } = self;
-        let all = [&mut datagrams.bucket, records, streams, exchanges, datagrams_sent, directs_sent];
+        let all = [&datagrams.bucket, records, streams, exchanges, datagrams_sent, directs_sent];
         all.into_iter().all(|bucket| bucket.is_full(now))
     }
 }
@@ -178,11 +184,10 @@ pub(crate) struct Penalties(BTreeMap<NodeId, (u32, Instant)>);
 impl Penalties {
     /// Forgets peers that have behaved for the length of the longest ban.
     pub(crate) fn sweep(&mut self, now: Instant) {
-        self.0.retain(|_, (_, until)| now < *until + limits::PENALTY.1);
+        self.0.retain(|_, (_, until)| now < *until + limits::BAN_MAX);
     }
 
     pub(crate) fn ban(&mut self, peer: &NodeId, now: Instant) {
-        let (shortest, longest) = limits::PENALTY;
         self.sweep(now);
         if self.0.len() >= PENALTIES_MAX
             && let Some(first) = self.0.iter().min_by_key(|(_, (_, until))| *until).map(|(id, _)| id.clone())
@@ -190,7 +195,7 @@ impl Penalties {
             self.0.remove(&first);
         }
         let (times, until) = self.0.entry(peer.clone()).or_insert((0, now));
-        *until = now + shortest.saturating_mul(1 << (*times).min(16)).min(longest);
+        *until = now + limits::BAN_MIN.saturating_mul(1 << (*times).min(16)).min(limits::BAN_MAX);
         *times += 1;
     }
 
@@ -212,7 +217,7 @@ pub(crate) struct HandshakeGate {
 }
 
 impl HandshakeGate {
-    pub(crate) fn new((per_second, burst): (u32, u32), all: u32, now: Instant) -> Self {
+    pub(crate) fn new(Allowance { per_second, burst }: Allowance, all: u32, now: Instant) -> Self {
         let (all, unproven) = (Bucket::new(all, all, now), Bucket::new(per_second, burst, now));
         Self { per_second, burst, all, unproven, addresses: BTreeMap::new() }
     }
@@ -277,7 +282,7 @@ mod tests {
     fn a_peer_over_budget_is_paused_and_then_closed() {
         let now = clock::monotonic();
         let after = |ms| now + Duration::from_millis(ms);
-        let mut budget = Budget::new((100, 200), now);
+        let mut budget = Budget::new(Allowance { per_second: 100, burst: 200 }, now);
         assert_eq!(budget.spend(200, now), Spent::Fine);
         assert_eq!(budget.spend(1, now), Spent::Wait(after(50)));
         assert_eq!(budget.spend(100, after(1_000)), Spent::Wait(after(1_050)), "one over, for a second");
@@ -296,7 +301,7 @@ mod tests {
             now = budgets.take_records(50_000, now).unwrap_or(now);
             taken += 50_000;
         }
-        let (per_second, burst) = limits::RECORDS;
+        let Allowance { per_second, burst } = limits::RECORDS;
         assert!(taken <= 60 * per_second + burst + 50_000, "{taken}");
     }
 
@@ -342,7 +347,7 @@ mod tests {
     #[ignore = "takes several seconds"]
     fn one_address_does_not_use_up_anothers_share() {
         let now = clock::monotonic();
-        let mut gate = HandshakeGate::new((20, 20), 500, now);
+        let mut gate = HandshakeGate::new(Allowance { per_second: 20, burst: 20 }, 500, now);
         let address = |n: u32| IpAddr::V4(Ipv4Addr::from(n));
         assert_eq!((0..99).filter(|_| gate.take(address(1), now)).count(), 20);
         assert!(gate.take(address(2), now));
@@ -353,7 +358,7 @@ mod tests {
     #[test]
     fn a_host_with_a_network_of_addresses_has_no_more_than_the_share_of_one_network() {
         let now = clock::monotonic();
-        let mut gate = HandshakeGate::new((20, 20), 500, now);
+        let mut gate = HandshakeGate::new(Allowance { per_second: 20, burst: 20 }, 500, now);
         let address = |network: u16, n: u16| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, network, 0, 0, 0, n));
         assert_eq!((0..999).filter(|n| gate.take(address(1, *n), now)).count(), 100);
         assert!(gate.take(address(2, 1), now));
@@ -363,7 +368,7 @@ mod tests {
     fn an_address_has_its_share_once_whether_it_was_proved_before_or_by_the_handshake() {
         let now = clock::monotonic();
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let mut gate = HandshakeGate::new((20, 20), 500, now);
+        let mut gate = HandshakeGate::new(Allowance { per_second: 20, burst: 20 }, 500, now);
         assert_eq!((0..99).filter(|_| gate.take_unproven(now)).count(), 20);
         assert!(gate.take(address, now), "whoever they were");
         (0..20).for_each(|_| gate.prove(address, now));

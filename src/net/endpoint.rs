@@ -191,7 +191,7 @@ mod tests {
         const {
             assert!(STREAMS_WITH_DIRECT - STREAMS_WITH_DIRECT / 8 >= STREAMS_OPEN_MAX + DIRECT_OPEN_MAX);
         };
-        const { assert!(DIRECT_SENT.0 < STREAMS_ALL.0 && DIRECT_SENT.1 < STREAMS_ALL.1) };
+        const { assert!(DIRECT_SENT.per_second < STREAMS_ALL.per_second && DIRECT_SENT.burst < STREAMS_ALL.burst) };
         const { assert!(UNVALIDATED_MAX < UNWELCOMED_MAX) };
     }
 }

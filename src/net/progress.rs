@@ -28,12 +28,14 @@ const SLOW_REPORTS: u32 = 12;
 const LONG: usize = 8 * 1024;
 /// An upper bound on the stream data in one packet.
 const PACKET_LEN_MAX: u64 = 1_500;
-/// The round trips in which QUIC repeats a packet that is lost twice, and the most that a peer gains by feigning them.
-const REPAIR: (u32, Duration) = (8, Duration::from_secs(4));
+/// The round trips in which QUIC repeats a packet that is lost twice.
+const REPAIR_TRIPS: u32 = 8;
+/// The most time that a peer gains by feigning long round trips.
+const REPAIR_MAX: Duration = Duration::from_secs(4);
 
 /// Extends a deadline for a few bytes by the time that the path takes to repair losses.
 pub(super) fn on_path(limit: Duration, connection: &Connection) -> Duration {
-    limit + REPAIR.1.min(connection.rtt() * REPAIR.0)
+    limit + REPAIR_MAX.min(connection.rtt() * REPAIR_TRIPS)
 }
 
 /// Reads the frames of one stream, and measures those that take long.
@@ -121,7 +123,7 @@ impl Outflow {
     }
 
     /// Whether a step's worth of bytes has been delivered since this last returned `true`.
-    pub(super) fn has_advanced(&mut self, connection: &Connection) -> bool {
+    pub(super) fn take_step(&mut self, connection: &Connection) -> bool {
         let now = Self::of(connection);
         let bytes = now.bytes.saturating_sub(self.bytes).min((now.frames - self.frames) * PACKET_LEN_MAX);
         let has_advanced = bytes >= FRAME_STEP as u64 && now.received > self.received;
@@ -167,7 +169,7 @@ pub(super) async fn while_delivering<T>(
         if let Ok(result) = timeout(limit, &mut write).await {
             return result;
         }
-        if !outflow.has_advanced(connection) {
+        if !outflow.take_step(connection) {
             break;
         }
     }

@@ -284,7 +284,7 @@ fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Instant> 
             pause.max(Some(until))
         }
         Spent::Over => {
-            let (rate, seconds) = (limits::DATAGRAMS.0, limits::OVER_BUDGET.as_secs());
+            let (rate, seconds) = (limits::DATAGRAMS.per_second, limits::OVER_BUDGET.as_secs());
             shared.limit(conn, format!("over {rate} datagrams a second for more than {seconds} s"));
             None
         }

@@ -23,8 +23,10 @@ use crate::{
     wire::limits::FRAME,
 };
 
-/// A sample spans at least this long, and this many packets.
-const SAMPLE: (Duration, u64) = (Duration::from_millis(400), 6);
+/// The shortest time that a sample spans.
+const SAMPLE_SPAN: Duration = Duration::from_millis(400);
+/// The fewest packets that make a sample.
+const SAMPLE_PACKETS: u64 = 6;
 /// The percentage of bytes lost in two samples in a row that starts shaping. Random loss seldom reaches it.
 const POLICED: u64 = 40;
 /// A round trip this much above twice the shortest shows a queue. QUIC adapts to one by itself.
@@ -68,8 +70,8 @@ impl Shapers {
             return false;
         }
         // Short packets must not run up a debt that stops the long ones.
-        *free_at =
-            (now.max(*free_at) + Duration::from_micros(len as u64 * 1_000_000 / *rate)).min(now + SAMPLE.0);
+        *free_at = (now.max(*free_at) + Duration::from_micros(len as u64 * 1_000_000 / *rate))
+            .min(now + SAMPLE_SPAN);
         true
     }
 
@@ -128,11 +130,11 @@ pub(super) async fn watch(shapers: Arc<Shapers>, connection: Connection, is_watc
     let (mut estimate, mut shaped) = (Estimate::default(), None);
     let (mut since, mut before) = (clock::monotonic(), connection.stats());
     let mut busy_at = since;
-    while timeout(SAMPLE.0, connection.closed()).await.is_err() && clock::monotonic() < busy_at + FRAME {
+    while timeout(SAMPLE_SPAN, connection.closed()).await.is_err() && clock::monotonic() < busy_at + FRAME {
         let (now, stats) = (clock::monotonic(), connection.stats());
         let sent = stats.udp_tx.bytes - before.udp_tx.bytes;
         let packets = stats.udp_tx.datagrams - before.udp_tx.datagrams;
-        if packets < SAMPLE.1 {
+        if packets < SAMPLE_PACKETS {
             continue;
         }
         if sent / packets >= SHORT as u64 {
@@ -182,7 +184,7 @@ mod tests {
     #[test]
     fn an_overflowing_queue_is_not_taken_for_a_policer() {
         let mut estimate = Estimate::default();
-        assert!((0..5).all(|_| estimate.sample((20_000, 15_000), SAMPLE.0, true).is_none()));
+        assert!((0..5).all(|_| estimate.sample((20_000, 15_000), SAMPLE_SPAN, true).is_none()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -29,9 +29,9 @@ pub(super) struct SilenceDetector {
 }
 
 impl SilenceDetector {
-    /// Whether the peer has been silent for too long. quinn retransmits, so a frame sent just before the last received
-    /// packet is not overlooked.
-    fn is_over(&mut self, came: u64, asked: u64, now: Instant) -> bool {
+    /// Takes the connection's counts, and returns whether the peer has been silent for too long. quinn retransmits, so a
+    /// frame sent just before the last received packet is not overlooked.
+    fn sample(&mut self, came: u64, asked: u64, now: Instant) -> bool {
         if came != self.came {
             *self = Self { came, asked, since: None };
         } else if asked != self.asked {
@@ -68,7 +68,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
             let stats = conn.connection.stats();
             if has_stood {
                 lock(&conn.silence).since = None;
-            } else if lock(&conn.silence).is_over(stats.udp_rx.datagrams, asked(&stats), now) {
+            } else if lock(&conn.silence).sample(stats.udp_rx.datagrams, asked(&stats), now) {
                 let reason = format!("no answer for {} s", SILENCE_MAX.as_secs());
                 conn.close(Closed::ours(CloseCode::UNSPECIFIED, reason));
             }
@@ -84,7 +84,7 @@ mod tests {
     fn only_an_unanswered_question_makes_silence() {
         let mut silence = SilenceDetector::default();
         let begun = clock::monotonic();
-        let mut is_over = |came, asked, s| silence.is_over(came, asked, begun + Duration::from_secs(s));
+        let mut is_over = |came, asked, s| silence.sample(came, asked, begun + Duration::from_secs(s));
         assert!(!is_over(5, 3, 0));
         assert!(!is_over(5, 3, 3_600), "nobody has asked");
         assert!(!is_over(5, 4, 3_605));

@@ -406,7 +406,7 @@ async fn report_sending(shared: &Shared, conn: &Conn, stream: StreamId, moved: &
         tokio::time::sleep(PROGRESS).await;
         // The progress may be another stream's, so it counts only for as long as these bytes can take.
         let age = clock::monotonic().saturating_duration_since(begun);
-        if outflow.has_advanced(&conn.connection)
+        if outflow.take_step(&conn.connection)
             && moved.written.load(Relaxed) > EXCHANGE_RATE * (age.as_secs() + 1)
         {
             moved.is_active.store(true, Relaxed);

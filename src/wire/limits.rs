@@ -42,35 +42,43 @@ pub(crate) const PROOF_LEN_MAX: usize = 1_200;
 /// The longest revocation list that is sent whole, in bytes: about 29,000 entries of 35 bytes (with 16-byte serial
 /// numbers). A longer one does not fit a frame, and is sent in pieces.
 pub(crate) const LIST_LEN_MAX: usize = FRAME_LEN_MAX - 1024;
-// Rate limits are (per second, burst). Reading pauses while a peer is over a budget. Datagrams have no flow control, so
-// a lasting excess of them closes the connection.
+
+/// The terms of a token bucket. Reading pauses while a peer is over a budget. Datagrams have no flow control, so a lasting
+/// excess of them closes the connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Allowance {
+    pub(crate) per_second: u32,
+    pub(crate) burst: u32,
+}
 
 /// Datagrams received from one peer.
-pub(crate) const DATAGRAMS: (u32, u32) = (5_000, 10_000);
+pub(crate) const DATAGRAMS: Allowance = Allowance { per_second: 5_000, burst: 10_000 };
 /// Datagrams sent to one peer; the excess takes the message stream, which has flow control. Below [`DATAGRAMS`],
 /// because clocks differ and a path may bunch packets.
-pub(crate) const DATAGRAMS_SENT: (u32, u32) = (4_000, 8_000);
+pub(crate) const DATAGRAMS_SENT: Allowance = Allowance { per_second: 4_000, burst: 8_000 };
 /// Records received from one peer outside exchanges.
-pub(crate) const RECORDS: (u32, u32) = (100_000, 200_000);
+pub(crate) const RECORDS: Allowance = Allowance { per_second: 100_000, burst: 200_000 };
 /// Claims, accusations and requests about other members, from one peer. The burst covers a node's share of the claims
 /// when a thousand nodes start at once.
 pub(crate) const HEARSAY: (u32, u32) = (200, 2_000);
 /// Streams opened by one peer, excluding direct messages.
-pub(crate) const STREAMS: (u32, u32) = (20, 40);
+pub(crate) const STREAMS: Allowance = Allowance { per_second: 20, burst: 40 };
 /// Concurrent streams of one peer, excluding direct messages: one for messages, the rest for exchanges and echoes.
 pub(crate) const STREAMS_OPEN_MAX: u32 = 8;
 /// Streams of any kind that a peer opens.
-pub(crate) const STREAMS_ALL: (u32, u32) = (5_000, 10_000);
+pub(crate) const STREAMS_ALL: Allowance = Allowance { per_second: 5_000, burst: 10_000 };
 /// Direct messages sent to one peer. Below [`STREAMS_ALL`], so that they never delay an exchange.
-pub(crate) const DIRECT_SENT: (u32, u32) = (4_000, 8_000);
+pub(crate) const DIRECT_SENT: Allowance = Allowance { per_second: 4_000, burst: 8_000 };
 /// Direct messages in flight to one peer or awaiting its reply. Further ones wait at the sender.
 pub(crate) const DIRECT_OPEN_MAX: u32 = 64;
 /// Unacknowledged bytes of direct messages or replies to one peer: half the window that its streams share.
 pub(crate) const DIRECT_BYTES_SENT: usize = 2 << 20;
-/// Number and bytes of the direct messages that are queued or being handled on one channel.
-pub(crate) const DIRECT_WAITING: (usize, usize) = (1_024, 16 << 20);
-/// One peer's share of [`DIRECT_WAITING`].
-pub(crate) const DIRECT_WAITING_OF_PEER: (usize, usize) = (256, 4 << 20);
+/// Direct messages that are queued or being handled on one channel.
+pub(crate) const DIRECT_WAITING_MAX: usize = 1_024;
+/// The bytes of those messages.
+pub(crate) const DIRECT_WAITING_BYTES_MAX: usize = 16 << 20;
+/// The part of both limits that one peer may use: a quarter.
+pub(crate) const DIRECT_WAITING_SHARES: usize = 4;
 /// [`FRAME`] for direct messages and replies, which have the lowest priority. The sender has its own time-out.
 pub(crate) const DIRECT_COMES: Duration = Duration::from_secs(20);
 /// Direct messages that one handler works on at a time.
@@ -80,7 +88,7 @@ pub(crate) const EXCHANGES_MAX: usize = 2;
 /// Dots in one pull. A node that lacks more starts a push-pull.
 pub(crate) const PULL_MAX: u64 = 64;
 /// Handshakes from one address. The burst admits all nodes of one test machine at once.
-pub(crate) const HANDSHAKES: (u32, u32) = (20, 160);
+pub(crate) const HANDSHAKES: Allowance = Allowance { per_second: 20, burst: 160 };
 /// Handshakes from all addresses: both the rate per second and the burst.
 pub(crate) const HANDSHAKES_ALL: u32 = 500;
 /// Connections that are not welcomed yet.
@@ -110,8 +118,10 @@ pub(crate) const EXCHANGE_AGE: Duration = Duration::from_secs(60);
 pub(crate) const EXCHANGE_RATE: u64 = 1_024;
 /// How long a peer may stay over its budget of datagrams.
 pub(crate) const OVER_BUDGET: Duration = Duration::from_secs(2);
-/// First and longest ban of a peer that was closed for exceeding its budget. The ban doubles each time.
-pub(crate) const PENALTY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The first ban of a peer that was closed for exceeding its budget. The ban doubles each time.
+pub(crate) const BAN_MIN: Duration = Duration::from_secs(1);
+/// The longest ban.
+pub(crate) const BAN_MAX: Duration = Duration::from_secs(60);
 
 /// Refuses tags over a limit, and one without a name.
 pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {

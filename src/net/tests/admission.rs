@@ -260,7 +260,7 @@ async fn packets_that_bear_an_address_take_nothing_from_its_owner() {
     let left = |gate: &mut HandshakeGate| {
         (0..999).filter(|_| gate.take(address(1).ip(), clock::monotonic())).count()
     };
-    assert_eq!(left(&mut lock(&server.transport.shared.gate)), limits::HANDSHAKES.1 as usize);
+    assert_eq!(left(&mut lock(&server.transport.shared.gate)), limits::HANDSHAKES.burst as usize);
     drop(knocks);
 }
 

@@ -9,7 +9,8 @@ use rustix::termios::{
 use crate::client::show;
 
 /// The size assumed if the terminal reports none.
-const USUAL: (usize, usize) = (80, 24);
+const USUAL_COLUMNS: usize = 80;
+const USUAL_ROWS: usize = 24;
 
 pub(super) struct Screen {
     is_terminal: bool,
@@ -39,7 +40,7 @@ impl Screen {
     pub(super) fn size() -> (usize, usize) {
         match tcgetwinsize(stdout()) {
             Ok(size) if size.ws_col > 0 && size.ws_row > 0 => (size.ws_col.into(), size.ws_row.into()),
-            _ => USUAL,
+            _ => (USUAL_COLUMNS, USUAL_ROWS),
         }
     }
 
