@@ -24,7 +24,7 @@ async fn every_balancer_obeys_a_drain() {
 #[ignore = "takes over a minute"]
 async fn balancers_obey_through_failures_restarts_and_a_partition() {
     let Some(mut site) = Site::start(&ALL).await else { return };
-    println!("\n| | balancer | median | worst | goal |\n|---|---|---|---|---|");
+    println!("\n| | balancer | median | worst |\n|---|---|---|---|");
     a_backend_fails_and_recovers(&site).await;
     drains_lose_no_request(&site).await;
     a_drain_waits_for_the_last_request(&site).await;
@@ -32,7 +32,7 @@ async fn balancers_obey_through_failures_restarts_and_a_partition() {
     a_zone_is_cut_off(&mut site).await;
 }
 
-fn print(what: &str, times: Vec<(&str, Duration)>, goal: fn(&str) -> &str) {
+fn print(what: &str, times: Vec<(&str, Duration)>) {
     let mut by_kind = BTreeMap::<_, Vec<_>>::new();
     for (name, time) in times {
         by_kind.entry(name.split('-').next().unwrap()).or_default().push(time.as_millis());
@@ -40,7 +40,7 @@ fn print(what: &str, times: Vec<(&str, Duration)>, goal: fn(&str) -> &str) {
     for (kind, mut times) in by_kind {
         times.sort_unstable();
         let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
-        println!("| {what} | {kind} | {median} ms | {worst} ms | {} |", goal(kind));
+        println!("| {what} | {kind} | {median} ms | {worst} ms |");
     }
 }
 
@@ -58,7 +58,7 @@ async fn a_backend_fails_and_recovers(site: &Site) {
         backend.is_healthy.store(true, SeqCst);
         site.all_use(backend).await;
     }
-    print("backend failure to last request", times, |_| "1050 ms");
+    print("backend failure to last request", times);
 }
 
 async fn drains_lose_no_request(site: &Site) {
@@ -74,11 +74,7 @@ async fn drains_lose_no_request(site: &Site) {
         times.extend(site.last_used(backend, ordered));
         site.undrain(backend).await;
     }
-    print(
-        "`drain` to last request",
-        times,
-        |kind| if kind == "nginx" { "1000 ms" } else { "50 ms, worst 300 ms" },
-    );
+    print("`drain` to last request", times);
     let (faults, requests) = (faults(), answered() - before);
     println!("| failed requests during drains and undrains | all | | {} of {requests} | 0 |", faults.len());
     assert!(faults.is_empty(), "{faults:?}");
