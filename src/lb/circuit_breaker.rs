@@ -228,7 +228,7 @@ impl ViewRule for Circuits {
     }
 }
 
-/// Shared circuit breakers: all balancers act on the failures that one has seen.
+/// Shared circuit breakers: the balancers of a zone act on the failures that one of them has seen.
 ///
 /// Each node has its own breaker for a target, and by default the most severe one counts. An open breaker is sent ahead
 /// of other state. It closes everywhere when its period ends, even if its node is gone, or when that node is
@@ -326,7 +326,7 @@ impl CircuitBreakers {
         self.0.act(|logic, _, changes| logic.withdraw(target.as_ref(), changes))
     }
 
-    /// Reports a successful trial request, which closes the half-open circuit on all nodes. Returns `false` and does
+    /// Reports a successful trial request, which closes the half-open circuit in this zone. Returns `false` and does
     /// nothing if the circuit is not half-open.
     pub fn recovered(&self, target: impl AsRef<str>) -> bool {
         self.0.act(|logic, now, changes| {

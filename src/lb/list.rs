@@ -161,7 +161,7 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
         Arc::clone(&self.views)
     }
 
-    fn tell(&mut self, change: &StateChange, _: u64, _: Moment, changes: &mut Changes<V>) {
+    fn on_change(&mut self, change: &StateChange, _: u64, _: Moment, changes: &mut Changes<V>) {
         match change {
             StateChange::Put { new, .. } => self.put(new, changes),
             StateChange::Removed { old } | StateChange::Expired { old } => self.remove(old, true, changes),

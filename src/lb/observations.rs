@@ -167,8 +167,8 @@ impl<R: ViewRule> TableLogic for Observations<R> {
         Arc::clone(&self.views)
     }
 
-    fn tell(&mut self, change: &StateChange, epoch: u64, _: Moment, changes: &mut Changes<R::View>) {
-        let Some(key) = self.registers.tell(change, epoch, &mut changes.lines) else { return };
+    fn on_change(&mut self, change: &StateChange, epoch: u64, _: Moment, changes: &mut Changes<R::View>) {
+        let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else { return };
         let is_void = |reports: &BTreeMap<_, _>| {
             reports.get(&self.live.me).is_some_and(|own| self.rules.is_void(own, reports, &self.live))
         };

@@ -164,7 +164,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     /// Applies a change of a record from `epoch`. Returns the key if its registers changed.
-    pub(super) fn tell(
+    pub(super) fn on_change(
         &mut self,
         change: &StateChange,
         epoch: u64,

@@ -64,7 +64,7 @@ pub(crate) trait TableLogic: Send + Sync + 'static {
     }
 
     /// Applies a change of a record that its source wrote in `epoch`.
-    fn tell(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<Self::View>);
+    fn on_change(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<Self::View>);
     fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<Self::View>);
     /// Starts a full read of the store. A store that `is_new` has lost this table's writes.
     fn begin_reading(&mut self, is_new: bool, now: Moment);
@@ -560,7 +560,7 @@ impl<H: TableLogic> Feeder<H> {
                 TableInput::Members => members = true,
                 TableInput::Synced => self.unsynced = self.unsynced.saturating_sub(1),
                 TableInput::Reset => {
-                    Self::tell(shared, &std::mem::take(&mut records)); // from the previous run
+                    Self::on_change(shared, &std::mem::take(&mut records)); // from the previous run
                     self.start_reading(&driver, shared, true);
                 }
                 TableInput::Mark(mark) => self.marks.push(mark),
@@ -573,7 +573,7 @@ impl<H: TableLogic> Feeder<H> {
             // Membership first, so that a returning node is alive before its records are applied.
             self.update_members(&driver, shared);
         }
-        let writes = Self::tell(shared, &records);
+        let writes = Self::on_change(shared, &records);
         let is_catching_up = self.streams.iter().any(StateStream::is_catching_up);
         if self.is_reading && !is_catching_up && self.is_synced(shared.now()) {
             self.is_reading = false;
@@ -598,11 +598,11 @@ impl<H: TableLogic> Feeder<H> {
     }
 
     /// Applies record changes and runs due timers. Returns whether writes are pending.
-    fn tell(shared: &Shared<H>, records: &[(StateChange, u64)]) -> bool {
-        let _telling = lock(&shared.feeding);
+    fn on_change(shared: &Shared<H>, records: &[(StateChange, u64)]) -> bool {
+        let _feeding = lock(&shared.feeding);
         shared.with(|logic, now, changes| {
             for (change, epoch) in records {
-                logic.tell(change, *epoch, now, changes);
+                logic.on_change(change, *epoch, now, changes);
             }
             logic.handle_timeout(now, changes);
             logic.has_writes()

@@ -13,7 +13,7 @@ use super::{attached, order, secs};
 
 fn tells(balancer: &Balancer, carried: impl IntoIterator<Item = (String, u64)>) {
     let carried = carried.into_iter().map(|(name, open)| (name, Carried { open, obeys: true }));
-    balancer.tell(carried.collect::<BTreeMap<_, _>>());
+    balancer.report(carried.collect::<BTreeMap<_, _>>());
 }
 
 fn is_drained(fleet: &Fleet, backend: &str) -> bool {

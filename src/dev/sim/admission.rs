@@ -67,7 +67,7 @@ impl World {
         let link = self.link_between(self.procs[pid].address, address);
         for _ in 0..3 {
             at += self.one_way(&link);
-            while self.is_drawn(loss) && at < limit {
+            while self.draw(loss) && at < limit {
                 at += micros(HANDSHAKE_REPEAT);
                 self.fault(FaultKind::Loss);
             }

@@ -247,7 +247,7 @@ impl Checker {
     }
 
     /// Allows a node that left to be declared dead.
-    pub(crate) fn may_lose_goodbyes(&mut self) {
+    pub(crate) fn allow_lost_leaves(&mut self) {
         self.goodbyes_lost = true;
     }
 

@@ -41,7 +41,7 @@ impl World {
 
     pub(crate) fn plan(&mut self, drawn: &BTreeSet<Trouble>, span: Duration) {
         if HIDING_LEAVES.iter().any(|trouble| drawn.contains(trouble)) {
-            self.checks.may_lose_goodbyes();
+            self.checks.allow_lost_leaves();
         }
         let end = u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         for (trouble, seconds) in TROUBLES.into_iter().filter(|(trouble, _)| drawn.contains(trouble)) {

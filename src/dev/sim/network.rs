@@ -57,7 +57,7 @@ impl World {
         delay - swing + self.rng.u64(0..=2 * swing)
     }
 
-    pub(super) fn is_drawn(&mut self, chance: f64) -> bool {
+    pub(super) fn draw(&mut self, chance: f64) -> bool {
         chance > 0.0 && self.rng.f64() < chance
     }
 
@@ -116,7 +116,7 @@ impl World {
         }
         let [_, other] = self.conns[conn].seen_from(end);
         self.count_cross_zone(pid, other, &bytes);
-        if self.is_drawn(self.loss_between(self.procs[pid].address, self.procs[other].address)) {
+        if self.draw(self.loss_between(self.procs[pid].address, self.procs[other].address)) {
             self.fault(FaultKind::Loss);
             return;
         }
@@ -125,11 +125,11 @@ impl World {
         };
         let link = self.link_of(pid, other);
         let mut at = passed + self.one_way(&link);
-        if self.is_drawn(link.reorder) {
+        if self.draw(link.reorder) {
             at += self.rng.u64(0..=5_000);
             self.fault(FaultKind::Reorder);
         }
-        if self.is_drawn(link.duplicate) {
+        if self.draw(link.duplicate) {
             let again = at + self.rng.u64(0..=5_000);
             self.at_micros(again, Step::Datagram { conn, to: 1 - end, bytes: bytes.clone() });
             self.fault(FaultKind::Duplicate);
@@ -208,7 +208,7 @@ impl World {
         for _ in 0..=size / DATAGRAM_MAX {
             let mut through = sent + micros(link.delay);
             let mut repeat = 2 * micros(link.delay) + micros(STREAM_REPEAT);
-            while self.is_drawn(loss) {
+            while self.draw(loss) {
                 through += repeat;
                 repeat = (repeat * 2).min(micros(STREAM_REPEAT_MAX));
                 self.fault(FaultKind::Loss);

@@ -34,7 +34,7 @@ impl World {
         let Some(is_open) = self.port_answer(from, address) else { return };
         let mut at = self.now;
         for (from, to) in [(from, address), (address, from)] {
-            if self.is_drawn(self.loss_between(from, to)) {
+            if self.draw(self.loss_between(from, to)) {
                 return;
             }
             at += self.one_way(&self.link_between(from, to));

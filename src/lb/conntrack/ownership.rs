@@ -710,7 +710,7 @@ impl TableLogic for Flows {
         vec![StateType::CONNTRACK]
     }
 
-    fn tell(&mut self, change: &StateChange, _: u64, now: Moment, changes: &mut Changes<FlowView>) {
+    fn on_change(&mut self, change: &StateChange, _: u64, now: Moment, changes: &mut Changes<FlowView>) {
         let Some(record) = change.record() else { return };
         if matches!(change, StateChange::Put { .. }) {
             self.apply_put(record, now, changes);

@@ -167,8 +167,14 @@ impl TableLogic for Counted {
         self.sums.views()
     }
 
-    fn tell(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<CounterView>) {
-        self.sums.tell(change, epoch, now, changes);
+    fn on_change(
+        &mut self,
+        change: &StateChange,
+        epoch: u64,
+        now: Moment,
+        changes: &mut Changes<CounterView>,
+    ) {
+        self.sums.on_change(change, epoch, now, changes);
     }
 
     fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<CounterView>) {

@@ -504,10 +504,10 @@ impl TableLogic for Drained {
         self.absence
     }
 
-    fn tell(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<DrainView>) {
+    fn on_change(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<DrainView>) {
         let Some(record) = change.record() else { return };
         if record.state_type == StateType::DRAIN_PROGRESS {
-            match self.progress.tell(change, epoch, &mut changes.lines) {
+            match self.progress.on_change(change, epoch, &mut changes.lines) {
                 Some(key) if *key == *OF_NODE => self.look_at_all(changes),
                 Some(target) => self.look(&target, changes),
                 None => {}

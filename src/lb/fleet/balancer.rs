@@ -80,8 +80,8 @@ impl fmt::Debug for Open {
 /// # fn example(fleet: &Fleet) {
 /// let haproxy = fleet.balancer("haproxy");
 /// let web = Carried { open: 12, obeys: true };
-/// haproxy.tell(BTreeMap::from([("web-1".into(), web)])); // whenever its statistics are read
-/// haproxy.is_silent(); // its socket does not answer
+/// haproxy.report(BTreeMap::from([("web-1".into(), web)])); // whenever its statistics are read
+/// haproxy.report_unreachable(); // its socket does not answer
 /// # }
 /// ```
 #[must_use = "a balancer has no backends any more once this is dropped"]
@@ -98,7 +98,7 @@ impl Balancer {
     }
 
     /// Reports the balancer's current load on all its backends, replacing the previous report.
-    pub fn tell(&self, carried: BTreeMap<String, Carried>) {
+    pub fn report(&self, carried: BTreeMap<String, Carried>) {
         let is_news = self.fleet.drains.locals().update(&self.name, |balancer| {
             (balancer.carried, balancer.is_silent) = (carried, false);
         });
@@ -115,14 +115,14 @@ impl Balancer {
     }
 
     /// Reports that the balancer does not answer. Drains of its backends wait until it does.
-    pub fn is_silent(&self) {
+    pub fn report_unreachable(&self) {
         if self.fleet.drains.locals().update(&self.name, |balancer| balancer.is_silent = true) {
             self.fleet.drains.note_locals(None);
         }
     }
 
     /// Reports all manual settings on the balancer that differ from the fleet's state: one readable line per backend.
-    pub fn differs(&self, differences: BTreeMap<String, String>) {
+    pub fn report_overrides(&self, differences: BTreeMap<String, String>) {
         self.fleet.drains.locals().update(&self.name, |balancer| balancer.differs = differences);
     }
 
@@ -142,6 +142,21 @@ impl Balancer {
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// An earlier name of [`report`](Self::report).
+    pub fn tell(&self, carried: BTreeMap<String, Carried>) {
+        self.report(carried);
+    }
+
+    /// An earlier name of [`report_unreachable`](Self::report_unreachable).
+    pub fn is_silent(&self) {
+        self.report_unreachable();
+    }
+
+    /// An earlier name of [`report_overrides`](Self::report_overrides).
+    pub fn differs(&self, differences: BTreeMap<String, String>) {
+        self.report_overrides(differences);
     }
 }
 

@@ -302,7 +302,7 @@ impl Fleet {
     }
 
     /// Registers an external balancer, such as HAProxy, under a display name. Call it before the node starts, so that
-    /// drains wait for the balancer's first [report](Balancer::tell).
+    /// drains wait for the balancer's first [report](Balancer::report).
     pub fn balancer(&self, name: impl AsRef<str>) -> Balancer {
         Balancer::new(&self.0, name.as_ref())
     }

@@ -379,8 +379,14 @@ impl TableLogic for HealthLogic {
         self.observations.views()
     }
 
-    fn tell(&mut self, change: &StateChange, epoch: u64, now: Moment, changes: &mut Changes<HealthView>) {
-        self.observations.tell(change, epoch, now, changes);
+    fn on_change(
+        &mut self,
+        change: &StateChange,
+        epoch: u64,
+        now: Moment,
+        changes: &mut Changes<HealthView>,
+    ) {
+        self.observations.on_change(change, epoch, now, changes);
         if let Some(record) = change.record() {
             self.revise(&record.key, now, changes);
         }

@@ -367,7 +367,7 @@ impl TableLogic for Steering {
         Arc::clone(&self.views)
     }
 
-    fn tell(&mut self, change: &StateChange, _: u64, now: Moment, changes: &mut Changes<Steered>) {
+    fn on_change(&mut self, change: &StateChange, _: u64, now: Moment, changes: &mut Changes<Steered>) {
         if let Some(record) = change.record() {
             self.waive(&record.key, matches!(change, StateChange::Put { .. }), now, changes);
         }

@@ -29,7 +29,12 @@ fn checks_with(me: usize, rules: HealthRules, live: Arc<Live>) -> HealthLogic {
 
 fn tell(table: &mut HealthLogic, write: &TableWrite, version: u64, source: usize) {
     let value = write.value.clone().unwrap();
-    table.tell(&put(StateType::HEALTH, &write.key, value, version, source), 0, Moment::ZERO, &mut quiet());
+    table.on_change(
+        &put(StateType::HEALTH, &write.key, value, version, source),
+        0,
+        Moment::ZERO,
+        &mut quiet(),
+    );
 }
 
 #[test]
@@ -52,7 +57,7 @@ fn a_report_changes_only_after_rise_or_fall_checks() {
 fn a_new_checker_needs_as_many_checks_to_contradict_the_others() {
     let mut table = checks(0, HealthRule::Any, live(0, 2));
     let healthy = crate::Value::encode(&Health::healthy()).unwrap();
-    table.tell(&put(StateType::HEALTH, "b", healthy, 1, 1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&put(StateType::HEALTH, "b", healthy, 1, 1), 0, Moment::ZERO, &mut quiet());
     for status in [HealthStatus::Healthy, HealthStatus::Unhealthy] {
         table.report("b", Health::unhealthy("no answer"), 2, &mut quiet());
         assert_eq!(table.status("b").status, status);
@@ -94,7 +99,7 @@ fn a_check_that_finds_the_same_outdoes_what_one_has_said_since_that_is_gone() {
     };
     assert_eq!(check(&mut table, 1), (1, HealthStatus::Healthy));
     let unhealthy = crate::Value::encode(&Health::unhealthy("no answer")).unwrap();
-    table.tell(&put(StateType::HEALTH, "b", unhealthy, 2, 1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&put(StateType::HEALTH, "b", unhealthy, 2, 1), 0, Moment::ZERO, &mut quiet());
     table.set_live(but(&all, &[1], Liveness::Left, true), secs(1), &mut quiet());
     assert_eq!(
         table.status("b").status,

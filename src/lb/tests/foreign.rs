@@ -69,14 +69,14 @@ fn leaves_out<H: TableLogic>(
 ) {
     table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
     let reported = warnings(|| {
-        table.tell(&put(of.clone(), key, good.clone(), 1, 1), 0, Moment::ZERO, &mut quiet());
+        table.on_change(&put(of.clone(), key, good.clone(), 1, 1), 0, Moment::ZERO, &mut quiet());
         assert!(shows(&table) && table.unreadable() == 0);
         let mut count = 0;
         for (round, source) in [1, 2, 1].into_iter().enumerate() {
             for (number, bad) in bad.iter().enumerate() {
                 let version = 2 + 100 * round as u64 + number as u64;
                 let bad = put(of.clone(), key, bad.clone(), version, source);
-                table.tell(&bad, 0, Moment::ZERO, &mut quiet());
+                table.on_change(&bad, 0, Moment::ZERO, &mut quiet());
                 count += 1;
                 assert_eq!(table.unreadable(), count, "{bad:?} is read");
                 assert!(!shows(&table), "after {bad:?} something is shown");
@@ -88,7 +88,7 @@ fn leaves_out<H: TableLogic>(
         assert!(line.contains(of.as_str()) && line.contains(&format!("source_node={node}")), "{line}");
     }
     // A later good value from the same node is accepted.
-    table.tell(&put(of.clone(), key, good.clone(), 1_000, 1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&put(of.clone(), key, good.clone(), 1_000, 1), 0, Moment::ZERO, &mut quiet());
     assert!(shows(&table));
 }
 
@@ -146,7 +146,7 @@ fn orders_to_drain_that_cannot_be_read_are_left_out_counted_and_reported_once_a_
 fn progress_that_cannot_be_read_is_left_out_counted_and_reported_once_a_node() {
     let mut table = Drained::new(id(0), ABSENCE);
     let given = put(StateType::DRAIN, "b", value(&Drain::new("web", "alice", "")), 1, 1);
-    table.tell(&given, 0, Moment::ZERO, &mut quiet());
+    table.on_change(&given, 0, Moment::ZERO, &mut quiet());
     let mut bad = nonsense();
     bad.remove(2); // no field at all is progress that says nothing
     bad.push(value(&json!({ "order": "", "open": -1 })));
@@ -189,7 +189,7 @@ fn later(of: impl Serialize) -> Value {
 
 fn tell<H: TableLogic>(table: &mut H, of: StateType, value: Value) {
     table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
-    table.tell(&put(of, "b", value, 1, 1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&put(of, "b", value, 1, 1), 0, Moment::ZERO, &mut quiet());
     assert_eq!(table.unreadable(), 0);
 }
 
@@ -215,7 +215,7 @@ fn unknown_fields_of_a_flow_survive_a_takeover() {
     let tell = |table: &mut Flows, number, extra: &[u8]| {
         let claim = Claim { generation: 0, closed: false, flow: flow(extra) }.to_value().unwrap();
         let told = put(StateType::CONNTRACK, &key(number).to_key(), claim, 1, 1);
-        table.tell(&told, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&told, 0, Moment::ZERO, &mut quiet());
     };
     tell(&mut table, 1, &[7, 8, 9]);
     tell(&mut table, 2, &[4, 5]);

@@ -29,7 +29,7 @@ fn told(number: u16, node: usize) -> StateChange {
 fn filled() -> Flows {
     let mut table = flows(ConntrackRules::default());
     for number in 0..FLOWS {
-        table.tell(&told(number, 1 + usize::from(number % 2)), 0, Moment::ZERO, &mut quiet());
+        table.on_change(&told(number, 1 + usize::from(number % 2)), 0, Moment::ZERO, &mut quiet());
     }
     table
 }
@@ -86,7 +86,7 @@ fn a_second_death_half_way_loses_nothing_and_a_return_takes_back_what_is_not_don
 fn the_second_successor_waits_while_the_first_takes_flows_over() {
     let mut table = flows(ConntrackRules::default());
     for number in 0..100 {
-        table.tell(&told(number, 1), 0, Moment::ZERO, &mut quiet());
+        table.on_change(&told(number, 1), 0, Moment::ZERO, &mut quiet());
     }
     table.set_live(only(&[0, 2]), secs(1), &mut quiet());
     let orphans = |table: &mut Flows, now| {
@@ -101,7 +101,7 @@ fn the_second_successor_waits_while_the_first_takes_flows_over() {
     for (second, number) in (3..11).zip(&waiting) {
         let claim = Claim { generation: 1, closed: false, flow: Flow::new(None) };
         let change = put(StateType::CONNTRACK, &key(*number).to_key(), claim.to_value().unwrap(), 2, 2);
-        table.tell(&change, 0, secs(second), &mut quiet());
+        table.on_change(&change, 0, secs(second), &mut quiet());
         left -= 1;
         assert_eq!(orphans(&mut table, secs(second)).len(), left);
     }
@@ -115,7 +115,7 @@ fn claims_missing_from_a_full_read_are_dropped_page_by_page() {
     let again = |table: &mut Flows, kept: fn(u16) -> bool| {
         table.begin_reading(true, Moment::ZERO);
         for number in (0..FLOWS).filter(|number| kept(*number)) {
-            table.tell(&told(number, 1 + usize::from(number % 2)), 0, secs(1), &mut quiet());
+            table.on_change(&told(number, 1 + usize::from(number % 2)), 0, secs(1), &mut quiet());
         }
         table.end_reading(secs(1), &mut quiet());
     };

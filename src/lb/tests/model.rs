@@ -88,7 +88,7 @@ impl<H: TableLogic> ModelNode<H> {
             (false, Some(old)) => StateChange::Removed { old },
             (false, None) => return,
         };
-        self.logic.tell(&change, record.epoch, now, &mut Changes::new(true));
+        self.logic.on_change(&change, record.epoch, now, &mut Changes::new(true));
     }
 
     /// Sees these nodes live, each in that epoch, and all others dead for long.

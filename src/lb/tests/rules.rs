@@ -69,7 +69,7 @@ fn circuits(rule: CircuitRule, said: &[(usize, CircuitState)]) -> CircuitState {
     table.set_live(live(0, 4), Moment::ZERO, &mut quiet());
     for (version, (node, state)) in said.iter().enumerate() {
         let change = put(StateType::CIRCUIT_BREAKER, "b", breaker(*state), version as u64, *node);
-        table.tell(&change, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&change, 0, Moment::ZERO, &mut quiet());
     }
     table.view("b").map(|view| view.state).unwrap_or_default()
 }
@@ -80,7 +80,7 @@ fn found(rules: HealthRules, said: &[(usize, HealthStatus)], live: Arc<Live>) ->
     for (version, (node, status)) in said.iter().enumerate() {
         let value = Value::encode(&Health::new(*status, "why")).unwrap();
         let change = put(StateType::HEALTH, "b", value, version as u64, *node);
-        table.tell(&change, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&change, 0, Moment::ZERO, &mut quiet());
     }
     table.set_live(live, Moment::ZERO, &mut quiet());
     table.status("b").status
@@ -126,7 +126,7 @@ fn a_report_from_before_an_absence_does_not_outvote_a_later_check() {
     let all = live(0, 3);
     let say = |table: &mut HealthLogic, node, version, health: Health| {
         let change = put(StateType::HEALTH, "b", Value::encode(&health).unwrap(), version, node);
-        table.tell(&change, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&change, 0, Moment::ZERO, &mut quiet());
         table.status("b").status
     };
     table.set_live(Arc::clone(&all), Moment::ZERO, &mut quiet());
@@ -151,7 +151,7 @@ fn a_node_that_was_cut_off_keeps_out_of_use_what_it_found_dead_until_it_has_chec
     let all = live(0, 2);
     table.set_live(Arc::clone(&all), Moment::ZERO, &mut quiet());
     let healthy = Value::encode(&Health::healthy()).unwrap();
-    table.tell(&put(StateType::HEALTH, "b", healthy, 1, 1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&put(StateType::HEALTH, "b", healthy, 1, 1), 0, Moment::ZERO, &mut quiet());
     let cut = but(&all, &[1], Liveness::Dead, true);
     table.set_live(Arc::clone(&cut), Moment::ZERO, &mut quiet());
     table.report("b", Health::unhealthy("down"), 1, &mut quiet());
@@ -197,13 +197,13 @@ fn a_late_record_does_not_reopen_an_expired_breaker() {
     table.handle_timeout(secs(5), &mut quiet());
     assert!(table.view("b").is_none());
     let late = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::Open), 1, 0);
-    table.tell(&late, 0, secs(5), &mut quiet());
+    table.on_change(&late, 0, secs(5), &mut quiet());
     assert!(table.view("b").is_none(), "its store tells late of what has ended");
     // The same after a close.
     table.report("c", open, Some(secs(9)), &mut quiet());
     table.withdraw("c", &mut quiet());
     let late = put(StateType::CIRCUIT_BREAKER, "c", breaker(CircuitState::Open), 2, 0);
-    table.tell(&late, 0, secs(6), &mut quiet());
+    table.on_change(&late, 0, secs(6), &mut quiet());
     assert!(table.view("c").is_none());
     let writes = table.take_writes(secs(6));
     assert!(writes.iter().all(|write| write.value.is_none()), "nothing but removals: {writes:?}");
@@ -216,7 +216,7 @@ fn in_half_open_one_may_try_and_all_agree_who() {
         let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(me));
         let half = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::HalfOpen), 1, 5);
         table.set_live(live(me, 9), Moment::ZERO, &mut quiet());
-        table.tell(&half, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&half, 0, Moment::ZERO, &mut quiet());
         chosen.push(table.view("b").unwrap().probers.clone());
     }
     assert!(chosen.iter().all(|probers| *probers == [id(5)]), "{chosen:?}");
@@ -227,7 +227,7 @@ fn a_circuit_is_open_in_the_zone_whose_nodes_opened_it_whatever_becomes_of_them(
     let state = |me, live: Arc<Live>| {
         let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(me));
         let open = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::Open), 1, 5);
-        table.tell(&open, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&open, 0, Moment::ZERO, &mut quiet());
         table.set_live(live, Moment::ZERO, &mut quiet());
         table.view("b").map(|view| view.state).unwrap_or_default()
     };
@@ -248,7 +248,7 @@ fn the_node_that_half_opened_a_circuit_sends_the_trial() {
         let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
         table.set_live(live(0, 9), Moment::ZERO, &mut quiet());
         let half = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::HalfOpen), 1, node);
-        table.tell(&half, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&half, 0, Moment::ZERO, &mut quiet());
         assert!(table.view("b").unwrap().probers.contains(&id(node)), "n{node}");
     }
 }
@@ -258,7 +258,7 @@ fn a_successful_trial_closes_only_earlier_half_open_breakers() {
     use CircuitState::{Closed, HalfOpen, Open};
     let say = |table: &mut Observations<Circuits>, value, version, node| {
         let change = put(StateType::CIRCUIT_BREAKER, "b", value, version, node);
-        table.tell(&change, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&change, 0, Moment::ZERO, &mut quiet());
         table.view("b").map(|view| view.state).unwrap_or_default()
     };
     let word = Breaker { state: Closed, error_rate: 0.0, period: secs(0), recovered: true };
@@ -283,15 +283,20 @@ fn a_rate_that_is_none_makes_a_peers_value_unreadable() {
     let mut table = Observations::new(Circuits(CircuitRule::MostSevere), id(0));
     table.set_live(live(0, 3), Moment::ZERO, &mut quiet());
     let good = put(StateType::CIRCUIT_BREAKER, "b", breaker(CircuitState::Open), 1, 1);
-    table.tell(&good, 0, Moment::ZERO, &mut quiet());
+    table.on_change(&good, 0, Moment::ZERO, &mut quiet());
     for (version, rate) in [(2, f64::NAN), (3, 7.0)] {
         let bad = BTreeMap::from([("error_rate", rate)]);
         let bad = Value::encode(&(bad, "open")).unwrap();
-        table.tell(&put(StateType::CIRCUIT_BREAKER, "b", bad, version, 1), 0, Moment::ZERO, &mut quiet());
+        table.on_change(
+            &put(StateType::CIRCUIT_BREAKER, "b", bad, version, 1),
+            0,
+            Moment::ZERO,
+            &mut quiet(),
+        );
     }
     let bad = Breaker { state: CircuitState::Open, error_rate: f64::NAN, period: secs(1), recovered: false };
     let bad = put(StateType::CIRCUIT_BREAKER, "b", Value::encode(&bad).unwrap(), 4, 1);
-    table.tell(&bad, 0, Moment::ZERO, &mut quiet());
+    table.on_change(&bad, 0, Moment::ZERO, &mut quiet());
     assert_eq!((table.view("b").is_none(), table.unreadable()), (true, 3));
 }
 
@@ -393,7 +398,7 @@ fn target_of(places: &[usize], nodes: usize) -> String {
 
 fn hear(table: &mut HealthLogic, target: &str, node: usize, version: u64, health: &Health, now: Moment) {
     let change = put(StateType::HEALTH, target, Value::encode(health).unwrap(), version, node);
-    table.tell(&change, 0, now, &mut quiet());
+    table.on_change(&change, 0, now, &mut quiet());
 }
 
 #[test]
@@ -523,13 +528,13 @@ fn done(number: usize, node: usize, version: u64) -> StateChange {
 #[test]
 fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
     let mut table = drains();
-    table.tell(&given(1, 1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Draining);
-    table.tell(&done(1, 1, 2), 0, Moment::ZERO, &mut quiet());
-    table.tell(&done(9, 2, 3), 0, Moment::ZERO, &mut quiet()); // of an order that is not in force
+    table.on_change(&done(1, 1, 2), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&done(9, 2, 3), 0, Moment::ZERO, &mut quiet()); // of an order that is not in force
     assert!(table.advance("b", 0, true, &mut quiet()));
     assert_eq!(table.view("b").unwrap().waiting_for, [id(2)].into());
-    table.tell(&done(1, 2, 4), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&done(1, 2, 4), 0, Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Drained);
     // A newcomer has to say so too, and so has one that has vanished, for a minute. Who has left need not.
     let all = live(0, 4);
@@ -556,7 +561,7 @@ fn drained_is_only_what_all_live_nodes_have_said_of_an_order_in_force() {
 fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
     let answer = |act: &dyn Fn(&mut Drained, u64)| {
         let mut table = drains();
-        table.tell(&given(1, 1), 0, Moment::ZERO, &mut quiet());
+        table.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());
         for now in 0..=60 {
             act(&mut table, now);
             table.handle_timeout(secs(now), &mut quiet());
@@ -579,7 +584,7 @@ fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
         table.set_apart("b", false, &mut quiet());
     }));
     let mut late = drains();
-    late.tell(&given(1, 1), 0, Moment::ZERO, &mut quiet());
+    late.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());
     (0..=60).for_each(|now| late.handle_timeout(secs(now), &mut quiet()));
     assert!(late.advance("b", 7, false, &mut quiet()));
     assert!(late.view("b").unwrap().waiting_for.contains(&id(0)), "it has it after all");
@@ -589,18 +594,18 @@ fn a_node_that_does_not_have_a_target_says_so_after_a_minute() {
 fn completion_stays_valid_while_the_target_drains_without_a_break() {
     let mut table = drains();
     table.set_live(live(0, 1), Moment::ZERO, &mut quiet());
-    table.tell(&given(1, 1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&given(1, 1), 0, Moment::ZERO, &mut quiet());
     assert!(table.advance("b", 0, true, &mut quiet()));
     let gone = |number| {
         let StateChange::Put { new, .. } = given(number, 1) else { panic!("it is one") };
         StateChange::Removed { old: new }
     };
-    table.tell(&given(2, 2), 0, Moment::ZERO, &mut quiet());
-    table.tell(&gone(1), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&given(2, 2), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&gone(1), 0, Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Drained, "another order took its place");
-    table.tell(&gone(2), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&gone(2), 0, Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Active);
-    table.tell(&given(3, 3), 0, Moment::ZERO, &mut quiet());
+    table.on_change(&given(3, 3), 0, Moment::ZERO, &mut quiet());
     assert_eq!(state(&table), DrainState::Draining, "it served in between");
 }
 
@@ -716,7 +721,7 @@ fn a_node_that_yields_a_flow_is_notified() {
     table.insert(key(1), Flow::new(None), Moment::ZERO, &mut quiet());
     // n2 took it over at the same time, or has its packets now.
     let claim = Claim { generation: 1, closed: false, flow: Flow::new(None) }.to_value().unwrap();
-    table.tell(&put(StateType::CONNTRACK, &key(1).to_key(), claim, 1, 2), 0, secs(1), &mut quiet());
+    table.on_change(&put(StateType::CONNTRACK, &key(1).to_key(), claim, 1, 2), 0, secs(1), &mut quiet());
     table.handle_timeout(secs(1), &mut quiet());
     assert_eq!(*told.lock().unwrap(), [(key(1), Handover::Yielded { to: id(2) })]);
 }
@@ -732,8 +737,8 @@ fn a_restarted_process_is_told_which_flows_are_its_own() {
     let claim = |closed| Claim { generation: 1, closed, flow: Flow::new(None) }.to_value().unwrap();
     for (number, closed) in [(1, false), (2, true)] {
         let change = put(StateType::CONNTRACK, &key(number).to_key(), claim(closed), 1, 0);
-        table.tell(&change, 0, secs(1), &mut quiet());
-        table.tell(&change, 0, secs(1), &mut quiet()); // once is enough
+        table.on_change(&change, 0, secs(1), &mut quiet());
+        table.on_change(&change, 0, secs(1), &mut quiet()); // once is enough
     }
     table.handle_timeout(secs(1), &mut quiet());
     let told = told.lock().unwrap();
@@ -753,7 +758,7 @@ fn a_source_has_so_many_flows_and_no_more() {
     let tell = |table: &mut Flows, number, source| {
         let write = claim(number);
         let change = put(StateType::CONNTRACK, &write.key, write.value.unwrap(), 1, source);
-        table.tell(&change, 0, Moment::ZERO, &mut quiet());
+        table.on_change(&change, 0, Moment::ZERO, &mut quiet());
     };
     for number in 0..15 {
         tell(&mut table, number, 1);
@@ -774,11 +779,11 @@ fn an_invalid_flow_is_skipped_and_counted() {
         (good.as_str(), bytes(&[0xff, 0, 0, 0, 0, 0])),
         (good.as_str(), bytes(&[0; 6 + 65])),
     ] {
-        table.tell(&put(StateType::CONNTRACK, name, value, 1, 1), 0, Moment::ZERO, &mut quiet());
+        table.on_change(&put(StateType::CONNTRACK, name, value, 1, 1), 0, Moment::ZERO, &mut quiet());
     }
     assert_eq!((table.len(), table.unreadable()), (0, 5));
     let more = put(StateType::CONNTRACK, &good, bytes(&[0, 0, 0, 0, 0, 0, 7, 7]), 1, 1);
-    table.tell(&more, 0, Moment::ZERO, &mut quiet());
+    table.on_change(&more, 0, Moment::ZERO, &mut quiet());
     assert_eq!(table.len(), 1, "what a later version adds is no harm");
     let owner: Option<NodeId> = table.view(&key(1)).map(|view| view.owner);
     assert_eq!(owner, Some(id(1)));

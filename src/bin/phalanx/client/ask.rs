@@ -40,11 +40,11 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
         return Ok(Report::new(name(ask), "nothing was changed").no());
     }
     if let Ask::Drain { wait: Some(_), .. } = ask {
-        let end = agent.follow(&request, |item| orders::show_progress(item, json)).await?;
-        return report(ask, Vec::new(), end, None, json);
+        let answer = agent.follow(&request, |item| orders::show_progress(item, json)).await?;
+        return report(ask, Vec::new(), answer, None, json);
     }
-    let (items, end) = agent.ask(&request).await?;
-    let report = report(ask, items, end, None, json)?;
+    let (items, answer) = agent.ask(&request).await?;
+    let report = report(ask, items, answer, None, json)?;
     let Ask::Top { filter } = ask else { return Ok(report) };
     let mut snapshot = top::poll(&mut agent, Some(LIMIT)).await?;
     snapshot.backends.retain(|row| backends::matches(row, filter));
@@ -207,60 +207,62 @@ fn given(typed: &str, json: bool) -> Result<Value, Failure> {
 pub(super) fn report(
     ask: &Ask,
     items: Vec<Value>,
-    mut end: Value,
+    mut answer: Value,
     before: Option<&Value>,
     json: bool,
 ) -> Result<Report, Failure> {
     let name = name(ask);
     Ok(match ask {
-        Ask::Balancers { .. } => balancers::list(&typed(name, end)?),
-        Ask::Members { .. } | Ask::Top { .. } => members(name, end["members"].take()),
-        Ask::Info => info(end["info"].take()),
-        Ask::Stats { .. } => stats(end["stats"].take(), before),
-        Ask::Get { state_type, key, .. } => records(state_type, key.as_deref(), items, &end, json),
-        Ask::Keys { state_type: None, .. } => types(end["types"].take()),
+        Ask::Balancers { .. } => balancers::list(&typed(name, answer)?),
+        Ask::Members { .. } | Ask::Top { .. } => members(name, answer["members"].take()),
+        Ask::Info => info(answer["info"].take()),
+        Ask::Stats { .. } => stats(answer["stats"].take(), before),
+        Ask::Get { state_type, key, .. } => records(state_type, key.as_deref(), items, &answer, json),
+        Ask::Keys { state_type: None, .. } => types(answer["types"].take()),
         Ask::Keys { state_type: Some(state_type), .. } => {
-            let report = Report::new(name, amount(items.len(), "key", state_type, &end));
+            let report = Report::new(name, amount(items.len(), "key", state_type, &answer));
             let report = items.iter().map(value).fold(report, Report::line);
-            report.field("keys", items).field("more", end["more"].take())
+            report.field("keys", items).field("more", answer["more"].take())
         }
-        Ask::Set { state_type, key, .. } => written(&clean(&format!("{state_type}/{key}")), end),
+        Ask::Set { state_type, key, .. } => written(&clean(&format!("{state_type}/{key}")), answer),
         Ask::Remove { state_type, key } => {
-            match (clean(&format!("{state_type}/{key}")), end["removed"].take()) {
+            match (clean(&format!("{state_type}/{key}")), answer["removed"].take()) {
                 (record, Value::Null) => orders::unless_stale(
                     Report::new(name, format!("{record}: there is no such record")).no(),
-                    end["current"] != false,
+                    answer["current"] != false,
                 ),
                 (record, removed) => Report::new(name, format!("removed {record}")).field("removed", removed),
             }
         }
-        Ask::Explain { node } => explained(node, end),
+        Ask::Explain { node } => explained(node, answer),
         Ask::Forget { node } => Report::new(name, format!("{node} is forgotten")),
         Ask::Join { addresses } => {
-            let answered = end["answered"].as_u64().unwrap_or_default();
+            let answered = answer["answered"].as_u64().unwrap_or_default();
             let report = Report::new(name, format!("{answered} of {} answered", addresses.len()));
             let report = report.field("answered", answered);
             if answered == 0 { report.next("see the agent's log for the reason").no() } else { report }
         }
         Ask::Leave => Report::new(name, "the node has left, and its agent ends"),
-        Ask::Reload => reloaded(end),
+        Ask::Reload => reloaded(answer),
         Ask::Watch { .. } => Report::new(name, "it is shown as it happens"),
-        Ask::Events { .. } => events(end["events"].take()),
-        Ask::Backends { about: None, .. } => backends::list(&typed(name, end)?),
-        Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => backends::one(typed(name, end)?),
-        Ask::Backends { about: Some(BackendsCommand::Remove { .. }), .. } => {
-            orders::removed(&typed(name, end)?)
+        Ask::Events { .. } => events(answer["events"].take()),
+        Ask::Backends { about: None, .. } => backends::list(&typed(name, answer)?),
+        Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => {
+            backends::one(typed(name, answer)?)
         }
-        Ask::Freeze | Ask::Thaw => orders::frozen(name, &typed(name, end)?),
+        Ask::Backends { about: Some(BackendsCommand::Remove { .. }), .. } => {
+            orders::removed(&typed(name, answer)?)
+        }
+        Ask::Freeze | Ask::Thaw => orders::frozen(name, &typed(name, answer)?),
         Ask::Backends { about: Some(BackendsCommand::Add { .. }), .. }
         | Ask::Enable { .. }
         | Ask::Disable { .. }
-        | Ask::Weight { .. } => orders::changed(name, &typed(name, end)?),
+        | Ask::Weight { .. } => orders::changed(name, &typed(name, answer)?),
         Ask::Drain { wait, then_close, .. } => {
-            orders::drained(waited(*wait, *then_close), &typed(name, end)?)
+            orders::drained(waited(*wait, *then_close), &typed(name, answer)?)
         }
-        Ask::Undrain { .. } => orders::undrained(&typed(name, end)?),
-        Ask::Limits { about, .. } => limits::report(about.as_ref(), end)?,
+        Ask::Undrain { .. } => orders::undrained(&typed(name, answer)?),
+        Ask::Limits { about, .. } => limits::report(about.as_ref(), answer)?,
     })
 }
 
@@ -274,11 +276,11 @@ fn events(events: Value) -> Report {
     all.iter().map(happening).fold(report, Report::line).field("events", events)
 }
 
-fn explained(node: &str, mut end: Value) -> Report {
-    let Some(text) = end["text"].as_str() else { return unknown("explain", node) };
+fn explained(node: &str, mut answer: Value) -> Report {
+    let Some(text) = answer["text"].as_str() else { return unknown("explain", node) };
     let mut lines = text.lines().map(clean);
     let report = Report::new("explain", lines.next().unwrap_or_default());
-    lines.fold(report, Report::line).field("explanation", end["explanation"].take())
+    lines.fold(report, Report::line).field("explanation", answer["explanation"].take())
 }
 
 fn members(name: &'static str, members: Value) -> Report {
@@ -322,19 +324,19 @@ fn types(types: Value) -> Report {
 }
 
 /// Prints a single shared record as its bare value, for scripts, and anything else as a table.
-fn records(state_type: &str, key: Option<&str>, items: Vec<Value>, end: &Value, json: bool) -> Report {
+fn records(state_type: &str, key: Option<&str>, items: Vec<Value>, answer: &Value, json: bool) -> Report {
     let report = match (key, items.as_slice()) {
         (Some(key), []) => {
             Report::new("get", clean(&format!("{state_type}/{key}: there is no such record"))).no()
         }
-        (Some(_), [record]) if end["per_node"] == false => {
+        (Some(_), [record]) if answer["per_node"] == false => {
             let shown = &record["value"];
             // Control characters are replaced only on a terminal.
             let text = shown.as_str().filter(|_| !stdout().is_terminal());
             Report::new("get", text.map_or_else(|| value(shown), str::to_owned))
         }
         (_, records) if json || records.is_empty() => {
-            Report::new("get", amount(records.len(), "record", state_type, end))
+            Report::new("get", amount(records.len(), "record", state_type, answer))
         }
         (_, records) => {
             let mut table = TextTable::new(&["KEY", "VALUE", "BY", "AGE"]);
@@ -342,22 +344,23 @@ fn records(state_type: &str, key: Option<&str>, items: Vec<Value>, end: &Value, 
                 let (key, by) = (value(&record["key"]), value(&record["source_node"]));
                 table.row([key, shortened(&record["value"]), by, ago(&record["age"])]);
             }
-            let report = Report::new("get", amount(records.len(), "record", state_type, end));
+            let report = Report::new("get", amount(records.len(), "record", state_type, answer));
             table.lines().into_iter().fold(report, Report::line)
         }
     };
-    report.field("records", items).field("more", end["more"].clone())
+    report.field("records", items).field("more", answer["more"].clone())
 }
 
-fn written(name: &str, mut end: Value) -> Report {
-    let record = end["record"].take();
+fn written(name: &str, mut answer: Value) -> Report {
+    let record = answer["record"].take();
     let writer = record["source_node"].clone();
     let report = Report::new("set", format!("{name} = {}", value(&record["value"]))).field("record", record);
-    let report = report.warning(end["warning"].as_str().map(clean));
-    let (reached, missing, silent) = (end["reached"].take(), end["missing"].take(), end["silent"].take());
+    let report = report.warning(answer["warning"].as_str().map(clean));
+    let (reached, missing, silent) =
+        (answer["reached"].take(), answer["missing"].take(), answer["silent"].take());
     let (Some(known), Some(unknown)) = (reached.as_array(), missing.as_array()) else { return report };
     let mut report = report.line(format!("  known to {}", plural(known.len(), "node")));
-    let second_hand = end["second_hand"].take();
+    let second_hand = answer["second_hand"].take();
     for (node, helper) in second_hand.as_object().into_iter().flatten() {
         report = report.line(format!("  {} confirmed second-hand, through {}", clean(node), value(helper)));
     }
@@ -382,8 +385,8 @@ fn written(name: &str, mut end: Value) -> Report {
         .field("second_hand", second_hand)
 }
 
-fn reloaded(mut end: Value) -> Report {
-    let (changes, waiting) = (end["changes"].take(), end["needs_restart"].take());
+fn reloaded(mut answer: Value) -> Report {
+    let (changes, waiting) = (answer["changes"].take(), answer["needs_restart"].take());
     let lines =
         |of: &Value| of.as_array().into_iter().flatten().map(|one| format!("  {}", value(one))).collect();
     let (taken, kept): (Vec<_>, Vec<_>) = (lines(&changes), lines(&waiting));
@@ -396,8 +399,8 @@ fn reloaded(mut end: Value) -> Report {
 }
 
 /// A heading such as `3 keys of drain`, which notes truncation.
-fn amount(count: usize, what: &str, state_type: &str, end: &Value) -> String {
-    let more = if end["more"] == true { ", and more (--limit)" } else { "" };
+fn amount(count: usize, what: &str, state_type: &str, answer: &Value) -> String {
+    let more = if answer["more"] == true { ", and more (--limit)" } else { "" };
     format!("{} of {}{more}", plural(count, what), clean(state_type))
 }
 

@@ -45,13 +45,13 @@ pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Req
     })
 }
 
-pub(super) fn report(command: Option<&LimitsCommand>, end: Value) -> Result<Report, Failure> {
+pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<Report, Failure> {
     let called = name(command);
     let report = |text: String| Report::new(called, clean(&text));
     Ok(match command {
-        None | Some(LimitsCommand::List) => list(&typed(called, end)?),
+        None | Some(LimitsCommand::List) => list(&typed(called, answer)?),
         Some(LimitsCommand::Set { name, .. }) => {
-            let answer: RuleChange = typed(called, end)?;
+            let answer: RuleChange = typed(called, answer)?;
             let replaced = answer.old.iter().filter(|old| **old != answer.rule);
             let lines = replaced.map(|old| clean(&format!("  replaces {}", described(old))));
             lines
@@ -60,7 +60,7 @@ pub(super) fn report(command: Option<&LimitsCommand>, end: Value) -> Result<Repo
                 .warning(answer.warning.as_deref().map(clean))
         }
         Some(LimitsCommand::Show { .. }) => {
-            let answer: KeyUsage = typed(called, end)?;
+            let answer: KeyUsage = typed(called, answer)?;
             let summary = match answer.rules.len() {
                 0 => format!("{}: no rule applies, so it is not limited", answer.key),
                 count => format!("{}: {}", answer.key, plural(count, "rule")),
@@ -68,7 +68,7 @@ pub(super) fn report(command: Option<&LimitsCommand>, end: Value) -> Result<Repo
             with_buckets(report(summary), &answer)
         }
         Some(LimitsCommand::Reset { rule, .. }) => {
-            let answer: KeyUsage = typed(called, end)?;
+            let answer: KeyUsage = typed(called, answer)?;
             let summary = match (answer.rules.len(), rule) {
                 (0, Some(rule)) => format!("{}: no rule {rule} counts it", answer.key),
                 (0, None) => {
@@ -78,7 +78,7 @@ pub(super) fn report(command: Option<&LimitsCommand>, end: Value) -> Result<Repo
             };
             with_buckets(report(summary), &answer)
         }
-        Some(LimitsCommand::Remove { name }) => match typed(called, end)? {
+        Some(LimitsCommand::Remove { name }) => match typed(called, answer)? {
             RuleRemoval { removed: true, .. } => {
                 report(format!("removed the rule {name}")).field("removed", true)
             }

@@ -180,7 +180,7 @@ impl<H: TableLogic> Fed for H {
         let types = self.types();
         for (change, epoch) in news {
             if change.record().is_some_and(|record| types.contains(&record.state_type)) {
-                self.tell(change, *epoch, now, &mut Changes::new(false));
+                self.on_change(change, *epoch, now, &mut Changes::new(false));
             }
         }
     }

@@ -47,7 +47,7 @@ fn read<H: TableLogic>(world: &World, reader: &crate::NodeId, mut table: H) -> u
     let mut changes = Changes::new(true);
     for of in table.types() {
         for new in world.process(reader).core.states(&of) {
-            table.tell(&crate::StateChange::Put { new, old: None }, 0, secs(0), &mut changes);
+            table.on_change(&crate::StateChange::Put { new, old: None }, 0, secs(0), &mut changes);
         }
     }
     table.unreadable()

@@ -122,16 +122,16 @@ impl HaProxy {
             Ok(answer) => {
                 let report = RuntimeState::read(&answer);
                 if report.process.is_none() {
-                    return self.is_silent("the reply is not from a stats socket".into());
+                    return self.on_unreachable("the reply is not from a stats socket".into());
                 }
                 self.answered(report, sent).await;
             }
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) =>
             {
-                self.is_away(&error);
+                self.on_stopped(&error);
             }
-            Err(error) => self.is_silent(error.to_string()),
+            Err(error) => self.on_unreachable(error.to_string()),
         }
     }
 
@@ -310,9 +310,9 @@ impl HaProxy {
     }
 
     /// Handles a socket without a listener. A stopped HAProxy starts from its state file, so that is kept current.
-    fn is_away(&mut self, error: &io::Error) {
+    fn on_stopped(&mut self, error: &io::Error) {
         if self.old.outlive_socket() || (self.last.rows.is_empty() && !self.has_answered) {
-            return self.is_silent(error.to_string());
+            return self.on_unreachable(error.to_string());
         }
         if self.fault.is_none() && self.has_answered {
             tracing::warn!(socket = %self.settings.socket.display(), "HAProxy does not run");
@@ -329,11 +329,11 @@ impl HaProxy {
         if self.has_answered {
             self.bridge.report_stopped("HAProxy does not run");
         } else {
-            self.is_silent(error.to_string());
+            self.on_unreachable(error.to_string());
         }
     }
 
-    fn is_silent(&mut self, fault: String) {
+    fn on_unreachable(&mut self, fault: String) {
         let socket = self.settings.socket.display();
         let why = format!("HAProxy does not answer at {socket}: {fault}");
         self.bridge.report_silence(BalancerCondition::Unreachable, why);

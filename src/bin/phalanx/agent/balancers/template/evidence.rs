@@ -84,7 +84,7 @@ impl Trials {
 
 impl Program {
     /// Looks for evidence that the program has loaded the awaited file. Returns whether the wait has ended.
-    pub(super) async fn has_loaded(&mut self) -> bool {
+    pub(super) async fn look_for_load(&mut self) -> bool {
         let (Some(awaited), Some(census)) = (&mut self.awaited, &self.census) else { return false };
         if awaited.shown_at.is_none() && census.at >= awaited.since {
             let mut is_shown = census.accepting.is_disjoint(&awaited.workers);

@@ -184,7 +184,7 @@ impl Program {
             self.difference = Some(format!("{path} is not the agent's, and stays until {lack}"));
             return Err(format!("{path}: phalanx did not write this file, so it stays until {lack}"));
         }
-        if self.has_loaded().await {
+        if self.look_for_load().await {
             self.awaited = None;
             if self.failed.as_ref().is_none_or(|failed| is_same && failed.contents == contents) {
                 self.failed = None;

@@ -285,7 +285,11 @@ impl Reconciler {
             let Some(wish) = wishes.get_mut(&place) else { continue };
             let is_on_trial = wish.is_slot
                 && row.has_checks()
-                && self.servers.entry(place).or_default().is_on_trial(row, traffic, is_served && !is_ordered);
+                && self.servers.entry(place).or_default().advance_trial(
+                    row,
+                    traffic,
+                    is_served && !is_ordered,
+                );
             if *is_excluded || is_on_trial {
                 // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the server's `health`
                 // would be undone by those checks, and read back as their result until then.

@@ -134,7 +134,7 @@ impl ManagedServer {
     }
 
     /// Advances the wait of a new slot for its first check, and returns whether it goes on.
-    pub(super) fn is_on_trial(&mut self, row: &Row, traffic: &Traffic, may_wait: bool) -> bool {
+    pub(super) fn advance_trial(&mut self, row: &Row, traffic: &Traffic, may_wait: bool) -> bool {
         if self.gave.address.is_none() && row.order() == AdminState::Maint {
             self.tried_since = Some(clock::now());
         }
