@@ -76,6 +76,14 @@ pub(crate) enum Rule {
     SharedSchedule,
     /// A node declares a member dead only after its own last check.
     VerifyFirst,
+    /// Slow acks and late wake-ups delay accusations, retries and dials.
+    Overload,
+    /// Recent false suspicions delay accusations. Needs `VoidProbes`.
+    FalseAlarms,
+    /// The slow acks of a member that has just started are forgotten once it has settled.
+    ForgetSlowStart,
+    /// The wall clock times each probe, and a node probes a prober whose ping is missing. Needs `SharedSchedule`.
+    Turns,
 }
 
 impl ProtocolConfig {

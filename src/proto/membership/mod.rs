@@ -1,28 +1,30 @@
 //! SWIM membership and failure detection, with the Lifeguard extensions: the member `table`, the `detection` of failures,
-//! this node's `own` membership, and the `links` to peers. `wrong_clocks` names members with another time.
+//! this node's `own` membership, and the `links` to peers. `timeouts` decides how long to wait, and `wrong_clocks`
+//! names members with another time.
 
 pub(super) mod detection;
 pub(crate) mod links;
 pub(super) mod own;
 pub(super) mod table;
+mod timeouts;
 pub(super) mod wrong_clocks;
 
 use crate::{
     NodeId,
-    proto::{Now, Protocol, ProtocolConfig, Rule, Time},
+    proto::{Now, Protocol, ProtocolConfig, Time},
 };
 
 /// Membership state other than the member table. Each part keeps its fields private to its file.
 #[derive(Clone, Debug)]
 pub(super) struct Swim {
     prober: detection::probe::Prober,
-    awareness: detection::awareness::Awareness,
-    false_alarms: detection::false_alarms::FalseAlarms,
+    turns: detection::probe::turns::Turns,
+    timeouts: timeouts::Timeouts,
     checks: detection::last_check::LastChecks,
     ports: detection::closed_port::PortChecks,
     port_tests: detection::port_trust::PortTests,
     isolation: detection::isolation::Isolation,
-    lost: detection::zones::LostZones,
+    lost: detection::lost_zones::LostZones,
     claim_requests: table::claims::ClaimRequests,
     report_limit: table::rate_limit::RateLimit,
     suspicion_limit: table::rate_limit::RateLimit,
@@ -37,20 +39,19 @@ pub(super) struct Swim {
     dials: links::connections::Dials,
     indirect: links::indirect_paths::IndirectPaths,
     overlay: links::overlay::Overlay,
-    overload: detection::overload::Overload,
 }
 
 impl Swim {
     pub(super) fn new(config: &ProtocolConfig, schedule_key: (u64, u64), now: Time) -> Self {
         Self {
-            prober: detection::probe::Prober::new(schedule_key),
-            awareness: detection::awareness::Awareness::new(config.has(Rule::LhaProbe)),
-            false_alarms: detection::false_alarms::FalseAlarms::default(),
+            prober: detection::probe::Prober::default(),
+            turns: detection::probe::turns::Turns::new(schedule_key),
+            timeouts: timeouts::Timeouts::new(config),
             checks: detection::last_check::LastChecks::default(),
             ports: detection::closed_port::PortChecks::new(),
             port_tests: detection::port_trust::PortTests::default(),
             isolation: detection::isolation::Isolation::new(now),
-            lost: detection::zones::LostZones::default(),
+            lost: detection::lost_zones::LostZones::default(),
             claim_requests: table::claims::ClaimRequests::default(),
             report_limit: table::rate_limit::RateLimit::for_reports(),
             suspicion_limit: table::rate_limit::RateLimit::for_suspicions(),
@@ -65,12 +66,26 @@ impl Swim {
             dials: links::connections::Dials::default(),
             indirect: links::indirect_paths::IndirectPaths::new(),
             overlay: links::overlay::Overlay::default(),
-            overload: detection::overload::Overload::default(),
         }
     }
 
     pub(super) fn health_score(&self) -> u32 {
-        self.awareness.score()
+        self.timeouts.awareness.score()
+    }
+}
+
+// Forwards `swim.awareness`, `swim.overload` and `swim.false_alarms`, until `table` and `own` name `swim.timeouts`.
+impl std::ops::Deref for Swim {
+    type Target = timeouts::Timeouts;
+
+    fn deref(&self) -> &Self::Target {
+        &self.timeouts
+    }
+}
+
+impl std::ops::DerefMut for Swim {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.timeouts
     }
 }
 
@@ -89,7 +104,7 @@ impl Protocol {
             self.remove_member(&id, now);
         }
         self.end_isolation(now);
-        self.forget_zones();
+        self.swim.lost.sweep(&self.members);
         self.sweep_overlay(now);
         self.sweep_paths(now);
         self.members.sweep_forgotten(reclaim * 2, now.time);

@@ -1,6 +1,6 @@
 //! Local health (Lifeguard, LHA-Probe): a node that misses expected messages stretches its own timeouts.
 
-/// The greatest score: intervals and time-outs are stretched at most ninefold.
+/// The greatest score, Lifeguard's S: intervals and time-outs are stretched at most ninefold.
 const SCORE_MAX: u32 = 8;
 
 /// The local health multiplier.
@@ -23,7 +23,7 @@ impl Awareness {
     }
 
     /// By how much to stretch time-outs.
-    pub(super) fn factor(&self) -> u32 {
+    pub(in crate::proto::membership) fn factor(&self) -> u32 {
         self.score + 1
     }
 
@@ -49,7 +49,7 @@ impl Awareness {
         self.missed = self.missed.saturating_add(signs).min(self.most);
     }
 
-    pub(super) fn note_late_wakeup(&mut self) {
+    pub(in crate::proto::membership) fn note_late_wakeup(&mut self) {
         self.score = (self.score + 1).min(self.most);
     }
 }

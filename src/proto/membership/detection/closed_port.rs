@@ -6,12 +6,16 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::suspicion;
+use super::{lost_zones::LostZones, probe::Prober, suspicion};
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Now, Output, Protocol, Time,
-        membership::table::{members::PortTrust, rate_limit::RateLimit},
+        Now, Output, Protocol, ProtocolConfig, Time,
+        io::Io,
+        membership::table::{
+            members::{Member, Members, PortTrust},
+            rate_limit::RateLimit,
+        },
         timers::Timer,
     },
     wire::{
@@ -20,21 +24,25 @@ use crate::{
     },
 };
 
-/// The time that a restarting process has to open the port again.
+/// The time that a restarting process has to open the port again. No kill is detected sooner.
 const REOPEN: Duration = Duration::from_millis(150);
-/// How long the member is suspect after the pings, in case an ack is late; longer if under two helpers tried.
-const SUSPECT_FOR: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(250));
-/// The shortest wait for the answer to a port probe.
+/// How long the member is suspect after the pings, in case an ack is late. It adds to the time of detection.
+const GRACE: Duration = Duration::from_millis(25);
+/// The grace if under two helpers tried, whose silence is weaker evidence.
+const GRACE_FEW_HELPERS: Duration = Duration::from_millis(250);
+/// The shortest wait for the answer to a port probe, so that scheduling delay does not use up the attempts.
 const ANSWER_MIN: Duration = Duration::from_millis(50);
-/// The wait for the first pings, in multiples of the path's shortest round trip.
+/// The wait for the first pings, in multiples of the path's shortest round trip. An indirect ping takes about two.
 const ROUND_TRIPS: u32 = 8;
-/// Attempts at each stage that ends without a result.
+/// Attempts at each stage that ends without a result. It bounds the packets of a check.
 const TRIES: u32 = 3;
 /// Linux sends 50 ICMP errors at once and then one per millisecond, so further members spread their probes out.
 const ICMP_BURST: usize = 32;
 const ICMP_EVERY: Duration = Duration::from_millis(1);
-/// Checks per second and their burst, for each `PortCue`.
-const CHECKS: (u32, u32) = (2, 16);
+/// Checks per second for each `PortCue`. It bounds the sockets and pings that a liar or an overload can cause.
+const CHECK_RATE: u32 = 2;
+/// Checks at once for each `PortCue`. If more processes are killed together, the rest are left to `suspicion`.
+const CHECK_BURST: u32 = 16;
 
 /// The reason for probing a port. Each has its own budget, so that neither overload nor a liar exhausts the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +85,8 @@ enum Stage {
 
 impl PortChecks {
     pub(in crate::proto) fn new() -> Self {
-        Self { running: BTreeMap::new(), budgets: [CHECKS; 3].map(RateLimit::new), last_probe: 0 }
+        let budgets = [(CHECK_RATE, CHECK_BURST); 3].map(RateLimit::new);
+        Self { running: BTreeMap::new(), budgets, last_probe: 0 }
     }
 
     pub(super) fn next_probe(&mut self) -> u64 {
@@ -87,6 +96,55 @@ impl PortChecks {
 
     pub(super) fn awaits_pings(&self, id: &NodeId, seq: u64) -> bool {
         self.running.get(id).is_some_and(|check| check.stage == Stage::Pings(seq))
+    }
+
+    /// Notes a sign of life, which shows a refusal before it to be false.
+    pub(in crate::proto) fn disprove_refusal(
+        &mut self,
+        io: &mut Io,
+        members: &mut Members,
+        prober: &mut Prober,
+        id: &NodeId,
+    ) {
+        if self.running.get(id).is_some_and(|check| check.refused.is_some()) {
+            self.distrust(io, members, prober, id);
+        }
+    }
+
+    /// Ignores refusals at a member's address until it restarts or moves.
+    pub(in crate::proto) fn distrust(
+        &mut self,
+        io: &mut Io,
+        members: &mut Members,
+        prober: &mut Prober,
+        id: &NodeId,
+    ) {
+        members.note(id, |member| member.port = PortTrust::Misleads);
+        self.end(io, prober, id);
+    }
+
+    pub(in crate::proto) fn end(&mut self, io: &mut Io, prober: &mut Prober, id: &NodeId) {
+        io.timers.clear(&Timer::PortCheck(id.clone()));
+        if let Some(PortCheck { stage: Stage::Pings(seq), .. }) = self.running.remove(id) {
+            prober.cancel_probe(io, seq);
+        }
+    }
+
+    /// Starts a check, if the budget of its cue allows.
+    fn begin(&mut self, io: &mut Io, members: &Members, id: &NodeId, cue: PortCue, now: Time) {
+        if !self.budgets[cue as usize].take(&members.me().body.node_id, now) {
+            return;
+        }
+        let (probe, is_reported) = (self.next_probe(), cue == PortCue::Report);
+        let check = PortCheck { stage: Stage::FirstProbe, tries: 0, probe, refused: None, is_reported };
+        let crowd = if is_reported { members.live().saturating_sub(ICMP_BURST) } else { 0 };
+        let wait = io.jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
+        self.continue_at(io, id, check, now + wait);
+    }
+
+    fn continue_at(&mut self, io: &mut Io, id: &NodeId, check: PortCheck, at: Time) {
+        self.running.insert(id.clone(), check);
+        io.timers.set(Timer::PortCheck(id.clone()), at);
     }
 }
 
@@ -100,28 +158,12 @@ impl Protocol {
         }
         // For an untested port, the reporter's test stands in.
         let is_tested = self.members.get(id).is_some_and(|member| member.port == PortTrust::Answers);
-        if !(is_tested || is_reported)
-            || !self.may_check_port(id)
-            || !self.swim.ports.budgets[cue as usize].take(&self.me, now.time)
-        {
-            return;
-        }
-        let probe = self.swim.ports.next_probe();
-        let check = PortCheck { stage: Stage::FirstProbe, tries: 0, probe, refused: None, is_reported };
-        let crowd = if is_reported { self.members.live().saturating_sub(ICMP_BURST) } else { 0 };
-        let wait = self.io.jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
-        self.await_port_check(id, check, now.time + wait);
-    }
-
-    fn may_check_port(&self, id: &NodeId) -> bool {
-        self.config.port_probes
-            && *id != self.me
+        if (is_tested || is_reported)
             && !self.is_leaving()
-            && !self.is_lost(id)
-            && self
-                .members
-                .get(id)
-                .is_some_and(|member| member.is_live() && member.port != PortTrust::Misleads)
+            && may_check(&self.members, &self.config, &self.swim.lost, id)
+        {
+            self.swim.ports.begin(&mut self.io, &self.members, id, cue, now.time);
+        }
     }
 
     /// Handles a peer's report of a closed port.
@@ -136,10 +178,13 @@ impl Protocol {
     pub(crate) fn handle_port(&mut self, id: &NodeId, probe: u64, is_open: bool, now: Now) {
         self.enter(now);
         let Some(check) = self.swim.ports.running.get_mut(id).filter(|check| check.probe == probe) else {
-            return self.on_port_tested(id, probe, is_open, now);
+            if self.swim.port_tests.end(&mut self.io, probe, now) {
+                self.members.note_port_test(&self.config, id, is_open);
+            }
+            return;
         };
         match check.stage {
-            _ if is_open => self.end_port_check(id),
+            _ if is_open => self.swim.ports.end(&mut self.io, &mut self.swim.prober, id),
             Stage::FirstProbe => {
                 (check.stage, check.tries, check.refused) = (Stage::Pings(0), 0, Some(now.time));
                 if let Some(member) = self.members.get(id).filter(|_| !check.is_reported) {
@@ -157,59 +202,60 @@ impl Protocol {
     /// Takes the next step of a check.
     pub(in crate::proto) fn continue_port_check(&mut self, id: &NodeId, now: Now) {
         let Some(mut check) = self.swim.ports.running.get(id).copied() else { return };
-        if check.tries == TRIES || !self.may_check_port(id) {
-            return self.end_port_check(id);
-        }
+        let goes_on = check.tries < TRIES
+            && !self.is_leaving()
+            && may_check(&self.members, &self.config, &self.swim.lost, id);
+        let Some(member) = self.members.get(id).filter(|_| goes_on) else {
+            return self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
+        };
         check.tries += 1;
-        let is_unmeasured = !self.is_meshed() && !self.members.is_linked(id);
-        let estimate = self
-            .shortest_round_trip(id)
-            .filter(|_| is_unmeasured)
-            .map_or(Duration::MAX, |least| least * ROUND_TRIPS);
-        let mut until = now.time + self.direct_timeout(id).min(estimate).max(ANSWER_MIN) * check.tries;
+        let is_measured = member.linked || self.is_meshed();
+        let least = if is_measured {
+            member.rtt().map(|rtt| rtt.least)
+        } else {
+            zone_round_trip(&self.members, member)
+        };
+        let estimate = least.filter(|_| !is_measured).map_or(Duration::MAX, |least| least * ROUND_TRIPS);
+        let wait = self.swim.timeouts.for_ack(&self.members, &self.config, id).min(estimate).max(ANSWER_MIN);
+        let mut until = now.time + wait * check.tries;
         match check.stage {
-            Stage::FirstProbe => self.probe_port(id, check.probe),
+            Stage::FirstProbe => probe_port(&mut self.io, &self.members, id, check.probe),
             Stage::Pings(_) => {
                 // One busy moment inflates a rarely used path's smoothed round trip for minutes.
-                let path = self.shortest_round_trip(id).filter(|_| check.tries < TRIES);
-                let limit =
-                    path.map_or(Duration::MAX, |least| (least * ROUND_TRIPS).max(REOPEN) * check.tries);
-                let (seq, ends) = self.probe_on_all_paths(id, limit, now);
-                (check.stage, until) = (Stage::Pings(seq), ends);
+                let least = least.filter(|_| check.tries < TRIES);
+                let limit = least.map(|least| (least * ROUND_TRIPS).max(REOPEN) * check.tries);
+                let seq = self.begin_probe(id, now);
+                self.ask_sign_of_life(id, now); // one lost packet must not decide
+                self.io.timers.clear(&Timer::ProbeDirect(seq)); // the helpers are asked at once
+                self.ask_helpers(seq, limit, now);
+                check.stage = Stage::Pings(seq);
+                until = self.io.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(now.time);
             }
             Stage::Grace => {
                 (check.stage, check.probe) = (Stage::LastProbe, self.swim.ports.next_probe());
-                self.probe_port(id, check.probe);
+                probe_port(&mut self.io, &self.members, id, check.probe);
             }
             Stage::LastProbe => return self.declare_killed(id, check, now),
         }
-        self.await_port_check(id, check, until);
-    }
-
-    /// The path's shortest round trip. For a member outside the overlay, the median of its zone stands in.
-    fn shortest_round_trip(&self, id: &NodeId) -> Option<Duration> {
-        let member = self.members.get(id)?;
-        if member.linked || self.is_meshed() {
-            return member.rtt().map(|rtt| rtt.least);
-        }
-        let zone = self.members.others().filter(|(_, other)| other.body.zone == member.body.zone);
-        let mut paths: Vec<_> = zone.filter_map(|(_, other)| Some(other.rtt()?.least)).collect();
-        paths.sort_unstable();
-        paths.get(paths.len() / 2).copied()
+        self.swim.ports.continue_at(&mut self.io, id, check, until);
     }
 
     /// Handles the failure of a check's pings, given the helpers and whether each sent a nack. Without a nack, from the
     /// member's zone if that was asked, a firewall may be refusing this node's packets to all of them.
     pub(super) fn on_port_pings_failed(&mut self, id: &NodeId, helpers: &BTreeMap<NodeId, bool>, now: Now) {
         let Some((member, check)) = self.members.get(id).zip(self.swim.ports.running.get(id)) else { return };
-        let is_remote = member.body.zone != *self.my_zone();
+        let is_remote = member.body.zone != *self.members.my_zone();
         let needs_neighbour = is_remote
-            && self.members.others().any(|(other, row)| row.is_live() && self.is_neighbour(other, member));
-        let counts = |helper| !needs_neighbour || self.is_neighbour(helper, member);
+            && self
+                .members
+                .others()
+                .any(|(other, row)| row.is_live() && self.members.is_neighbour(other, member));
+        let counts = |helper| !needs_neighbour || self.members.is_neighbour(helper, member);
         if self.members.live() == 2 || helpers.iter().any(|(helper, nacked)| *nacked && counts(helper)) {
-            let late = now.time + if helpers.len() > 1 { SUSPECT_FOR.0 } else { SUSPECT_FOR.1 };
+            let late = now.time + if helpers.len() > 1 { GRACE } else { GRACE_FEW_HELPERS };
             let until = check.refused.map_or(late, |refused| late.max(refused + REOPEN));
-            self.await_port_check(id, PortCheck { stage: Stage::Grace, tries: 0, ..*check }, until);
+            let check = PortCheck { stage: Stage::Grace, tries: 0, ..*check };
+            self.swim.ports.continue_at(&mut self.io, id, check, until);
             if let Some(accusation) = self.accusation(id, false) {
                 self.suspect(&accusation, "its port is closed", now);
                 // Confirms peers' suspicions, should the check end without a death.
@@ -218,15 +264,8 @@ impl Protocol {
         }
     }
 
-    /// Notes a sign of life, which shows a refusal before it to be false.
-    pub(in crate::proto) fn disprove_refusal(&mut self, id: &NodeId) {
-        if self.swim.ports.running.get(id).is_some_and(|check| check.refused.is_some()) {
-            self.distrust_port(id);
-        }
-    }
-
     fn declare_killed(&mut self, id: &NodeId, check: PortCheck, now: Now) {
-        self.end_port_check(id);
+        self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
         if self.members.get(id).is_none_or(|member| member.status != NodeStatus::Suspect) {
             return;
         }
@@ -250,25 +289,41 @@ impl Protocol {
         }
     }
 
-    pub(super) fn probe_port(&mut self, id: &NodeId, probe: u64) {
-        if let Some(member) = self.members.get(id) {
-            self.io.outputs.push_back(Output::ProbePort {
-                of: id.clone(),
-                address: member.body.address,
-                probe,
-            });
-        }
+    // FORWARD
+    pub(in crate::proto) fn disprove_refusal(&mut self, id: &NodeId) {
+        self.swim.ports.disprove_refusal(&mut self.io, &mut self.members, &mut self.swim.prober, id)
     }
 
-    fn await_port_check(&mut self, id: &NodeId, check: PortCheck, until: Time) {
-        self.swim.ports.running.insert(id.clone(), check);
-        self.io.timers.set(Timer::PortCheck(id.clone()), until);
+    // FORWARD
+    pub(in crate::proto) fn distrust_port(&mut self, id: &NodeId) {
+        self.swim.ports.distrust(&mut self.io, &mut self.members, &mut self.swim.prober, id)
     }
 
+    // FORWARD
     pub(in crate::proto) fn end_port_check(&mut self, id: &NodeId) {
-        self.io.timers.clear(&Timer::PortCheck(id.clone()));
-        if let Some(PortCheck { stage: Stage::Pings(seq), .. }) = self.swim.ports.running.remove(id) {
-            self.cancel_probe(seq);
-        }
+        self.swim.ports.end(&mut self.io, &mut self.swim.prober, id)
     }
+}
+
+pub(super) fn probe_port(io: &mut Io, members: &Members, id: &NodeId, probe: u64) {
+    if let Some(member) = members.get(id) {
+        io.outputs.push_back(Output::ProbePort { of: id.clone(), address: member.body.address, probe });
+    }
+}
+
+/// Whether a refusal at a member's port would be evidence of its death.
+fn may_check(members: &Members, config: &ProtocolConfig, lost: &LostZones, id: &NodeId) -> bool {
+    config.port_probes
+        && *id != config.node_id
+        && members.get(id).is_some_and(|member| {
+            member.is_live() && member.port != PortTrust::Misleads && !lost.contains(&member.body.zone)
+        })
+}
+
+/// The median of the shortest round trips to a member's zone. It stands in for a member outside the overlay.
+fn zone_round_trip(members: &Members, member: &Member) -> Option<Duration> {
+    let zone = members.others().filter(|(_, other)| other.body.zone == member.body.zone);
+    let mut paths: Vec<_> = zone.filter_map(|(_, other)| Some(other.rtt()?.least)).collect();
+    paths.sort_unstable();
+    paths.get(paths.len() / 2).copied()
 }

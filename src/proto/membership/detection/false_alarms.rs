@@ -5,13 +5,9 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::suspicion;
-use crate::{
-    NodeId,
-    proto::{Protocol, Rule, Time},
-};
+use crate::{NodeId, proto::Time};
 
-/// How long a false alarm counts.
+/// How long a false alarm counts. A longer time keeps a busy cluster calm, and detects real deaths later meanwhile.
 const REMEMBERED: Duration = Duration::from_secs(30);
 /// The most that count; with default settings they reach the longest delay at any cluster size.
 const ALARMS_MAX: usize = 32;
@@ -33,19 +29,7 @@ impl FalseAlarms {
         self.0.retain(|(other, _)| other != member);
     }
 
-    fn recent(&self, now: Time) -> u32 {
+    pub(in crate::proto::membership) fn recent(&self, now: Time) -> u32 {
         self.0.iter().map(|(_, at)| u32::from(now.since(*at) < REMEMBERED)).sum()
-    }
-}
-
-impl Protocol {
-    /// The least time for which a member must be silent before this node accuses it: a ping timeout for each false
-    /// alarm but the first, which may be one member's fault. The cap bounds what a liar gains by causing them.
-    pub(super) fn patience(&self) -> Duration {
-        if !self.config.has(Rule::VoidProbes) {
-            return Duration::ZERO;
-        }
-        let alarms = self.swim.false_alarms.recent(self.io.entered).saturating_sub(1);
-        (self.config.ping_timeout * alarms).min(suspicion::shortest(&self.config, self.members.live()))
     }
 }

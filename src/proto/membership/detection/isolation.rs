@@ -5,10 +5,15 @@ use std::collections::VecDeque;
 use super::suspicion;
 use crate::{
     ClusterView, EventData, EventKind, NodeId, NodeStatus,
-    proto::{Now, Protocol, Time, membership::table::members::Member},
+    proto::{
+        Now, Protocol, ProtocolConfig, Time,
+        io::Io,
+        membership::table::members::{Member, Members},
+        time::wall_time,
+    },
 };
 
-/// The most recent deaths remembered.
+/// The most recent deaths remembered: one for each row of a full member table.
 const DEATHS_MAX: usize = 65_536;
 
 #[derive(Clone, Debug, Default)]
@@ -22,9 +27,12 @@ pub(in crate::proto) struct Isolation {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct CutOff {
-    /// Live members before the cut.
+pub(super) struct CutOff {
+    /// Live members before the cut, and those still known to be alive.
     before: usize,
+    alive: usize,
+    /// Deaths from this time on are doubted.
+    since: Time,
     wall_ms: u64,
 }
 
@@ -46,9 +54,57 @@ impl Isolation {
         self.deaths.retain(|(_, dead)| dead != id);
     }
 
-    /// Since when this node has been cut off, in milliseconds since 1970.
-    pub(in crate::proto) fn since_ms(&self) -> Option<u64> {
-        self.cut_off.map(|cut_off| cut_off.wall_ms)
+    /// Whether a member was declared dead during the current isolation.
+    pub(in crate::proto) fn is_doubted(&self, member: &Member) -> bool {
+        member.status == NodeStatus::Dead && member.doubted && self.cut_off.is_some()
+    }
+
+    /// The isolation that follows if nothing has arrived for the maximum suspicion timeout. Probes are not void from
+    /// then on, or a sole survivor would never declare the others dead.
+    pub(super) fn cut_off_by_silence(
+        &self,
+        members: &Members,
+        config: &ProtocolConfig,
+        now: Now,
+    ) -> Option<CutOff> {
+        let before = members.live();
+        let is_silent = now.time.since(self.heard) >= suspicion::longest(config, before);
+        is_silent.then_some(CutOff { before, alive: 0, since: self.heard, wall_ms: now.wall_ms })
+    }
+
+    /// Emits `IsolationSuspected`; `end_isolation` emits its counterpart.
+    pub(super) fn report(&mut self, io: &mut Io, alive: usize, before: usize, now: Now) {
+        self.reported = Some(before);
+        io.event_data(EventKind::IsolationSuspected, None, EventData::Isolation { alive, before }, now);
+    }
+
+    /// Counts a death. Returns an isolation if over half of the members died within the maximum suspicion timeout.
+    fn count_death(
+        &mut self,
+        members: &Members,
+        config: &ProtocolConfig,
+        id: &NodeId,
+        now: Now,
+    ) -> Option<CutOff> {
+        let window = suspicion::longest(config, members.live());
+        self.deaths.push_back((now.time, id.clone()));
+        while self.deaths.front().is_some_and(|(death, _)| now.time.since(*death) > window)
+            || self.deaths.len() > DEATHS_MAX
+        {
+            self.deaths.pop_front();
+        }
+        let (alive, since) = (members.live().saturating_sub(1), self.deaths.front()?.0);
+        let before = alive + self.deaths.len();
+        let is_new = self.cut_off.is_none() && self.deaths.len() * 2 > before;
+        is_new.then_some(CutOff { before, alive, since, wall_ms: now.wall_ms })
+    }
+
+    /// Whether half of the members are back, or all missing ones have left or been forgotten.
+    fn is_over(&self, members: &Members, config: &ProtocolConfig, now: Now) -> bool {
+        let Some(cut_off) = self.cut_off else { return false };
+        let is_any_missing = members.iter().any(|(_, member)| self.is_doubted(member));
+        (!is_any_missing || members.live() * 2 >= cut_off.before)
+            && (members.live() == 1 || self.cut_off_by_silence(members, config, now).is_none())
     }
 }
 
@@ -57,78 +113,53 @@ impl Protocol {
         self.swim.isolation.cut_off.is_some()
     }
 
-    /// Fails static: if over half of the members die within the maximum suspicion timeout, this node is more likely cut
-    /// off. Call before the table shows the death, so that no register flaps.
+    /// Whether this node considers itself connected or isolated.
+    pub(crate) fn view(&self) -> ClusterView {
+        let since = self.swim.isolation.cut_off.map(|cut_off| cut_off.wall_ms);
+        let since = since.or_else(|| self.swim.lost.majority_since_ms(&self.members));
+        since.map_or(ClusterView::Connected, |since| ClusterView::Isolated(wall_time(since)))
+    }
+
+    /// Fails static: if most members die together, this node is more likely cut off. Call before the table shows the
+    /// death, so that no register flaps.
     pub(in crate::proto) fn note_death(&mut self, id: &NodeId, now: Now) {
-        let window = suspicion::longest(&self.config, self.members.live());
-        let Isolation { deaths, cut_off, .. } = &mut self.swim.isolation;
-        deaths.push_back((now.time, id.clone()));
-        while deaths.front().is_some_and(|(death, _)| now.time.since(*death) > window)
-            || deaths.len() > DEATHS_MAX
-        {
-            deaths.pop_front();
-        }
-        let alive = self.members.live().saturating_sub(1);
-        let before = alive + deaths.len();
-        if cut_off.is_none() && deaths.len() * 2 > before {
-            let first = deaths.front().map_or(now.time, |(death, _)| *death);
-            self.set_isolated(Some(CutOff { before, wall_ms: now.wall_ms }), first);
-            self.report_isolation(alive, before, now);
+        if let Some(cut_off) = self.swim.isolation.count_death(&self.members, &self.config, id, now) {
+            self.set_isolated(Some(cut_off), now);
         }
     }
 
-    /// Whether nothing has arrived for the maximum suspicion timeout; starts the isolation if so. Probes are not void
-    /// from then on, or a sole survivor would never declare the others dead.
-    pub(super) fn is_cut_off(&mut self, now: Now) -> bool {
-        let before = self.members.live();
-        let silent = now.time.since(self.swim.isolation.heard) >= suspicion::longest(&self.config, before);
-        if silent && !self.is_isolated() {
-            self.set_isolated(Some(CutOff { before, wall_ms: now.wall_ms }), self.swim.isolation.heard);
-            self.report_isolation(0, before, now);
-        }
-        silent
-    }
-
-    /// Whether a member was declared dead during the current isolation.
-    pub(in crate::proto) fn is_doubted(&self, member: &Member) -> bool {
-        member.status == NodeStatus::Dead && member.doubted && self.is_isolated()
-    }
-
-    /// Starts or ends an isolation, during which the registers of members declared dead after `since` stay visible.
-    fn set_isolated(&mut self, isolated: Option<CutOff>, since: Time) {
-        let dead = self.members.ids_where(|member| member.status == NodeStatus::Dead);
-        self.change_members(&dead, |core| {
-            if isolated.is_some() {
-                for id in &dead {
-                    core.members.note(id, |member| member.doubted = member.since >= since);
-                }
-            }
-            core.swim.isolation.cut_off = isolated;
-        });
-        self.members.touch();
-    }
-
-    /// Emits `IsolationSuspected`; `end_isolation` emits its counterpart.
-    pub(super) fn report_isolation(&mut self, alive: usize, before: usize, now: Now) {
-        self.swim.isolation.reported = Some(before);
-        self.io.event_data(EventKind::IsolationSuspected, None, EventData::Isolation { alive, before }, now);
-    }
-
-    /// Ends the isolation once half of the members are back, or all missing ones have left or been forgotten.
+    /// Ends the isolation if it is over. Emits `IsolationEnded` once lost zones do not isolate this node either.
     pub(in crate::proto) fn end_isolation(&mut self, now: Now) {
-        if let Some(before) = self.swim.isolation.cut_off.as_ref().map(|isolation| isolation.before) {
-            let missing = self.members.iter().any(|(_, member)| self.is_doubted(member));
-            let is_alone = self.members.live() == 1;
-            let is_over = !missing || self.members.live() * 2 >= before;
-            if is_over && (is_alone || !self.is_cut_off(now)) {
-                self.swim.isolation.deaths.clear();
-                self.set_isolated(None, now.time);
-            }
+        if self.swim.isolation.is_over(&self.members, &self.config, now) {
+            self.swim.isolation.deaths.clear();
+            self.set_isolated(None, now);
         }
         if let Some(before) = self.swim.isolation.reported.filter(|_| self.view() == ClusterView::Connected) {
             self.swim.isolation.reported = None;
             let alive = self.members.live();
             self.io.event_data(EventKind::IsolationEnded, None, EventData::Isolation { alive, before }, now);
         }
+    }
+
+    /// Starts or ends an isolation, during which the registers of doubted members stay visible.
+    pub(super) fn set_isolated(&mut self, cut_off: Option<CutOff>, now: Now) {
+        let dead = self.members.ids_where(|member| member.status == NodeStatus::Dead);
+        self.change_members(&dead, |core| {
+            if let Some(CutOff { since, .. }) = cut_off {
+                for id in &dead {
+                    core.members.note(id, |member| member.doubted = member.since >= since);
+                }
+            }
+            core.swim.isolation.cut_off = cut_off;
+        });
+        self.members.touch();
+        if let Some(CutOff { alive, before, .. }) = cut_off {
+            self.swim.isolation.report(&mut self.io, alive, before, now);
+        }
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn is_doubted(&self, member: &Member) -> bool {
+        self.swim.isolation.is_doubted(member)
     }
 }

@@ -6,19 +6,29 @@ use std::{
     time::Duration,
 };
 
-use super::{probe::PingPurpose, suspicion};
+use super::{
+    lost_zones::LostZones,
+    probe::{PingPurpose, Prober},
+    suspicion::{self, Suspicion},
+};
 use crate::{
-    NodeId, NodeStatus,
-    proto::{Now, Protocol, Rule, Time, membership::table::members::Member, timers::Timer},
+    NodeId,
+    proto::{
+        Now, Protocol, Rule, Time,
+        io::Io,
+        membership::table::members::{Member, Members},
+        timers::Timer,
+    },
 };
 
-/// The shortest timeout of a check.
+/// The shortest timeout of a check, so that scheduling delay does not cause a death.
 const CHECK_MIN: Duration = Duration::from_millis(50);
-/// Pings to a suspect that is checked before its minimum suspicion timeout.
+/// Pings to a suspect that is checked before its minimum suspicion timeout. With a single short one, a false report and
+/// a pause of 200 ms were enough for a death.
 const EARLY_PINGS: usize = 3;
-/// The longest wait for a handshake with such a suspect.
-const DIAL_PATIENCE: Duration = Duration::from_millis(2_500);
-/// The size of the control group.
+/// The longest wait for a handshake with a suspect. It outlasts the repetition of a lost packet, which takes a second.
+const DIAL_WAIT_MAX: Duration = Duration::from_millis(2_500);
+/// The size of the control group. Two must answer, so one may have failed too.
 const CHECK_OTHERS: usize = 3;
 /// Pings to each member from a node that has been missing messages. Its checks are void again and again, and with
 /// single pings one in 200 would pass by chance if it lost 80 % in each direction.
@@ -60,61 +70,120 @@ impl LastChecks {
             check.answered += 1;
         }
     }
+
+    /// Clears a member's suspicion timers and its last check.
+    pub(in crate::proto) fn clear_suspicion(&mut self, io: &mut Io, prober: &mut Prober, id: &NodeId) {
+        for timer in [Timer::Suspicion, Timer::EarlyCheck, Timer::CheckEnd] {
+            io.timers.clear(&timer(id.clone()));
+        }
+        self.take(io, prober, id);
+    }
+
+    /// Abandons the running checks, to begin them again at `until`.
+    pub(super) fn postpone(&mut self, io: &mut Io, prober: &mut Prober, until: Time) {
+        for suspect in self.suspects().cloned().collect::<Vec<_>>() {
+            self.take(io, prober, &suspect);
+            io.timers.set(Timer::Suspicion(suspect), until);
+        }
+    }
+
+    pub(in crate::proto) fn suspects(&self) -> impl ExactSizeIterator<Item = &NodeId> {
+        self.0.keys()
+    }
+
+    fn take(&mut self, io: &mut Io, prober: &mut Prober, suspect: &NodeId) -> Option<Check> {
+        let check = self.0.remove(suspect)?;
+        io.timers.clear(&Timer::CheckEnd(suspect.clone()));
+        prober.cancel_check_pings(suspect);
+        Some(check)
+    }
+}
+
+impl Check {
+    /// Whether the control group shows that the fault is not this node's.
+    fn is_valid(&self, suspicion: &Suspicion, live: usize, now: Time) -> bool {
+        if self.asked == 0 {
+            // No control group: blame the suspect among two or three nodes, else wait for the maximum timeout.
+            live <= 3 || suspicion.ends_at_most() <= now
+        } else {
+            // Two members must answer, and may miss one of their repeated pings.
+            self.answered + usize::from(self.pings > 1) >= self.asked.min(2) * self.pings
+        }
+    }
+
+    /// Interprets a suspect's silence. `has_helper` if this node reaches its zone only through a helper.
+    fn silence(&self, members: &Members, lost: &LostZones, suspect: &Member, has_helper: bool) -> Silence {
+        if self.neighbours == 0 {
+            return Silence::Death; // in the local zone, or alone in its zone
+        }
+        if lost.contains(&suspect.body.zone) {
+            return Silence::Death; // the zone has been lost for `dead_node_reclaim`
+        }
+        let is_heard =
+            |other: &Member| other.body.zone == suspect.body.zone && other.heard > Some(self.begun);
+        if !has_helper && !members.others().any(|(_, other)| is_heard(other)) {
+            return Silence::OfZone;
+        }
+        // A zone behind a helper cannot answer this node, so the helper's verdict stands in for a neighbour's.
+        let is_confirmed =
+            |suspicion: &Suspicion| suspicion.by_neighbour || has_helper && suspicion.reported_dead;
+        if suspect.suspicion.as_deref().is_some_and(is_confirmed) {
+            Silence::Death
+        } else {
+            Silence::Unconfirmed
+        }
+    }
 }
 
 impl Protocol {
     /// Starts the last check, when a suspicion times out or a peer reports the suspect dead.
     pub(in crate::proto) fn begin_check(&mut self, suspect: &NodeId, now: Now) {
-        if self.swim.checks.is_running(suspect)
-            || self.members.get(suspect).is_none_or(|member| member.status != NodeStatus::Suspect)
-        {
+        let Some(member) = self.members.get(suspect).filter(|_| !self.swim.checks.is_running(suspect)) else {
             return;
-        }
+        };
+        let Some(suspicion) = &member.suspicion else { return };
         if !self.config.has(Rule::VerifyFirst) {
             return self.declare_dead(suspect, now);
         }
-        if let Some(until) = self.excused_until(suspect).filter(|until| now.time < *until) {
+        let excused = self.swim.lost.excused_until(&self.members, &self.config, suspect);
+        if let Some(until) = excused.filter(|until| now.time < *until) {
             return self.io.timers.set(Timer::Suspicion(suspect.clone()), until);
         }
         self.io.counters.self_checks += 1;
-        let Some(member) = self.members.get(suspect) else { return };
         // An early check is more patient: a false report plus a short pause or a lost packet must not cause a death.
-        let is_early = member.suspicion.as_ref().is_some_and(|suspicion| suspicion.is_early(now.time));
+        let (is_early, is_direct) = (suspicion.is_early(now.time), member.is_direct());
         // A lost handshake is repeated only after a while, so a check that must dial outlasts a few repetitions.
-        let left = member.suspicion.as_ref().filter(|_| !member.linked && !self.is_meshed());
+        let dials = !member.linked && !self.is_meshed();
         let to_dial =
-            left.map_or(Duration::ZERO, |suspicion| suspicion.ends().since(now.time).min(DIAL_PATIENCE));
-        let mut wait =
-            if member.linked && !is_early { self.direct_timeout(suspect) } else { self.config.ping_timeout };
-        let pings = if self.swim.awareness.misses_messages() { LOSSY_PINGS } else { 1 };
+            if dials { suspicion.ends().since(now.time).min(DIAL_WAIT_MAX) } else { Duration::ZERO };
+        let pings = if self.swim.timeouts.awareness.misses_messages() { LOSSY_PINGS } else { 1 };
         for _ in 0..if is_early { EARLY_PINGS } else { pings } {
             self.ping(suspect, PingPurpose::Check, None, now);
         }
         self.ask_for_refutation(suspect);
-        if self.members.get(suspect).is_some_and(|member| member.indirect) {
-            wait = self.config.ping_timeout;
-        }
-        let others = self.some_to_check_with(suspect);
-        let neighbours = self.neighbours_of(suspect, CHECK_OTHERS);
+        let others = self.pick_control_group(suspect);
+        let neighbours = self.members.pick_neighbours(&mut self.io, suspect, CHECK_OTHERS);
         for other in others.iter().cycle().take(others.len() * pings) {
-            wait = wait.max(self.direct_timeout(other));
             self.ping(other, PingPurpose::CheckOther(suspect.clone()), None, now);
         }
         // These pings judge a whole zone, so one lost or late packet must not decide.
         for neighbour in neighbours.iter().cycle().take(CHECK_OTHERS) {
-            wait = self.config.ping_timeout;
             self.ping(neighbour, PingPurpose::CheckNeighbour(suspect.clone()), None, now);
+        }
+        let mut wait = self.config.ping_timeout;
+        if is_direct && !is_early && neighbours.is_empty() {
+            let for_ack = |id| self.swim.timeouts.for_ack(&self.members, &self.config, id);
+            wait = wait.min(others.iter().map(for_ack).fold(for_ack(suspect), Duration::max));
         }
         let (asked, neighbours) = (others.len(), neighbours.len());
         let check = Check { begun: now.time, asked, pings, answered: 0, neighbours };
         self.swim.checks.0.insert(suspect.clone(), check);
-        let wait = wait.max(CHECK_MIN).min(self.config.ping_timeout.max(CHECK_MIN)).max(to_dial);
-        self.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait);
+        self.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait.max(CHECK_MIN).max(to_dial));
     }
 
     /// Picks the control group, from the local zone if that yields at least two.
-    fn some_to_check_with(&mut self, suspect: &NodeId) -> Vec<NodeId> {
-        let (home, except) = (self.local_part(), BTreeSet::from([suspect.clone()]));
+    fn pick_control_group(&mut self, suspect: &NodeId) -> Vec<NodeId> {
+        let (home, except) = (self.members.local_part(), BTreeSet::from([suspect.clone()]));
         let near = self.some_alive_within(home.clone(), CHECK_OTHERS, &except);
         let is_all = home.len() == self.members.ring().len();
         if near.len() > 1 || is_all { near } else { self.some_alive(CHECK_OTHERS, &except) }
@@ -122,81 +191,36 @@ impl Protocol {
 
     /// Ends a check that the suspect did not answer.
     pub(in crate::proto) fn end_check(&mut self, suspect: &NodeId, now: Now) {
-        let Some(check) = self.drop_check(suspect) else { return };
-        let Some(suspicion) = self.members.get(suspect).and_then(|member| member.suspicion.as_ref()) else {
-            return;
-        };
-        let sure = if check.asked == 0 {
-            // No control group: blame the suspect among two or three nodes, else wait for the maximum timeout.
-            self.members.live() <= 3 || suspicion.ends_at_most() <= now.time
-        } else {
-            // Two members must answer, and may miss one of their repeated pings.
-            check.answered + usize::from(check.pings > 1) >= check.asked.min(2) * check.pings
-        };
-        let silence = self.silence_of(suspect, &check);
+        let Some(check) = self.swim.checks.take(&mut self.io, &mut self.swim.prober, suspect) else { return };
+        let Some(member) = self.members.get(suspect) else { return };
+        let Some(suspicion) = &member.suspicion else { return };
+        let is_valid = check.is_valid(suspicion, self.members.live(), now.time);
+        let silence =
+            check.silence(&self.members, &self.swim.lost, member, self.zone_helper(suspect).is_some());
         if silence == Silence::OfZone && (check.asked == 0 || check.answered > 0) {
             self.lose_zone_of(suspect, now);
-        } else if sure && silence == Silence::Unconfirmed {
+        } else if is_valid && silence == Silence::Unconfirmed {
             // A death in a remote zone needs a confirmation from that zone, so ask again.
             let wait = suspicion::shortest(&self.config, self.members.live());
             self.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + wait);
             self.solicit(suspect);
-        } else if sure {
+        } else if is_valid {
             self.declare_dead(suspect, now);
         } else {
             self.io.counters.self_checks_void += 1;
-            self.swim.awareness.degrade(1);
+            self.swim.timeouts.awareness.degrade(1);
             self.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + self.config.ping_interval);
         }
     }
 
-    fn drop_check(&mut self, suspect: &NodeId) -> Option<Check> {
-        let check = self.swim.checks.0.remove(suspect)?;
-        self.io.timers.clear(&Timer::CheckEnd(suspect.clone()));
-        self.swim.prober.cancel_check_pings(suspect);
-        Some(check)
-    }
-
-    /// Clears a member's suspicion timers and its last check.
+    // FORWARD
     pub(in crate::proto) fn clear_suspicion(&mut self, id: &NodeId) {
-        for timer in
-            [Timer::Suspicion(id.clone()), Timer::EarlyCheck(id.clone()), Timer::CheckEnd(id.clone())]
-        {
-            self.io.timers.clear(&timer);
-        }
-        self.drop_check(id);
+        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, id)
     }
 
-    fn silence_of(&self, suspect: &NodeId, check: &Check) -> Silence {
-        let Some(member) = self.members.get(suspect).filter(|_| check.neighbours > 0) else {
-            return Silence::Death; // in the local zone, or alone in its zone
-        };
-        if self.is_zone_lost(&member.body.zone) {
-            return Silence::Death; // the zone has been lost for `dead_node_reclaim`
-        }
-        if let Some(suspicion) = member.suspicion.as_ref().filter(|_| self.zone_helper(suspect).is_some()) {
-            // The zone cannot answer this node, so a helper's verdict stands in for a neighbour's.
-            let is_confirmed = suspicion.by_neighbour || suspicion.reported_dead;
-            return if is_confirmed { Silence::Death } else { Silence::Unconfirmed };
-        }
-        let is_of_it = |other: &Member| other.body.zone == member.body.zone;
-        let is_heard = |other: &Member| other.heard.is_some_and(|heard| heard > check.begun);
-        if !self.members.others().any(|(_, other)| is_of_it(other) && is_heard(other)) {
-            return Silence::OfZone;
-        }
-        let missed = member.suspicion.as_ref().is_some_and(|suspicion| suspicion.by_neighbour);
-        if missed { Silence::Death } else { Silence::Unconfirmed }
-    }
-
-    /// Abandons the running checks and retries each after a protocol period.
-    pub(super) fn postpone_checks(&mut self, now: Now) {
-        for suspect in self.running_checks().cloned().collect::<Vec<_>>() {
-            self.drop_check(&suspect);
-            self.io.timers.set(Timer::Suspicion(suspect), now.time + self.config.ping_interval);
-        }
-    }
-
+    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    // FORWARD
     pub(in crate::proto) fn running_checks(&self) -> impl ExactSizeIterator<Item = &NodeId> {
-        self.swim.checks.0.keys()
+        self.swim.checks.suspects()
     }
 }

@@ -1,11 +1,16 @@
 //! Detects that this node or its surroundings are overloaded. Accusations, retries and dials then wait, or they would
 //! feed the overload until it sustains itself.
+//!
+//! The rule and its constants date from starts of 128 nodes on two cores, where ten updates grew into 75,000 hand-offs.
 
 use std::time::Duration;
 
 use crate::{
     NodeId,
-    proto::{Protocol, Time, membership::table::members::Member},
+    proto::{
+        Time,
+        membership::table::members::{Member, Members},
+    },
 };
 
 /// The most that a late wake-up delays anything, and the shortest time for which a sign of overload counts.
@@ -24,8 +29,24 @@ pub(in crate::proto) struct Overload {
 }
 
 impl Overload {
-    pub(super) fn note_late_wakeup(&mut self, late: Duration, now: Time) {
+    pub(in crate::proto::membership) fn note_late_wakeup(&mut self, late: Duration, now: Time) {
         self.raise((late * 4).min(WAKEUP_MAX), now);
+    }
+
+    /// Takes the time that an ack took, before the path's estimate includes it.
+    pub(in crate::proto::membership) fn note_ack(
+        &mut self,
+        members: &Members,
+        from: &NodeId,
+        took: Duration,
+        now: Time,
+    ) {
+        if took >= QUEUED
+            && let Some(path) = members.get(from).and_then(Member::rtt)
+            && took >= path.least * 2 + QUEUED
+        {
+            self.note_slow_ack(from, took.saturating_sub(path.least), now);
+        }
     }
 
     /// An overload takes two slow peers, since one may have been paused, or may stall on purpose.
@@ -44,35 +65,13 @@ impl Overload {
         }
     }
 
-    fn delay(&self, now: Time) -> Duration {
+    /// The extra time to allow for a round trip.
+    pub(in crate::proto::membership) fn delay(&self, now: Time) -> Duration {
         self.delay.filter(|(_, until)| now < *until).map_or(Duration::ZERO, |(delay, _)| delay)
     }
 
     pub(in crate::proto) fn was_ever_seen(&self) -> bool {
         self.delay.is_some()
-    }
-}
-
-impl Protocol {
-    /// Takes the time that the ack of a ping or a hand-off took.
-    pub(in crate::proto) fn note_ack_time(&mut self, from: &NodeId, took: Duration) {
-        if took >= QUEUED
-            && let Some(path) = self.members.get(from).and_then(Member::rtt)
-            && took >= path.least * 2 + QUEUED
-        {
-            self.swim.overload.note_slow_ack(from, took.saturating_sub(path.least), self.io.entered);
-        }
-        self.members.note_rtt(from, took);
-    }
-
-    /// The extra time to allow for a round trip.
-    pub(super) fn queueing_delay(&self) -> Duration {
-        self.swim.overload.delay(self.io.entered)
-    }
-
-    /// The extra wait for retries and dials. The trees of a full mesh are too shallow for retries to multiply.
-    pub(in crate::proto) fn overload_delay(&self) -> Duration {
-        if self.is_meshed() { Duration::ZERO } else { self.queueing_delay() }
     }
 }
 

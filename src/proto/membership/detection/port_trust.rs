@@ -3,15 +3,21 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use super::closed_port::{self, PortChecks};
 use crate::{
     NodeId,
-    proto::{Now, Protocol, membership::table::members::PortTrust, timers::Timer},
+    proto::{
+        Now, Protocol, ProtocolConfig,
+        io::Io,
+        membership::table::members::{Members, PortTrust},
+        timers::Timer,
+    },
     wire::{codec::Packet, message::kind},
 };
 
 /// The pause between tests, each of which takes a socket.
 const TEST_EVERY: Duration = Duration::from_millis(10);
-/// Probes of a silent port per connection.
+/// Probes of a silent port per connection. It bounds the cost of a firewall that drops them.
 const TRIES: usize = 3;
 
 /// Tests of ports, one at a time. Invariant: `Timer::PortTest` is set while any is due.
@@ -23,57 +29,75 @@ pub(in crate::proto) struct PortTests {
     running: Option<(NodeId, u64)>,
 }
 
-impl Protocol {
-    pub(in crate::proto) fn plan_port_test(&mut self, id: &NodeId, now: Now) {
-        if self.needs_port_test(id) && self.swim.port_tests.due.iter().all(|(due, _)| due != id) {
-            self.swim.port_tests.due.push_back((id.clone(), 0));
-            if self.swim.port_tests.running.is_none() {
-                self.io.timers.set_by(Timer::PortTest, now.time + TEST_EVERY);
+impl PortTests {
+    pub(in crate::proto) fn plan(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        config: &ProtocolConfig,
+        id: &NodeId,
+        now: Now,
+    ) {
+        if members.needs_port_test(config, id) && self.due.iter().all(|(due, _)| due != id) {
+            self.due.push_back((id.clone(), 0));
+            if self.running.is_none() {
+                io.timers.set_by(Timer::PortTest, now.time + TEST_EVERY);
             }
         }
     }
 
-    fn needs_port_test(&self, id: &NodeId) -> bool {
-        self.config.port_probes
-            && self.members.get(id).is_some_and(|m| m.is_live() && m.linked && m.port == PortTrust::Untested)
-    }
-
-    pub(in crate::proto) fn test_next_port(&mut self, now: Now) {
-        self.swim.port_tests.running = None;
-        while let Some((id, tries)) = self.swim.port_tests.due.pop_front() {
-            if tries < TRIES && self.needs_port_test(&id) {
-                let probe = self.swim.ports.next_probe();
-                self.probe_port(&id, probe);
-                self.swim.port_tests.due.push_back((id.clone(), tries + 1));
-                self.swim.port_tests.running = Some((id, probe));
-                return self.io.timers.set(Timer::PortTest, now.time + self.config.ping_timeout);
+    /// Probes the next port that is due. `checks` numbers the probe, since its own get the same kind of answer.
+    pub(in crate::proto) fn test_next(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        config: &ProtocolConfig,
+        checks: &mut PortChecks,
+        now: Now,
+    ) {
+        self.running = None;
+        while let Some((id, tries)) = self.due.pop_front() {
+            if tries < TRIES && members.needs_port_test(config, &id) {
+                let probe = checks.next_probe();
+                closed_port::probe_port(io, members, &id, probe);
+                self.due.push_back((id.clone(), tries + 1));
+                self.running = Some((id, probe));
+                return io.timers.set(Timer::PortTest, now.time + config.ping_timeout);
             }
         }
     }
 
-    pub(super) fn on_port_tested(&mut self, id: &NodeId, probe: u64, is_open: bool, now: Now) {
-        if self.swim.port_tests.running.take_if(|(_, running)| *running == probe).is_none() {
-            return;
+    /// Ends the running test if `probe` is its number. Returns whether it did.
+    pub(super) fn end(&mut self, io: &mut Io, probe: u64, now: Now) -> bool {
+        let has_ended = self.running.take_if(|(_, running)| *running == probe).is_some();
+        if has_ended {
+            io.timers.set(Timer::PortTest, now.time + TEST_EVERY);
         }
-        if self.needs_port_test(id) {
+        has_ended
+    }
+}
+
+impl Members {
+    pub(super) fn note_port_test(&mut self, config: &ProtocolConfig, id: &NodeId, is_open: bool) {
+        if self.needs_port_test(config, id) {
             let trust = if is_open { PortTrust::Answers } else { PortTrust::Misleads };
-            self.members.note(id, |member| member.port = trust);
+            self.note(id, |member| member.port = trust);
         }
-        self.io.timers.set(Timer::PortTest, now.time + TEST_EVERY);
     }
 
+    fn needs_port_test(&self, config: &ProtocolConfig, id: &NodeId) -> bool {
+        config.port_probes
+            && self.get(id).is_some_and(|m| m.is_live() && m.linked && m.port == PortTrust::Untested)
+    }
+}
+
+impl Protocol {
     /// Discards all that is known of a member's port, because it has restarted or moved.
     pub(in crate::proto) fn retest_port(&mut self, id: &NodeId, now: Now) {
-        self.end_port_check(id);
+        self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
         self.swim.port_tests.running.take_if(|(running, _)| running == id);
         self.members.note(id, |member| member.port = PortTrust::Untested);
-        self.plan_port_test(id, now);
-    }
-
-    /// Ignores refusals at a member's address until it restarts or moves.
-    pub(in crate::proto) fn distrust_port(&mut self, id: &NodeId) {
-        self.members.note(id, |member| member.port = PortTrust::Misleads);
-        self.end_port_check(id);
+        self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, id, now);
     }
 
     /// Informs the connected peers that this node's port will be closed until the next process opens it.
@@ -85,5 +109,15 @@ impl Protocol {
             packet.push_raw(kind::HANDING_OVER, &[]);
             self.io.send(&self.members, &peer, packet);
         }
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn plan_port_test(&mut self, id: &NodeId, now: Now) {
+        self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, id, now)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn test_next_port(&mut self, now: Now) {
+        self.swim.port_tests.test_next(&mut self.io, &self.members, &self.config, &mut self.swim.ports, now)
     }
 }

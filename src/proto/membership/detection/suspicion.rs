@@ -9,7 +9,7 @@ use crate::{
 
 /// Lifeguard's β: the ratio of the maximum timeout to the minimum.
 const BETA: u32 = 6;
-/// Accusers remembered, for `explain`.
+/// The most accusers remembered, for `explain`. It bounds the memory of a suspicion.
 const ACCUSERS_MAX: usize = 8;
 
 #[derive(Clone, Debug)]

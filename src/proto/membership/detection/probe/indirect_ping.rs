@@ -2,26 +2,53 @@
 
 use std::time::Duration;
 
-use super::{PingPurpose, Pinged, Probe};
+use super::{PingPurpose, Pinged, Probe, Prober};
 use crate::{
     NodeId, ProbeOutcome,
-    proto::{Now, Protocol, Rule, membership::detection::closed_port::PortCue, timers::Timer},
+    proto::{
+        Now, Protocol,
+        io::Io,
+        membership::{detection::closed_port::PortCue, table::members::Members, timeouts},
+        timers::Timer,
+    },
     wire::{
         codec::Packet,
         message::{Nack, PingReq, Reached, kind},
     },
 };
 
-/// The most indirect pings in flight on behalf of peers.
+/// The most indirect pings in flight on behalf of peers. It bounds the memory that they can take.
 const HELPS_MAX: usize = 1_024;
 
-impl Protocol {
-    /// Asks helpers to ping a target that missed the direct ping.
-    pub(in crate::proto) fn probe_indirectly(&mut self, seq: u64, now: Now) {
-        self.ask_helpers(seq, Duration::MAX, now);
+impl Prober {
+    pub(in crate::proto) fn on_nack(&mut self, io: &mut Io, from: &NodeId, nack: Nack) {
+        let probe = self.probes.get_mut(&nack.seq);
+        let is_further = probe.as_ref().is_some_and(|probe| probe.further.contains(from));
+        if let Some(nacked) = probe.and_then(|probe| probe.helpers.get_mut(from)) {
+            *nacked = true;
+        } else if !is_further {
+            io.counters.answers_ignored += 1;
+        }
     }
 
-    pub(super) fn ask_helpers(&mut self, seq: u64, limit: Duration, now: Now) {
+    pub(in crate::proto) fn send_nack(&self, io: &mut Io, members: &Members, ping: u64) {
+        if let Some(Pinged { why: PingPurpose::Help { asker, seq }, .. }) = self.pings.get(&ping) {
+            io.send_part(members, asker, kind::NACK, &Nack { seq: *seq });
+        }
+    }
+
+    pub(in crate::proto) fn end_help(&mut self, ping: u64) {
+        self.pings.remove(&ping);
+    }
+
+    fn can_help(&self) -> bool {
+        self.pings.values().filter(|ping| matches!(ping.why, PingPurpose::Help { .. })).count() < HELPS_MAX
+    }
+}
+
+impl Protocol {
+    /// Asks helpers to ping a probe's target, and gives them at most `limit`.
+    pub(in crate::proto) fn ask_helpers(&mut self, seq: u64, limit: Option<Duration>, now: Now) {
         let Some(target) = self.swim.prober.probes.get(&seq).map(|probe| probe.target.clone()) else {
             return;
         };
@@ -30,14 +57,16 @@ impl Protocol {
         if helpers.is_empty() {
             return; // no helpers: the direct ping gets the whole timeout
         }
-        let wait = self.indirect_timeout(&helpers, &target).min(limit);
+        let wait = self.swim.timeouts.for_indirect_ack(&self.members, &self.config, &helpers, &target);
+        let wait = limit.map_or(wait, |limit| wait.min(limit));
         self.io.timers.set_by(Timer::ProbeEnd(seq), now.time + wait);
         let needs_help =
-            self.members.get(&target).is_some_and(|m| m.indirect && m.body.zone == *self.my_zone());
+            self.members.get(&target).is_some_and(|m| m.indirect && m.body.zone == *self.members.my_zone());
         for helper in helpers.iter().chain(&further) {
             self.io.counters.indirect_probes += 1;
             // Late enough for the helper to try, early enough for its nack to arrive (Lifeguard: 80 %).
-            let nack = wait.saturating_sub(self.path_wait(helper)).max(wait / 2) * 4 / 5;
+            let path = timeouts::path_bound(&self.members, &self.config, helper);
+            let nack = wait.saturating_sub(path).max(wait / 2) * 4 / 5;
             let nack_ms = u32::try_from(nack.as_millis()).unwrap_or(u32::MAX);
             let mut packet = Packet::new();
             packet.push(kind::PING_REQ, &PingReq { seq, target: target.clone(), nack_ms });
@@ -52,28 +81,6 @@ impl Protocol {
         }
     }
 
-    /// Twice the time via the farthest helper, assuming its path to the target is no longer than through this node: 150
-    /// ms on a LAN. Capped at the ping timeout, then stretched by local health.
-    fn indirect_timeout(&self, helpers: &[NodeId], target: &NodeId) -> Duration {
-        let most = self.config.ping_timeout * self.swim.awareness.factor();
-        if !self.config.has(Rule::VoidProbes) {
-            return most;
-        }
-        let to_helper = helpers.iter().map(|helper| self.path_wait(helper)).max().unwrap_or_default();
-        let from_there = to_helper + self.path_wait(target);
-        ((to_helper + from_there) * 2 * self.swim.awareness.factor()).min(most)
-    }
-
-    pub(in crate::proto) fn on_nack(&mut self, from: &NodeId, nack: Nack) {
-        let probe = self.swim.prober.probes.get_mut(&nack.seq);
-        let is_further = probe.as_ref().is_some_and(|probe| probe.further.contains(from));
-        if let Some(nacked) = probe.and_then(|probe| probe.helpers.get_mut(from)) {
-            *nacked = true;
-        } else if !is_further {
-            self.io.counters.answers_ignored += 1;
-        }
-    }
-
     /// Handles a forwarded ack: the target is alive, but the direct path failed.
     pub(in crate::proto) fn on_reached(&mut self, from: &NodeId, reached: Reached, now: Now) {
         // Sequence numbers can be guessed, so only a chosen helper counts.
@@ -82,11 +89,11 @@ impl Protocol {
             self.io.counters.answers_ignored += u64::from(!self.swim.indirect.add_helper(from, reached.seq));
             return;
         }
-        if let Some(probe) = self.take_probe(reached.seq) {
-            self.io.counters.probes_saved += 1;
-            self.disprove_refusal(&probe.target);
-            self.report_probe(reached.seq, &probe, ProbeOutcome::Reached, now);
-            self.swim.awareness.improve();
+        if let Some(probe) = self.swim.prober.take(&mut self.io, reached.seq) {
+            let Self { swim, io, members, .. } = self;
+            swim.ports.disprove_refusal(io, members, &mut swim.prober, &probe.target);
+            probe.report(io, members, ProbeOutcome::Reached, now);
+            swim.timeouts.awareness.improve();
             self.plan_dial(&probe.target, now);
             // On a connection, one missed ping is more likely a lost packet.
             let member = self.members.get(&probe.target).filter(|member| member.heard <= Some(probe.since));
@@ -105,7 +112,8 @@ impl Protocol {
             self.io.counters.helps_refused += 1;
             return;
         }
-        if request.target == self.me || !self.members.is_live(&request.target) || self.helps() >= HELPS_MAX {
+        if request.target == self.me || !self.members.is_live(&request.target) || !self.swim.prober.can_help()
+        {
             self.io.counters.helps_refused += 1;
             self.io.send_part(&self.members, from, kind::NACK, &Nack { seq: request.seq });
             return;
@@ -117,19 +125,23 @@ impl Protocol {
         self.io.timers.set(Timer::HelpEnd(seq), now.time + self.config.ping_timeout * 2);
     }
 
-    fn helps(&self) -> usize {
-        self.swim.prober.pings.values().filter(|ping| matches!(ping.why, PingPurpose::Help { .. })).count()
+    // FORWARD
+    pub(in crate::proto) fn probe_indirectly(&mut self, seq: u64, now: Now) {
+        self.ask_helpers(seq, None, now)
     }
 
+    // FORWARD
+    pub(in crate::proto) fn on_nack(&mut self, from: &NodeId, nack: Nack) {
+        self.swim.prober.on_nack(&mut self.io, from, nack)
+    }
+
+    // FORWARD
     pub(in crate::proto) fn send_nack(&mut self, ping: u64) {
-        if let Some(Pinged { why: PingPurpose::Help { asker, seq }, .. }) = self.swim.prober.pings.get(&ping)
-        {
-            let (asker, nack) = (asker.clone(), Nack { seq: *seq });
-            self.io.send_part(&self.members, &asker, kind::NACK, &nack);
-        }
+        self.swim.prober.send_nack(&mut self.io, &self.members, ping)
     }
 
+    // FORWARD
     pub(in crate::proto) fn end_help(&mut self, ping: u64) {
-        self.swim.prober.pings.remove(&ping);
+        self.swim.prober.end_help(ping)
     }
 }

@@ -1,32 +1,27 @@
 //! The probe cycle (SWIM §3.1, Lifeguard): a direct ping, then indirect pings, then an accusation.
+//!
+//! `turns` times the probes. `ping` and `indirect_ping` handle their messages, which carry `digests`.
 
 mod digests;
 mod indirect_ping;
-mod turns;
+mod ping;
+pub(in crate::proto::membership) mod turns;
 
 use std::{collections::BTreeMap, time::Duration};
 
-use self::turns::Turns;
-use super::schedule::Schedule;
+use super::zones::RemoteTurn;
 use crate::{
-    NodeId, NodeStatus, ProbeOutcome,
-    proto::{Now, Output, Protocol, Rule, Time, membership::table::members::Member, timers::Timer},
-    wire::{
-        codec::Packet,
-        message::{Accusation, Ack, Ping, Reached, Solicit, kind},
-    },
+    NodeId, ProbeOutcome,
+    proto::{Now, Output, Protocol, Rule, Time, io::Io, membership::table::members::Members, timers::Timer},
+    wire::message::{Ping, kind},
 };
 
-/// The shortest direct timeout, so that scheduling delay does not look like a failure.
-const DIRECT_MIN: Duration = Duration::from_millis(25);
-/// Unanswered pings are forgotten after this long.
+/// Unanswered pings are forgotten after this long, which bounds their number. Those that decide anything end sooner.
 const PING_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Pings and probes in flight, by sequence number. Invariant: each probe has a `Timer::ProbeEnd`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Prober {
-    schedule: Schedule,
-    turns: Turns,
     last_ping: u64,
     pings: BTreeMap<u64, Pinged>,
     probes: BTreeMap<u64, Probe>,
@@ -34,6 +29,7 @@ pub(in crate::proto) struct Prober {
 
 #[derive(Clone, Debug)]
 struct Probe {
+    seq: u64,
     target: NodeId,
     since: Time,
     /// The helpers asked for an indirect ping, and whether each has sent a nack.
@@ -72,14 +68,8 @@ pub(in crate::proto) enum PingPurpose {
 }
 
 impl Prober {
-    pub(in crate::proto) fn new(key: (u64, u64)) -> Self {
-        Self {
-            schedule: Schedule::new(key),
-            turns: Turns::default(),
-            last_ping: 0,
-            pings: BTreeMap::new(),
-            probes: BTreeMap::new(),
-        }
+    pub(in crate::proto) fn is_probing(&self, id: &NodeId) -> bool {
+        self.probes.values().any(|probe| probe.target == *id)
     }
 
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
@@ -93,16 +83,82 @@ impl Prober {
             _ => true,
         });
     }
+
+    /// Cancels probes and solicited pings whose result would be stale, as after the target's new claim or death.
+    pub(in crate::proto) fn cancel_probes_of(&mut self, io: &mut Io, id: &NodeId) {
+        self.cancel_probes(io, |target| target == id);
+    }
+
+    pub(super) fn cancel_probe(&mut self, io: &mut Io, seq: u64) {
+        self.take(io, seq);
+    }
+
+    fn cancel_probes(&mut self, io: &mut Io, matches: impl Fn(&NodeId) -> bool) {
+        let probes = self.probes.values().filter(|probe| matches(&probe.target)).map(|probe| probe.seq);
+        let is_solicited = |ping: &Pinged| matches!(ping.why, PingPurpose::Solicited) && matches(&ping.to);
+        let solicited = self.pings.iter().filter(|(_, ping)| is_solicited(ping)).map(|(seq, _)| *seq);
+        for seq in probes.chain(solicited).collect::<Vec<_>>() {
+            io.timers.clear(&Timer::SolicitEnd(seq));
+            self.take(io, seq);
+        }
+    }
+
+    fn take(&mut self, io: &mut Io, seq: u64) -> Option<Probe> {
+        io.timers.clear(&Timer::ProbeDirect(seq));
+        io.timers.clear(&Timer::ProbeEnd(seq));
+        self.pings.remove(&seq);
+        self.probes.remove(&seq)
+    }
+
+    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    pub(in crate::proto) fn running_probes(&self) -> impl ExactSizeIterator<Item = &u64> {
+        self.probes.keys()
+    }
+
+    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    pub(in crate::proto) fn pending_pings(
+        &self,
+    ) -> impl ExactSizeIterator<Item = &u64> + DoubleEndedIterator {
+        self.pings.keys()
+    }
 }
 
-/// The probe cycle.
+impl Probe {
+    fn missed_nacks(&self) -> usize {
+        self.helpers.values().filter(|nacked| !**nacked).count()
+    }
+
+    /// Counts the outcome, and reports it to the member table and the host.
+    fn report(&self, io: &mut Io, members: &mut Members, outcome: ProbeOutcome, now: Now) {
+        match outcome {
+            ProbeOutcome::Answered => {}
+            ProbeOutcome::Reached => io.counters.probes_saved += 1,
+            ProbeOutcome::Void => io.counters.probes_void += 1,
+            ProbeOutcome::Failed => io.counters.probes_failed += 1,
+        }
+        members.note(&self.target, |member| member.notes_mut().probed = Some((outcome, now.wall_ms)));
+        let (peer, took) = (self.target.clone(), now.time.since(self.since));
+        io.outputs.push_back(Output::Probed { peer, probe: self.seq, took, outcome });
+    }
+}
+
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self, now: Now) {
-        self.plan_next_period(now);
+        let reach = self.reach();
+        let Self { swim, io, members, config, .. } = self;
+        swim.turns.plan_next_period(reach, io, members, config, &swim.timeouts, now);
         self.correct_epoch_if_alone(now);
         self.raise_deferred_epoch(now);
-        let targets = [self.next_target(now), self.next_remote_target(self.period(now))];
-        for target in targets.into_iter().flatten() {
+        let local = self.swim.turns.target(self.reach(), &self.io, &mut self.members, &self.config, now);
+        let period = turns::period(&self.io, &self.config, now);
+        let remote = RemoteTurn::of(&mut self.members, period).and_then(|turn| {
+            if self.is_meshed() {
+                turn.target_in_mesh(&mut self.members)
+            } else {
+                turn.target_among(self.remote_partners())
+            }
+        });
+        for target in [local, remote].into_iter().flatten() {
             if !self.is_awaited(&target, now) {
                 self.begin_probe(&target, now);
             }
@@ -111,55 +167,27 @@ impl Protocol {
 
     /// Probes a member at once, unless it is being probed.
     pub(in crate::proto) fn probe_now(&mut self, id: &NodeId, now: Now) {
-        if !self.is_probing(id) && !self.is_leaving() && *id != self.me && self.members.is_live(id) {
+        if !self.swim.prober.is_probing(id)
+            && !self.is_leaving()
+            && *id != self.me
+            && self.members.is_live(id)
+        {
             self.begin_probe(id, now);
         }
     }
 
-    pub(in crate::proto) fn is_probing(&self, id: &NodeId) -> bool {
-        self.swim.prober.probes.values().any(|probe| probe.target == *id)
-    }
-
-    /// Pings a member directly and indirectly at once, giving helpers up to `limit`. Returns the probe's number and end.
-    pub(super) fn probe_on_all_paths(&mut self, target: &NodeId, limit: Duration, now: Now) -> (u64, Time) {
-        let seq = self.begin_probe(target, now);
-        self.ask_sign_of_life(target, now); // one lost packet must not decide
-        self.io.timers.clear(&Timer::ProbeDirect(seq));
-        self.ask_helpers(seq, limit, now);
-        (seq, self.io.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(now.time))
-    }
-
-    fn begin_probe(&mut self, target: &NodeId, now: Now) -> u64 {
+    pub(super) fn begin_probe(&mut self, target: &NodeId, now: Now) -> u64 {
         self.io.counters.probes += 1;
-        let linked = self.members.is_linked(target);
-        let factor = self.swim.awareness.factor();
-        let direct = if linked {
-            self.direct_timeout(target)
-        } else {
-            self.config.ping_timeout * factor // leaves time for the handshake
-        };
-        let end = (direct + self.config.ping_timeout * factor).min(self.config.ping_interval * factor);
+        let (direct, whole) = self.swim.timeouts.for_probe(&self.members, &self.config, target);
         let seq = self.ping(target, PingPurpose::Probe, None, now);
-        let probe =
-            Probe { target: target.clone(), since: now.time, helpers: BTreeMap::new(), further: Vec::new() };
-        self.swim.prober.probes.insert(seq, probe);
+        let (helpers, further) = Default::default();
+        self.swim
+            .prober
+            .probes
+            .insert(seq, Probe { seq, target: target.clone(), since: now.time, helpers, further });
         self.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
-        self.io.timers.set(Timer::ProbeEnd(seq), now.time + end);
+        self.io.timers.set(Timer::ProbeEnd(seq), now.time + whole);
         seq
-    }
-
-    /// `srtt + 4·rttvar` of this path, within 25 ms and the ping time-out, stretched by local health.
-    pub(super) fn direct_timeout(&self, id: &NodeId) -> Duration {
-        if !self.config.has(Rule::VoidProbes) {
-            return self.config.ping_timeout * self.swim.awareness.factor();
-        }
-        (self.path_wait(id) * self.swim.awareness.factor()).min(self.config.ping_timeout)
-    }
-
-    /// The expected upper bound of a round trip; the ping timeout if there is no sample.
-    fn path_wait(&self, id: &NodeId) -> Duration {
-        let path = self.members.get(id).and_then(Member::rtt);
-        path.map_or(self.config.ping_timeout, |rtt| rtt.bound().max(DIRECT_MIN))
     }
 
     /// Ends a probe that got no ack, directly or indirectly.
@@ -167,245 +195,101 @@ impl Protocol {
         if self.extend_probe(seq, now) {
             return;
         }
-        let Some(probe) = self.take_probe(seq) else { return };
-        if self.swim.ports.awaits_pings(&probe.target, seq) {
+        let Some(probe) = self.swim.prober.take(&mut self.io, seq) else { return };
+        let target = &probe.target;
+        if self.swim.ports.awaits_pings(target, seq) {
             // All members run this probe at once, so an accusation from each would flood the cluster.
-            self.io.counters.probes_failed += 1;
-            self.report_probe(seq, &probe, ProbeOutcome::Failed, now);
-            return self.on_port_pings_failed(&probe.target, &probe.helpers, now);
+            probe.report(&mut self.io, &mut self.members, ProbeOutcome::Failed, now);
+            return self.on_port_pings_failed(target, &probe.helpers, now);
         }
-        let heard = self.members.get(&probe.target).and_then(|member| member.heard);
-        if heard.is_none_or(|heard| heard <= probe.since) {
-            self.redial(&probe.target); // if it was heard, only the ack was lost
-            self.await_return(&probe.target, now);
+        if self.members.get(target).is_none_or(|member| member.heard <= Some(probe.since)) {
+            self.redial(target); // if it was heard, only the ack was lost
+            self.await_return(target, now);
         }
-        let void = !probe.helpers.is_empty()
-            && self.swim.isolation.heard() <= probe.since
-            && self.config.has(Rule::VoidProbes);
-        if void && !self.is_cut_off(now) {
-            // Nothing arrived from any member, so the fault is probably local.
-            self.io.counters.probes_void += 1;
-            self.report_probe(seq, &probe, ProbeOutcome::Void, now);
-            self.swim.awareness.degrade(1);
-            return;
+        let heard_nobody = !probe.helpers.is_empty() && self.swim.isolation.heard() <= probe.since;
+        if heard_nobody && self.config.has(Rule::VoidProbes) {
+            let Some(cut_off) = self.swim.isolation.cut_off_by_silence(&self.members, &self.config, now)
+            else {
+                // The fault is probably local.
+                probe.report(&mut self.io, &mut self.members, ProbeOutcome::Void, now);
+                return self.swim.timeouts.awareness.degrade(1);
+            };
+            if !self.is_isolated() {
+                self.set_isolated(Some(cut_off), now);
+            }
         }
-        self.io.counters.probes_failed += 1;
-        self.report_probe(seq, &probe, ProbeOutcome::Failed, now);
-        self.end_path(&probe.target);
-        if self.excused_until(&probe.target).is_some_and(|until| now.time < until) {
-            return self.suspect_for_zone(&probe.target, now);
+        probe.report(&mut self.io, &mut self.members, ProbeOutcome::Failed, now);
+        self.end_path(target);
+        if self
+            .swim
+            .lost
+            .excused_until(&self.members, &self.config, target)
+            .is_some_and(|until| now.time < until)
+        {
+            return self.suspect_for_zone(target, now);
         }
-        let missed = probe.helpers.values().filter(|nacked| !**nacked).count();
-        self.swim.awareness.degrade(if probe.helpers.is_empty() {
-            1
-        } else {
-            u32::try_from(missed).unwrap_or(1)
-        });
+        let signs = if probe.helpers.is_empty() { 1 } else { probe.missed_nacks() };
+        self.swim.timeouts.awareness.degrade(u32::try_from(signs).unwrap_or(1));
         let cause = format!("no answer to a ping and {} indirect pings", probe.helpers.len());
-        self.accuse(&probe.target, &cause, now);
+        self.accuse(target, &cause, now);
     }
 
     /// Repeats the ping of a probe that is too young to accuse. Returns whether it did.
     fn extend_probe(&mut self, seq: u64, now: Now) -> bool {
         let Some(probe) = self.swim.prober.probes.get(&seq) else { return false };
         // Nacks are the control group: the short timeouts hold only while paths are as quick as they were measured.
-        let nacks = probe.helpers.values().filter(|nacked| **nacked).count();
-        let is_queued = 2 * nacks < probe.helpers.len() || self.sync_state.has_slow_transfer(self.io.entered);
-        let is_late = is_queued && self.config.has(Rule::VoidProbes);
-        let least = if is_late { self.config.ping_interval + self.queueing_delay() } else { Duration::ZERO };
-        let (target, until) = (probe.target.clone(), probe.since + least.max(self.patience()));
-        if until <= now.time || self.swim.ports.awaits_pings(&target, seq) {
+        let may_be_queued = 2 * probe.missed_nacks() > probe.helpers.len()
+            || self.sync_state.has_slow_transfer(self.io.entered);
+        let wait =
+            self.swim.timeouts.before_accusation(&self.members, &self.config, may_be_queued, self.io.entered);
+        let until = probe.since + wait;
+        if until <= now.time || self.swim.ports.awaits_pings(&probe.target, seq) {
             return false;
         }
         if let Some(ping) = self.swim.prober.pings.get_mut(&seq) {
             ping.is_timed = false;
         }
-        let digests = self.digests(&target, now);
-        self.io.send_part(&self.members, &target, kind::PING, &Ping { seq, digests });
+        let digests = self.digests(&probe.target, now);
+        self.io.send_part(&self.members, &probe.target, kind::PING, &Ping { seq, digests });
         self.io.timers.set(Timer::ProbeEnd(seq), until.min(now.time + self.config.ping_timeout));
         true
     }
 
-    fn report_probe(&mut self, seq: u64, probe: &Probe, outcome: ProbeOutcome, now: Now) {
-        self.members.note(&probe.target, |member| member.notes_mut().probed = Some((outcome, now.wall_ms)));
-        let (peer, took) = (probe.target.clone(), now.time.since(probe.since));
-        self.io.outputs.push_back(Output::Probed { peer, probe: seq, took, outcome });
-    }
-
-    pub(super) fn cancel_probe(&mut self, seq: u64) {
-        self.take_probe(seq);
-    }
-
-    fn take_probe(&mut self, seq: u64) -> Option<Probe> {
-        self.io.timers.clear(&Timer::ProbeDirect(seq));
-        self.io.timers.clear(&Timer::ProbeEnd(seq));
-        self.swim.prober.pings.remove(&seq);
-        self.swim.prober.probes.remove(&seq)
-    }
-
-    /// Cancels probes and solicited pings whose result would be stale, as after the target's new claim or death.
-    pub(in crate::proto) fn forget_probes_of(&mut self, id: &NodeId) {
-        self.cancel_probes(|target| target == id);
-    }
-
-    fn cancel_probes(&mut self, matches: impl Fn(&NodeId) -> bool) {
-        let Prober { pings, probes, .. } = &self.swim.prober;
-        let probes = probes.iter().filter(|(_, probe)| matches(&probe.target)).map(|(seq, _)| *seq);
-        let solicited =
-            pings.iter().filter(|(_, ping)| matches!(ping.why, PingPurpose::Solicited) && matches(&ping.to));
-        for seq in probes.chain(solicited.map(|(seq, _)| *seq)).collect::<Vec<_>>() {
-            self.io.timers.clear(&Timer::SolicitEnd(seq));
-            self.take_probe(seq);
-        }
-    }
-
     /// Discards the probes and checks that ran while this process was paused, and extends suspicions by the pause.
     pub(in crate::proto) fn on_late_wakeup(&mut self, late: Duration, now: Now) {
-        if !self.config.has(Rule::VoidProbes) {
+        let Self { swim, io, config, .. } = self;
+        if !config.has(Rule::VoidProbes) {
             return;
         }
-        self.io.counters.late_wakeups += 1;
-        self.swim.overload.note_late_wakeup(late, now.time);
-        self.swim.awareness.note_late_wakeup();
-        self.swim.isolation.note_heard(self.swim.isolation.heard().max(now.time));
-        self.cancel_probes(|_| true);
-        self.postpone_checks(now);
-        self.io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
+        io.counters.late_wakeups += 1;
+        swim.timeouts.note_late_wakeup(config, late, now.time);
+        swim.isolation.note_heard(swim.isolation.heard().max(now.time));
+        swim.prober.cancel_probes(io, |_| true);
+        swim.checks.postpone(io, &mut swim.prober, now.time + config.ping_interval);
+        io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn is_probing(&self, id: &NodeId) -> bool {
+        self.swim.prober.is_probing(id)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn forget_probes_of(&mut self, id: &NodeId) {
+        self.swim.prober.cancel_probes_of(&mut self.io, id)
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    // FORWARD
     pub(in crate::proto) fn running_probes(&self) -> impl ExactSizeIterator<Item = &u64> {
-        self.swim.prober.probes.keys()
+        self.swim.prober.running_probes()
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    // FORWARD
     pub(in crate::proto) fn pending_pings(
         &self,
     ) -> impl ExactSizeIterator<Item = &u64> + DoubleEndedIterator {
-        self.swim.prober.pings.keys()
-    }
-}
-
-/// Pings and acks.
-impl Protocol {
-    pub(in crate::proto) fn ping(
-        &mut self,
-        to: &NodeId,
-        why: PingPurpose,
-        buddy: Option<&Accusation>,
-        now: Now,
-    ) -> u64 {
-        self.swim.prober.last_ping += 1;
-        let seq = self.swim.prober.last_ping;
-        let Some(member) = self.members.get(to) else { return seq };
-        let linked = member.linked;
-        // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
-        let may_refute = !matches!(why, PingPurpose::Sign);
-        let is_buddy = member.status == NodeStatus::Suspect && self.config.has(Rule::Buddy) && may_refute;
-        let own = is_buddy.then(|| self.accusation(to, false)).flatten();
-        let mut packet = Packet::new();
-        packet.push(kind::PING, &Ping { seq, digests: self.digests(to, now) });
-        // The suspicion goes before other updates (Lifeguard's buddy system).
-        if let Some(accusation) = buddy.or(own.as_ref()) {
-            packet.push(kind::ACCUSATION, accusation);
-        }
-        self.add_piggybacked(&mut packet, to);
-        if !linked {
-            self.dial(to);
-        }
-        self.swim.prober.pings.insert(seq, Pinged { to: to.clone(), sent: now.time, is_timed: linked, why });
-        self.io.send(&self.members, to, packet);
-        seq
-    }
-
-    /// Pings a member without accusing it if the ack is missing.
-    pub(in crate::proto) fn ask_sign_of_life(&mut self, id: &NodeId, now: Now) {
-        self.ping(id, PingPurpose::Sign, None, now);
-    }
-
-    pub(in crate::proto) fn on_ping(&mut self, from: &NodeId, ping: &Ping, now: Now) {
-        let mut packet = Packet::new();
-        packet.push(kind::ACK, &Ack { seq: ping.seq, digests: self.digests(from, now) });
-        self.add_piggybacked(&mut packet, from);
-        self.io.send(&self.members, from, packet);
-        self.on_digests(from, &ping.digests, now);
-    }
-
-    pub(in crate::proto) fn on_ack(&mut self, from: &NodeId, ack: &Ack, now: Now) {
-        self.on_digests(from, &ack.digests, now);
-        if self.swim.prober.pings.get(&ack.seq).is_none_or(|ping| ping.to != *from) {
-            self.io.counters.answers_ignored += 1; // late, duplicate or forged
-            return;
-        }
-        let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else { return };
-        if ping.is_timed {
-            self.note_ack_time(from, now.time.since(ping.sent));
-            #[cfg(feature = "metrics")]
-            self.measured(crate::proto::Sample::RoundTrip(now.time.since(ping.sent)));
-        }
-        match ping.why {
-            PingPurpose::Probe => {
-                if let Some(probe) = self.take_probe(ack.seq) {
-                    self.report_probe(ack.seq, &probe, ProbeOutcome::Answered, now);
-                }
-                self.swim.awareness.improve();
-            }
-            PingPurpose::Help { asker, seq } => {
-                self.io.timers.clear(&Timer::HelpNack(ack.seq));
-                self.io.timers.clear(&Timer::HelpEnd(ack.seq));
-                self.io.send_part(&self.members, &asker, kind::REACHED, &Reached { seq });
-            }
-            PingPurpose::Solicited => self.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
-            // `hear` has already ended the suspicion or noted that the zone is reachable.
-            PingPurpose::Sign | PingPurpose::Check | PingPurpose::CheckNeighbour(_) => {}
-            PingPurpose::CheckOther(suspect) => self.swim.checks.note_answer(&suspect),
-        }
-    }
-
-    /// Handles a request to confirm a suspicion.
-    pub(in crate::proto) fn on_solicit(&mut self, from: &NodeId, solicit: &Solicit, now: Now) {
-        if !self.take_token(from, now) {
-            self.io.counters.helps_refused += 1;
-            return;
-        }
-        if let Some(accusation) = self.confirm_for_remote(from, solicit) {
-            return self.io.send_part(&self.members, from, kind::ACCUSATION, &accusation);
-        }
-        let accusation = Accusation {
-            node_id: solicit.node_id.clone(),
-            epoch: solicit.epoch,
-            incarnation: solicit.incarnation,
-            dead: false,
-            accuser: from.clone(),
-        };
-        self.ping_accused(&accusation, now);
-    }
-
-    /// Pings a member with the accusation attached. Without an ack, this node accuses it too.
-    pub(in crate::proto) fn ping_accused(&mut self, accusation: &Accusation, now: Now) {
-        let id = &accusation.node_id;
-        let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
-        let same = (member.body.epoch, member.body.incarnation) == (accusation.epoch, accusation.incarnation);
-        let looking = |ping: &Pinged| ping.to == *id && matches!(ping.why, PingPurpose::Solicited);
-        if *id == self.me || !same || self.swim.prober.pings.values().any(looking) {
-            return;
-        }
-        let seq = self.ping(id, PingPurpose::Solicited, Some(accusation), now);
-        self.io
-            .timers
-            .set(Timer::SolicitEnd(seq), now.time + self.config.ping_timeout * self.swim.awareness.factor());
-    }
-
-    pub(in crate::proto) fn end_solicited(&mut self, seq: u64, now: Now) {
-        let Some(ping) = self.swim.prober.pings.get(&seq) else { return };
-        // The ping may need a handshake, and so several round trips.
-        let until = ping.sent + self.patience().max(self.config.ping_timeout + self.queueing_delay() * 2);
-        if now.time < until {
-            return self.io.timers.set(Timer::SolicitEnd(seq), until);
-        }
-        let Some(ping) = self.swim.prober.pings.remove(&seq) else { return };
-        if self.swim.isolation.heard() > ping.sent {
-            self.accuse(&ping.to, "no answer to a ping that a peer asked for", now);
-        }
+        self.swim.prober.pending_pings()
     }
 }

@@ -9,14 +9,21 @@ use std::time::Duration;
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Now, Protocol, Rule, Time,
-        membership::{detection::schedule, table::members::RingPlace},
+        Now, Protocol, ProtocolConfig, Rule, Time,
+        io::Io,
+        membership::{
+            detection::schedule::{self, Schedule},
+            table::members::{Members, RingPlace},
+            timeouts::Timeouts,
+        },
         timers::Timer,
     },
 };
 
-#[derive(Clone, Debug, Default)]
-pub(super) struct Turns {
+/// This node's turns in the schedule. Its methods take the `reach` of the overlay: the ring neighbours kept on each side.
+#[derive(Clone, Debug)]
+pub(in crate::proto) struct Turns {
+    schedule: Schedule,
     /// The clocks when the last period began.
     begun: Option<Now>,
     /// The wall clock has kept pace since the period before. It jumps when set, and stands still on paused time.
@@ -34,96 +41,111 @@ struct Turn {
     probed_at: Duration,
 }
 
-impl Protocol {
+impl Turns {
+    pub(in crate::proto) fn new(key: (u64, u64)) -> Self {
+        Self { schedule: Schedule::new(key), begun: None, is_in_step: false, expected: None }
+    }
+
     /// Sets the timer of the next period, which local health may postpone by whole periods.
-    pub(super) fn plan_next_period(&mut self, now: Now) {
-        let (interval, factor) = (self.config.ping_interval, self.swim.awareness.period_factor());
-        let turns = &mut self.swim.prober.turns;
-        turns.is_in_step = turns.begun.replace(now).is_some_and(|before| {
+    pub(super) fn plan_next_period(
+        &mut self,
+        reach: usize,
+        io: &mut Io,
+        members: &mut Members,
+        config: &ProtocolConfig,
+        timeouts: &Timeouts,
+        now: Now,
+    ) {
+        self.is_in_step = self.begun.replace(now).is_some_and(|before| {
             let by_wall_clock = Duration::from_millis(now.wall_ms.saturating_sub(before.wall_ms));
             let passed = now.time.since(before.time);
             by_wall_clock.abs_diff(passed) <= passed / 8
         });
-        let period = self.period(now) + u64::from(factor);
-        let next = match self.timed_turn(period) {
-            Some(turn) => self.start_of(period, now) + turn.probes_at,
-            None => now.time + interval * factor,
+        let periods = timeouts.awareness.period_factor();
+        let period = period(io, config, now) + u64::from(periods);
+        let next = match self.timed_turn(reach, members, config, period) {
+            Some(turn) => start_of(config, period, now) + turn.probes_at,
+            None => now.time + config.ping_interval * periods,
         };
-        self.io.timers.set(Timer::Period, next);
-        if self.swim.prober.turns.expected.is_none() {
-            self.expect_ping(self.period(now) + 1, now);
+        io.timers.set(Timer::Period, next);
+        if self.expected.is_none() {
+            self.expect_next_ping(reach, io, members, config, timeouts, now);
         }
-    }
-
-    /// Probes the scheduled prober if its ping has not come, and goes on to the next period.
-    pub(in crate::proto) fn check_expected_ping(&mut self, now: Now) {
-        let Some((period, prober, due)) = self.swim.prober.turns.expected.take() else { return };
-        let since = due - self.config.ping_interval / 4; // its clock may be ahead
-        let is_missing = self.members.get(&prober).is_some_and(|member| {
-            member.status == NodeStatus::Alive
-                && member.linked
-                && member.body.zone == *self.my_zone() // another zone has its own schedule
-                && member.heard < Some(since)
-        });
-        if is_missing && self.swim.awareness.period_factor() == 1 {
-            self.io.counters.pings_missed += 1;
-            self.probe_now(&prober, now);
-        }
-        let current = self.period(now);
-        self.expect_ping((period + 1).clamp(current, current + 1), now);
-    }
-
-    fn expect_ping(&mut self, period: u64, now: Now) {
-        let Some(turn) = self.timed_turn(period) else { return };
-        let due = self.start_of(period, now) + turn.probed_at;
-        // One timeout is for the path, and one for the difference between the clocks.
-        let overdue = due + self.direct_timeout(&turn.prober) * 2;
-        if overdue > now.time {
-            self.io.timers.set(Timer::ExpectedPing, overdue);
-            self.swim.prober.turns.expected = Some((period, turn.prober, due));
-        }
-    }
-
-    /// The number of the current period, which is equal on all nodes.
-    pub(super) fn period(&self, now: Now) -> u64 {
-        if self.config.has(Rule::SharedSchedule) {
-            now.wall_ms / self.period_ms()
-        } else {
-            self.io.counters.probes
-        }
-    }
-
-    fn period_ms(&self) -> u64 {
-        u64::try_from(self.config.ping_interval.as_millis()).unwrap_or(1).max(1)
-    }
-
-    fn start_of(&self, period: u64, now: Now) -> Time {
-        let start_ms = period.saturating_mul(self.period_ms());
-        now.time + Duration::from_millis(start_ms.saturating_sub(now.wall_ms))
-            - Duration::from_millis(now.wall_ms.saturating_sub(start_ms))
     }
 
     /// Picks the target from the zone's shared schedule. With more nodes than connections it picks a connected ring
     /// neighbour, since a probe that needs a handshake costs more and takes longer to fail.
-    pub(in crate::proto) fn next_target(&mut self, now: Now) -> Option<NodeId> {
-        Some(self.turn(self.period(now))?.target)
+    pub(in crate::proto) fn target(
+        &mut self,
+        reach: usize,
+        io: &Io,
+        members: &mut Members,
+        config: &ProtocolConfig,
+        now: Now,
+    ) -> Option<NodeId> {
+        Some(self.turn(reach, members, config, period(io, config, now))?.target)
+    }
+
+    /// The scheduled prober, if its ping has not come.
+    fn missing_prober(&self, members: &Members, config: &ProtocolConfig) -> Option<NodeId> {
+        let (_, prober, due) = self.expected.as_ref()?;
+        let member = members.get(prober)?;
+        let is_missing = member.status == NodeStatus::Alive
+            && member.linked
+            && member.body.zone == *members.my_zone() // another zone has its own schedule
+            && member.heard < Some(*due - config.ping_interval / 4); // its clock may be ahead
+        is_missing.then(|| prober.clone())
+    }
+
+    /// Replaces the expected ping with the one that follows it.
+    fn expect_next_ping(
+        &mut self,
+        reach: usize,
+        io: &mut Io,
+        members: &mut Members,
+        config: &ProtocolConfig,
+        timeouts: &Timeouts,
+        now: Now,
+    ) {
+        let current = period(io, config, now);
+        let last = self.expected.take().map_or(current, |(period, ..)| period);
+        let period = (last + 1).clamp(current, current + 1);
+        let Some(turn) = self.timed_turn(reach, members, config, period) else { return };
+        let due = start_of(config, period, now) + turn.probed_at;
+        // One timeout is for the path, and one for the difference between the clocks.
+        let overdue = due + timeouts.for_ack(members, config, &turn.prober) * 2;
+        if overdue > now.time {
+            io.timers.set(Timer::ExpectedPing, overdue);
+            self.expected = Some((period, turn.prober, due));
+        }
     }
 
     /// This node's turn, if the wall clock can time it.
-    fn timed_turn(&mut self, period: u64) -> Option<Turn> {
-        let is_timed = self.config.has(Rule::SharedSchedule) && self.swim.prober.turns.is_in_step;
-        is_timed.then(|| self.turn(period))?
+    fn timed_turn(
+        &mut self,
+        reach: usize,
+        members: &mut Members,
+        config: &ProtocolConfig,
+        period: u64,
+    ) -> Option<Turn> {
+        let is_timed = config.has(Rule::SharedSchedule) && config.has(Rule::Turns) && self.is_in_step;
+        is_timed.then(|| self.turn(reach, members, config, period))?
     }
 
-    fn turn(&mut self, period: u64) -> Option<Turn> {
-        let me = RingPlace::of(self.members.me());
-        let (reach, home) = (self.reach(), self.local_part());
-        let others = &self.members.ring()[home];
+    fn turn(
+        &mut self,
+        reach: usize,
+        members: &mut Members,
+        config: &ProtocolConfig,
+        period: u64,
+    ) -> Option<Turn> {
+        let (me, home) = (RingPlace::of(members.me()), members.local_part());
+        let others = &members.ring()[home];
         let (rank, nodes) = (others.partition_point(|other| *other < me), others.len() + 1);
-        let step = self.swim.prober.schedule.step(period, nodes, reach)?;
+        let step = self.schedule.step(period, nodes, reach)?;
         let (after, before) = ((rank + step) % nodes, (rank + nodes - step) % nodes);
         let [target, prober] = [after, before].map(|at| &others[at - usize::from(at > rank)]);
-        let time = |rank, place| schedule::offset(self.config.ping_interval, (rank, place), step, nodes);
+        let time = |rank, place| schedule::offset(config.ping_interval, (rank, place), step, nodes);
         Some(Turn {
             target: target.node_id.clone(),
             probes_at: time(rank, me.hash),
@@ -131,6 +153,41 @@ impl Protocol {
             probed_at: time(before, prober.hash),
         })
     }
+}
+
+impl Protocol {
+    /// Probes the scheduled prober if its ping has not come, and goes on to the next period.
+    pub(in crate::proto) fn check_expected_ping(&mut self, now: Now) {
+        if let Some(prober) = self.swim.turns.missing_prober(&self.members, &self.config)
+            && !self.swim.timeouts.awareness.misses_messages()
+        {
+            self.io.counters.pings_missed += 1;
+            self.probe_now(&prober, now);
+        }
+        let reach = self.reach();
+        let Self { swim, io, members, config, .. } = self;
+        swim.turns.expect_next_ping(reach, io, members, config, &swim.timeouts, now);
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn next_target(&mut self, now: Now) -> Option<NodeId> {
+        self.swim.turns.target(self.reach(), &self.io, &mut self.members, &self.config, now)
+    }
+}
+
+/// The number of the current period, which is equal on all nodes.
+pub(super) fn period(io: &Io, config: &ProtocolConfig, now: Now) -> u64 {
+    if config.has(Rule::SharedSchedule) { now.wall_ms / period_ms(config) } else { io.counters.probes }
+}
+
+fn period_ms(config: &ProtocolConfig) -> u64 {
+    u64::try_from(config.ping_interval.as_millis()).unwrap_or(1).max(1)
+}
+
+fn start_of(config: &ProtocolConfig, period: u64, now: Now) -> Time {
+    let start_ms = period.saturating_mul(period_ms(config));
+    now.time + Duration::from_millis(start_ms.saturating_sub(now.wall_ms))
+        - Duration::from_millis(now.wall_ms.saturating_sub(start_ms))
 }
 
 #[cfg(test)]

@@ -1,0 +1,174 @@
+//! Tells a cut between zones from deaths. A wholly silent remote zone is *lost*: its members stay suspect.
+
+use std::collections::BTreeMap;
+
+use super::{
+    suspicion::{self, Suspicion},
+    zones::Zone,
+};
+use crate::{
+    EventData, EventKind, NodeId, NodeStatus,
+    proto::{
+        MemberChange, Now, Protocol, ProtocolConfig, Time,
+        io::Io,
+        membership::table::members::{Member, Members},
+        timers::Timer,
+    },
+};
+
+/// Unreachable zones and when each was lost, in monotonic time and in milliseconds since 1970.
+#[derive(Clone, Debug, Default)]
+pub(in crate::proto) struct LostZones(BTreeMap<Zone, (Time, u64)>);
+
+impl LostZones {
+    pub(in crate::proto) fn contains(&self, zone: &Zone) -> bool {
+        !self.0.is_empty() && self.0.contains_key(zone)
+    }
+
+    /// Whether a member's zone is lost.
+    pub(in crate::proto) fn contains_member(&self, members: &Members, id: &NodeId) -> bool {
+        members.get(id).is_some_and(|member| self.contains(&member.body.zone))
+    }
+
+    /// The earliest time at which a member of a lost zone can be declared dead.
+    pub(super) fn excused_until(
+        &self,
+        members: &Members,
+        config: &ProtocolConfig,
+        id: &NodeId,
+    ) -> Option<Time> {
+        let (since, _) = self.0.get(&members.get(id)?.body.zone)?;
+        Some(*since + config.dead_node_reclaim)
+    }
+
+    /// Since when most live members have been in lost zones, in milliseconds since 1970.
+    pub(super) fn majority_since_ms(&self, members: &Members) -> Option<u64> {
+        let latest = self.0.values().map(|(_, wall_ms)| *wall_ms).max();
+        latest.filter(|_| self.live(members) * 2 > members.live())
+    }
+
+    /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life there.
+    pub(in crate::proto) fn renew(&mut self, members: &Members, id: &NodeId, now: Now) {
+        if let Some((since, _)) = members.get(id).and_then(|member| self.0.get_mut(&member.body.zone)) {
+            *since = now.time;
+        }
+    }
+
+    /// Picks a random unconnected member of a lost zone.
+    pub(in crate::proto) fn pick_member(&self, io: &mut Io, members: &Members) -> Option<NodeId> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let lost = members.ids_where(|m| m.is_live() && !m.linked && self.contains(&m.body.zone));
+        (!lost.is_empty()).then(|| lost[io.rng.usize(..lost.len())].clone())
+    }
+
+    /// Forgets lost zones without members.
+    pub(in crate::proto) fn sweep(&mut self, members: &Members) {
+        self.0.retain(|zone, _| members.others().any(|(_, member)| member.body.zone == *zone));
+    }
+
+    /// The number of live members in lost zones.
+    fn live(&self, members: &Members) -> usize {
+        members.others().filter(|(_, member)| member.is_live() && self.contains(&member.body.zone)).count()
+    }
+}
+
+impl Protocol {
+    pub(crate) fn lost_zones(&self) -> impl Iterator<Item = &Zone> {
+        self.swim.lost.0.keys()
+    }
+
+    /// Marks a zone as lost. Its members stay suspect for up to `dead_node_reclaim`.
+    pub(super) fn lose_zone_of(&mut self, id: &NodeId, now: Now) {
+        let Some(zone) = self.members.get(id).map(|member| member.body.zone.clone()) else { return };
+        self.io.counters.zones_lost += 1;
+        let nodes = self.members.ids_where(|member| member.body.zone == zone && member.is_live());
+        // A zone that was lost before this node started gets only the rest of its time.
+        let silent = |member: &Member| {
+            member.notes().suspected_since.filter(|_| member.heard.is_none()).unwrap_or(now.time)
+        };
+        let since = nodes.iter().filter_map(|id| self.members.get(id)).map(silent).max().unwrap_or(now.time);
+        self.swim.lost.0.insert(zone.clone(), (since, now.wall_ms));
+        for id in &nodes {
+            self.suspect_for_zone(id, now);
+            self.members.note(id, |member| member.since = member.since.min(since));
+        }
+        self.io.event_data(
+            EventKind::ZoneUnreachable,
+            None,
+            EventData::Zone { zone, nodes: nodes.len() },
+            now,
+        );
+        let (live, lost) = (self.members.live(), self.swim.lost.live(&self.members));
+        if !self.is_isolated() && lost * 2 > live && (lost - nodes.len()) * 2 <= live {
+            self.swim.isolation.report(&mut self.io, live - lost, live, now);
+        }
+        self.members.touch();
+    }
+
+    /// Keeps a member suspect while its zone is lost, regardless of accusations.
+    pub(super) fn suspect_for_zone(&mut self, id: &NodeId, now: Now) {
+        let Some(until) = self.swim.lost.excused_until(&self.members, &self.config, id) else { return };
+        if self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive) {
+            let suspicion = Suspicion::new(self.me.clone(), &self.config, self.members.live(), now.time);
+            let cause = "its zone cannot be reached";
+            self.members.update(id, now.time, |member| member.set_suspect(suspicion, cause));
+            self.event(EventKind::NodeSuspect, id, cause, now);
+        }
+        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, id);
+        self.io.timers.set(Timer::Suspicion(id.clone()), until.max(now.time));
+    }
+
+    /// Recovers a lost zone when a member of it is heard. Suspects accused from within the zone get a new timeout; the
+    /// others become alive.
+    pub(in crate::proto) fn regain_zone_of(&mut self, id: &NodeId, now: Now) {
+        if self.swim.lost.0.is_empty() {
+            return;
+        }
+        let Some(zone) = self.members.get(id).map(|member| member.body.zone.clone()) else { return };
+        if self.swim.lost.0.remove(&zone).is_none() {
+            return;
+        }
+        let wait = suspicion::shortest(&self.config, self.members.live());
+        let nodes = self.members.ids_where(|member| member.body.zone == zone && member.is_live());
+        for id in &nodes {
+            let suspicion = self.members.get(id).and_then(|member| member.suspicion.as_ref());
+            match suspicion.map(|suspicion| suspicion.by_neighbour) {
+                Some(false) => {
+                    let cause = "its zone can be reached again";
+                    self.set_alive(id, cause, now);
+                    self.event(EventKind::NodeAlive, id, cause, now);
+                }
+                Some(true) => {
+                    let wait = wait + self.io.jitter(wait);
+                    self.io.timers.set(Timer::Suspicion(id.clone()), now.time + wait);
+                }
+                None => {}
+            }
+        }
+        self.members.touch();
+        self.io.event_data(EventKind::ZoneReachable, None, EventData::Zone { zone, nodes: nodes.len() }, now);
+        self.on_member(id, MemberChange::Returned, now);
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn is_zone_lost(&self, zone: &Zone) -> bool {
+        self.swim.lost.contains(zone)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn is_lost(&self, id: &NodeId) -> bool {
+        self.swim.lost.contains_member(&self.members, id)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn renew_lost(&mut self, id: &NodeId, now: Now) {
+        self.swim.lost.renew(&self.members, id, now)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn random_lost_member(&mut self) -> Option<NodeId> {
+        self.swim.lost.pick_member(&mut self.io, &self.members)
+    }
+}

@@ -1,0 +1,133 @@
+//! Sends pings and takes their acks. Some pings serve to confirm a peer's suspicion.
+
+use super::{PingPurpose, Pinged};
+use crate::{
+    NodeId, NodeStatus, ProbeOutcome,
+    proto::{Now, Protocol, Rule, membership::detection::zones, timers::Timer},
+    wire::{
+        codec::Packet,
+        message::{Accusation, Ack, Ping, Reached, Solicit, kind},
+    },
+};
+
+impl Protocol {
+    pub(in crate::proto) fn ping(
+        &mut self,
+        to: &NodeId,
+        why: PingPurpose,
+        buddy: Option<&Accusation>,
+        now: Now,
+    ) -> u64 {
+        self.swim.prober.last_ping += 1;
+        let seq = self.swim.prober.last_ping;
+        let Some(member) = self.members.get(to) else { return seq };
+        let linked = member.linked;
+        // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
+        let may_refute = !matches!(why, PingPurpose::Sign);
+        let is_buddy = member.status == NodeStatus::Suspect && self.config.has(Rule::Buddy) && may_refute;
+        let own = is_buddy.then(|| self.accusation(to, false)).flatten();
+        let mut packet = Packet::new();
+        packet.push(kind::PING, &Ping { seq, digests: self.digests(to, now) });
+        // The suspicion goes before other updates (Lifeguard's buddy system).
+        if let Some(accusation) = buddy.or(own.as_ref()) {
+            packet.push(kind::ACCUSATION, accusation);
+        }
+        self.add_piggybacked(&mut packet, to);
+        if !linked {
+            self.dial(to);
+        }
+        self.swim.prober.pings.insert(seq, Pinged { to: to.clone(), sent: now.time, is_timed: linked, why });
+        self.io.send(&self.members, to, packet);
+        seq
+    }
+
+    /// Pings a member without accusing it if the ack is missing.
+    pub(in crate::proto) fn ask_sign_of_life(&mut self, id: &NodeId, now: Now) {
+        self.ping(id, PingPurpose::Sign, None, now);
+    }
+
+    pub(in crate::proto) fn on_ping(&mut self, from: &NodeId, ping: &Ping, now: Now) {
+        let mut packet = Packet::new();
+        packet.push(kind::ACK, &Ack { seq: ping.seq, digests: self.digests(from, now) });
+        self.add_piggybacked(&mut packet, from);
+        self.io.send(&self.members, from, packet);
+        self.on_digests(from, &ping.digests, now);
+    }
+
+    pub(in crate::proto) fn on_ack(&mut self, from: &NodeId, ack: &Ack, now: Now) {
+        self.on_digests(from, &ack.digests, now);
+        if self.swim.prober.pings.get(&ack.seq).is_none_or(|ping| ping.to != *from) {
+            self.io.counters.answers_ignored += 1; // late, duplicate or forged
+            return;
+        }
+        let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else { return };
+        if ping.is_timed {
+            let took = now.time.since(ping.sent);
+            self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
+            #[cfg(feature = "metrics")]
+            self.measured(crate::proto::Sample::RoundTrip(took));
+        }
+        match ping.why {
+            PingPurpose::Probe => {
+                if let Some(probe) = self.swim.prober.take(&mut self.io, ack.seq) {
+                    probe.report(&mut self.io, &mut self.members, ProbeOutcome::Answered, now);
+                }
+                self.swim.timeouts.awareness.improve();
+            }
+            PingPurpose::Help { asker, seq } => {
+                self.io.timers.clear(&Timer::HelpNack(ack.seq));
+                self.io.timers.clear(&Timer::HelpEnd(ack.seq));
+                self.io.send_part(&self.members, &asker, kind::REACHED, &Reached { seq });
+            }
+            PingPurpose::Solicited => self.io.timers.clear(&Timer::SolicitEnd(ack.seq)),
+            // `hear` has already ended the suspicion or noted that the zone is reachable.
+            PingPurpose::Sign | PingPurpose::Check | PingPurpose::CheckNeighbour(_) => {}
+            PingPurpose::CheckOther(suspect) => self.swim.checks.note_answer(&suspect),
+        }
+    }
+
+    /// Handles a request to confirm a suspicion.
+    pub(in crate::proto) fn on_solicit(&mut self, from: &NodeId, solicit: &Solicit, now: Now) {
+        if !self.take_token(from, now) {
+            self.io.counters.helps_refused += 1;
+            return;
+        }
+        if let Some(accusation) = zones::confirm_for_remote(&self.members, from, solicit) {
+            return self.io.send_part(&self.members, from, kind::ACCUSATION, &accusation);
+        }
+        let accusation = Accusation {
+            node_id: solicit.node_id.clone(),
+            epoch: solicit.epoch,
+            incarnation: solicit.incarnation,
+            dead: false,
+            accuser: from.clone(),
+        };
+        self.ping_accused(&accusation, now);
+    }
+
+    /// Pings a member with the accusation attached. Without an ack, this node accuses it too.
+    pub(in crate::proto) fn ping_accused(&mut self, accusation: &Accusation, now: Now) {
+        let id = &accusation.node_id;
+        let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
+        let same = (member.body.epoch, member.body.incarnation) == (accusation.epoch, accusation.incarnation);
+        let is_solicited = |ping: &Pinged| ping.to == *id && matches!(ping.why, PingPurpose::Solicited);
+        if *id == self.me || !same || self.swim.prober.pings.values().any(is_solicited) {
+            return;
+        }
+        let seq = self.ping(id, PingPurpose::Solicited, Some(accusation), now);
+        self.io.timers.set(Timer::SolicitEnd(seq), now.time + self.swim.timeouts.for_any_ack(&self.config));
+    }
+
+    pub(in crate::proto) fn end_solicited(&mut self, seq: u64, now: Now) {
+        let Some(ping) = self.swim.prober.pings.get(&seq) else { return };
+        let until =
+            ping.sent + self.swim.timeouts.before_confirmation(&self.members, &self.config, self.io.entered);
+        if now.time < until {
+            return self.io.timers.set(Timer::SolicitEnd(seq), until);
+        }
+        let Some(ping) = self.swim.prober.pings.remove(&seq) else { return };
+        if self.swim.isolation.heard() > ping.sent {
+            self.accuse(&ping.to, "no answer to a ping that a peer asked for", now);
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Decides how long to wait for an ack, before an accusation, and before a retry.
+//!
+//! A path's `round_trip` gives the base. Local health (`awareness`), `overload`, `false_alarms` and a mass start
+//! lengthen it. Other files report their evidence to these parts, and ask here for the resulting wait.
+
+use std::time::Duration;
+
+use super::{
+    detection::{awareness::Awareness, false_alarms::FalseAlarms, overload::Overload, suspicion},
+    table::members::{Member, Members},
+};
+use crate::{
+    NodeId,
+    proto::{Protocol, ProtocolConfig, Rule, Time},
+};
+
+/// The shortest wait for a ping's ack, so that scheduling delay does not look like a failure.
+const ACK_MIN: Duration = Duration::from_millis(25);
+/// The shortest wait before a retry. A needless retry costs only a copy, so it may come sooner than an indirect ping.
+const RETRY_MIN: Duration = Duration::from_millis(2);
+/// The wait before a retry on a path that was not measured yet, which may need a handshake.
+const RETRY_UNMEASURED: Duration = Duration::from_millis(50);
+/// While the dials of a mass start are spread out, retries wait for this part of their span.
+const CONNECTING_PART: u32 = 8;
+
+/// The evidence that lengthens waits.
+#[derive(Clone, Debug)]
+pub(in crate::proto) struct Timeouts {
+    pub(super) awareness: Awareness,
+    pub(super) overload: Overload,
+    pub(super) false_alarms: FalseAlarms,
+}
+
+/// Evidence that concerns several parts.
+impl Timeouts {
+    pub(super) fn new(config: &ProtocolConfig) -> Self {
+        let awareness = Awareness::new(config.has(Rule::LhaProbe));
+        Self { awareness, overload: Overload::default(), false_alarms: FalseAlarms::default() }
+    }
+
+    /// Takes the time that the ack of a ping or a hand-off took.
+    pub(in crate::proto) fn note_ack(
+        &mut self,
+        members: &mut Members,
+        config: &ProtocolConfig,
+        from: &NodeId,
+        took: Duration,
+        now: Time,
+    ) {
+        if config.has(Rule::Overload) {
+            self.overload.note_ack(members, from, took, now);
+        }
+        members.note_rtt(from, took);
+    }
+
+    pub(super) fn note_late_wakeup(&mut self, config: &ProtocolConfig, late: Duration, now: Time) {
+        if config.has(Rule::Overload) {
+            self.overload.note_late_wakeup(late, now);
+        }
+        self.awareness.note_late_wakeup();
+    }
+}
+
+/// Waits for an ack.
+impl Timeouts {
+    /// The wait for a direct ack: the path's bound, stretched by local health, and at most the ping timeout.
+    pub(super) fn for_ack(&self, members: &Members, config: &ProtocolConfig, from: &NodeId) -> Duration {
+        if !config.has(Rule::VoidProbes) {
+            return self.for_any_ack(config);
+        }
+        (path_bound(members, config, from) * self.awareness.factor()).min(config.ping_timeout)
+    }
+
+    /// The wait for an ack on any path, even after a handshake: the ping timeout, stretched by local health.
+    pub(super) fn for_any_ack(&self, config: &ProtocolConfig) -> Duration {
+        config.ping_timeout * self.awareness.factor()
+    }
+
+    /// The wait for a forwarded ack: twice the time via the farthest helper, which is 150 ms on a LAN. It assumes that
+    /// a helper's path to the target is no longer than the one through this node.
+    pub(super) fn for_indirect_ack(
+        &self,
+        members: &Members,
+        config: &ProtocolConfig,
+        helpers: &[NodeId],
+        target: &NodeId,
+    ) -> Duration {
+        if !config.has(Rule::VoidProbes) {
+            return self.for_any_ack(config);
+        }
+        let bound = |id| path_bound(members, config, id);
+        let to_helper = helpers.iter().map(bound).max().unwrap_or_default();
+        let from_there = to_helper + bound(target);
+        ((to_helper + from_there) * 2 * self.awareness.factor()).min(self.for_any_ack(config))
+    }
+
+    /// The wait for a probe's direct ack, and the longest wait for the whole probe.
+    pub(super) fn for_probe(
+        &self,
+        members: &Members,
+        config: &ProtocolConfig,
+        target: &NodeId,
+    ) -> (Duration, Duration) {
+        let any = self.for_any_ack(config);
+        let direct = if members.is_linked(target) { self.for_ack(members, config, target) } else { any };
+        (direct, (direct + any).min(config.ping_interval * self.awareness.factor()))
+    }
+}
+
+/// Waits before an accusation, counted from the first ping.
+impl Timeouts {
+    /// The least silence after a probe. If its acks may be queued, the measured paths say nothing, and a period passes.
+    pub(super) fn before_accusation(
+        &self,
+        members: &Members,
+        config: &ProtocolConfig,
+        may_be_queued: bool,
+        now: Time,
+    ) -> Duration {
+        let least = self.after_false_alarms(members, config, now);
+        if may_be_queued && config.has(Rule::VoidProbes) {
+            least.max(config.ping_interval + self.overload.delay(now))
+        } else {
+            least
+        }
+    }
+
+    /// The least silence after a ping that a peer asked for. It may need a handshake, and so several round trips.
+    pub(super) fn before_confirmation(
+        &self,
+        members: &Members,
+        config: &ProtocolConfig,
+        now: Time,
+    ) -> Duration {
+        self.after_false_alarms(members, config, now).max(config.ping_timeout + self.overload.delay(now) * 2)
+    }
+
+    /// A ping timeout for each false alarm but the first, which may be one member's fault. The cap bounds what a liar
+    /// gains by causing them.
+    fn after_false_alarms(&self, members: &Members, config: &ProtocolConfig, now: Time) -> Duration {
+        if !config.has(Rule::VoidProbes) || !config.has(Rule::FalseAlarms) {
+            return Duration::ZERO;
+        }
+        let alarms = self.false_alarms.recent(now).saturating_sub(1);
+        (config.ping_timeout * alarms).min(suspicion::shortest(config, members.live()))
+    }
+}
+
+/// Waits before a retry.
+impl Timeouts {
+    /// The wait before a hand-off is repeated: `2·srtt + 4·rttvar` of the path, at most half a gossip tick. It grows
+    /// under overload, and with the `connecting_spread` of a mass start.
+    #[expect(dead_code, reason = "`dissemination` still computes this itself, in `ack_wait`")]
+    pub(in crate::proto) fn before_retry(
+        &self,
+        members: &Members,
+        config: &ProtocolConfig,
+        to: &NodeId,
+        is_meshed: bool,
+        connecting_spread: Duration,
+        now: Time,
+    ) -> Duration {
+        let path = members.get(to).filter(|member| member.linked).and_then(Member::rtt);
+        let wait = path.map_or(RETRY_UNMEASURED, |rtt| rtt.smooth * 2 + rtt.var * 4);
+        let busy = self.overload_delay(is_meshed, now).max(connecting_spread / CONNECTING_PART);
+        wait.min(config.gossip_interval / 2).max(RETRY_MIN) + busy
+    }
+
+    /// The extra wait for retries and dials. The trees of a full mesh are too shallow for retries to multiply.
+    pub(in crate::proto) fn overload_delay(&self, is_meshed: bool, now: Time) -> Duration {
+        if is_meshed { Duration::ZERO } else { self.overload.delay(now) }
+    }
+}
+
+/// The expected upper bound of a round trip, `srtt + 4·rttvar`; the ping timeout if there is no sample.
+pub(super) fn path_bound(members: &Members, config: &ProtocolConfig, id: &NodeId) -> Duration {
+    members.get(id).and_then(Member::rtt).map_or(config.ping_timeout, |rtt| rtt.bound().max(ACK_MIN))
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn note_ack_time(&mut self, from: &NodeId, took: Duration) {
+        self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn overload_delay(&self) -> Duration {
+        self.swim.timeouts.overload_delay(self.is_meshed(), self.io.entered)
+    }
+}
