@@ -4,33 +4,41 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId,
-    proto::{Now, Output, Protocol, Time},
+    proto::{Now, Output, Protocol, Time, io::Io},
 };
 
 /// A smaller difference may be the time that a frame has spent on a slow link, or in a paused process.
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;
-/// The interval between warnings about one node, and the most nodes named in that time.
+/// The interval between warnings about one node. A wrong clock lasts, and would otherwise fill the log.
 const NAMED_EVERY: Duration = Duration::from_secs(3_600);
+/// The most nodes named in that interval. If this node's clock is the wrong one, all others differ.
 const NAMED_MAX: usize = 16;
 
 /// When each node was last named.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct WrongClocks(BTreeMap<NodeId, Time>);
 
-impl Protocol {
+impl WrongClocks {
     /// Warns if a node's clock has just shown a time that is far from this node's.
-    pub(in crate::proto) fn compare_clock(&mut self, node: &NodeId, wall_ms: u64, now: Now) {
+    pub(in crate::proto) fn compare(&mut self, io: &mut Io, node: &NodeId, wall_ms: u64, now: Now) {
         let by_ms = wall_ms.abs_diff(now.wall_ms);
         if by_ms < DIFFERENCE_MIN_MS {
             return;
         }
-        self.io.counters.clock_differences += 1;
-        let named = &mut self.wrong_clocks.0;
+        io.counters.clock_differences += 1;
+        let named = &mut self.0;
         named.retain(|_, at| now.time.since(*at) < NAMED_EVERY);
         if named.len() < NAMED_MAX && !named.contains_key(node) {
             named.insert(node.clone(), now.time);
             let (by, is_ahead) = (Duration::from_millis(by_ms), wall_ms > now.wall_ms);
-            self.io.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
+            io.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
         }
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn compare_clock(&mut self, node: &NodeId, wall_ms: u64, now: Now) {
+        self.wrong_clocks.compare(&mut self.io, node, wall_ms, now)
     }
 }

@@ -10,19 +10,22 @@ use super::connections::MIX;
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Now, Output, Protocol, Time,
-        membership::table::members::{Member, RingPlace},
+        Now, Output, Protocol, ProtocolConfig, Time,
+        io::Io,
+        membership::table::members::{Member, Members, RingPlace},
+        sync_state::SyncState,
         timers::Timer,
     },
 };
 
-/// One in this many connections goes to the nearest neighbours on each side.
+/// One in this many connections goes to the nearest neighbours on each side. The rest keep relay trees shallow.
 const NEAR_PART: usize = 5;
-/// Changes of the member table within this time are handled together.
+/// Changes of the member table within this time are handled together, since each choice scans the ring.
 const REPLAN: Duration = Duration::from_millis(50);
-/// By this time every synced peer has heard of a new member.
+/// By this time every synced peer has heard of a new member. Less would probe joiners needlessly.
 const KNOWN_TO_ALL: Duration = Duration::from_secs(10);
-/// A confirmed write needs a connection to every member, and another such write is likely to follow.
+/// A confirmed write needs a connection to every member, and another such write is likely to follow. Holding the
+/// connections this long trades their memory for handshakes.
 const MESH_HELD: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug, Default)]
@@ -36,78 +39,103 @@ pub(in crate::proto) struct Overlay {
     held_until: Option<Time>,
 }
 
-impl Protocol {
+/// The shape of the overlay, which follows from the member table.
+impl Members {
     /// Whether every member stays connected to every other.
-    pub(in crate::proto) fn is_meshed(&self) -> bool {
-        self.members.live() <= (2 * self.config.kept_connections).min(self.config.max_connections)
-    }
-
-    /// Whether to be connected to a member ahead of need.
-    pub(in crate::proto) fn is_kept(&self, id: &NodeId) -> bool {
-        self.is_meshed() || self.swim.overlay.kept.contains(id)
-    }
-
-    /// Whether a member is kept, or may be once the overlay is chosen.
-    pub(in crate::proto) fn will_meet(&self, id: &NodeId) -> bool {
-        self.swim.overlay.kept.is_empty() || self.is_kept(id)
-    }
-
-    /// Whether this node is part of an overlay. One that reaches few of its chosen members needs any connection.
-    pub(crate) fn has_overlay(&self) -> bool {
-        let kept = &self.swim.overlay.kept;
-        2 * kept.iter().filter(|id| self.members.is_linked(id)).count() > kept.len()
-    }
-
-    pub(in crate::proto) fn lacks_connections(&self) -> bool {
-        self.swim.overlay.kept.iter().any(|id| !self.members.is_linked(id))
+    pub(in crate::proto) fn is_meshed(&self, config: &ProtocolConfig) -> bool {
+        self.live() <= (2 * config.kept_connections).min(config.max_connections)
     }
 
     /// The number of ring neighbours on each side that are kept.
-    pub(in crate::proto) fn reach(&self) -> usize {
-        if self.is_meshed() { usize::MAX } else { (self.degree() / NEAR_PART).max(1) }
+    pub(in crate::proto) fn reach(&self, config: &ProtocolConfig) -> usize {
+        if self.is_meshed(config) { usize::MAX } else { (degree(config) / NEAR_PART).max(1) }
     }
 
-    /// The mean number of connections within the zone. Half of the limit remains for those on demand.
-    fn degree(&self) -> usize {
-        self.config.kept_connections.min(self.config.max_connections / 2)
+    /// The members to keep in other zones: in each, the two around this node's position.
+    pub(in crate::proto) fn remote_partners(&mut self, config: &ProtocolConfig) -> Vec<NodeId> {
+        let (me, is_meshed) = (RingPlace::of(self.me()), self.is_meshed(config));
+        let zones = self.ring().chunk_by(|a, b| a.zone == b.zone);
+        let partners = zones.filter(|zone| zone[0].zone != me.zone).flat_map(|zone| {
+            around(zone, me.hash, if is_meshed { zone.len() } else { 2 }).map(|at| at.node_id.clone())
+        });
+        partners.collect()
+    }
+}
+
+impl Overlay {
+    /// Whether to be connected to a member ahead of need.
+    pub(in crate::proto) fn keeps(&self, members: &Members, config: &ProtocolConfig, id: &NodeId) -> bool {
+        members.is_meshed(config) || self.kept.contains(id)
+    }
+
+    /// Whether a member is kept, or may be once the overlay is chosen.
+    pub(in crate::proto) fn may_keep(&self, members: &Members, config: &ProtocolConfig, id: &NodeId) -> bool {
+        self.kept.is_empty() || self.keeps(members, config, id)
+    }
+
+    /// Whether most of the chosen members are connected. A node that reaches few of them needs any connection.
+    pub(super) fn is_established(&self, members: &Members) -> bool {
+        2 * self.kept.iter().filter(|id| members.is_linked(id)).count() > self.kept.len()
+    }
+
+    pub(in crate::proto) fn lacks_connections(&self, members: &Members) -> bool {
+        self.kept.iter().any(|id| !members.is_linked(id))
     }
 
     /// Schedules `plan_overlay`, because the ring has changed.
-    pub(in crate::proto) fn replan_overlay(&mut self, now: Now) {
-        if !self.is_meshed() || !self.swim.overlay.kept.is_empty() {
-            self.io.timers.set_by(Timer::Overlay, now.time + REPLAN);
+    pub(in crate::proto) fn replan(&self, io: &mut Io, members: &Members, config: &ProtocolConfig, now: Now) {
+        if !members.is_meshed(config) || !self.kept.is_empty() {
+            io.timers.set_by(Timer::Overlay, now.time + REPLAN);
         }
+    }
+
+    /// Releases no connection for a while.
+    pub(in crate::proto) fn hold_connections(&mut self, now: Now) {
+        self.held_until = Some(now.time + MESH_HELD);
+    }
+
+    /// Releases the connections that have been surplus for a whole sweep.
+    fn release_surplus(&mut self, io: &mut Io, members: &Members, sync_state: &SyncState, now: Now) {
+        let is_held = self.held_until.is_some_and(|until| now.time < until);
+        if is_held || !sync_state.is_synced() || !self.is_established(members) {
+            return;
+        }
+        let surplus = members.ids_where(|m| m.linked && m.is_live() && !self.kept.contains(&m.body.node_id));
+        let before = std::mem::replace(&mut self.surplus, surplus.into_iter().collect());
+        for peer in self.surplus.intersection(&before) {
+            io.outputs.push_back(Output::Release { peer: peer.clone() });
+        }
+    }
+}
+
+impl Protocol {
+    /// Whether this node is part of an overlay.
+    pub(crate) fn has_overlay(&self) -> bool {
+        self.swim.overlay.is_established(&self.members)
     }
 
     /// Chooses the members to keep, and plans the dials that are missing.
     pub(in crate::proto) fn plan_overlay(&mut self, now: Now) {
-        self.detect_mass_start(now);
+        self.swim.mass_start.detect(&self.members, now);
         let chosen = self.choose_overlay();
         self.swim.overlay.revision = self.members.revision();
-        self.swim.overlay.kept = if self.is_meshed() { BTreeSet::new() } else { chosen.clone() };
+        self.swim.overlay.kept =
+            if self.members.is_meshed(&self.config) { BTreeSet::new() } else { chosen.clone() };
         for id in &chosen {
-            self.plan_missing_dial(id, now);
+            if !self.swim.dials.is_pending(&self.io, id) {
+                self.swim.plan_dial(&mut self.io, &self.members, &self.config, id, now);
+            }
         }
     }
 
     /// The members to keep. Within a zone, two nodes with equal tables choose each other.
     pub(crate) fn choose_overlay(&mut self) -> BTreeSet<NodeId> {
         let (me, home) = (RingPlace::of(self.members.me()), self.local_part());
-        let (near, degree) = (self.reach(), self.degree());
+        let (near, degree) = (self.members.reach(&self.config), degree(&self.config));
         let others = &self.members.ring()[home];
         let mut chosen: BTreeSet<_> = small_world(&me, others, near, degree).cloned().collect();
-        chosen.extend(self.remote_partners());
+        chosen.extend(self.members.remote_partners(&self.config));
         chosen
-    }
-
-    /// The members to keep in other zones: in each, the two around this node's position.
-    pub(in crate::proto) fn remote_partners(&mut self) -> Vec<NodeId> {
-        let (me, is_meshed) = (RingPlace::of(self.members.me()), self.is_meshed());
-        let zones = self.members.ring().chunk_by(|a, b| a.zone == b.zone);
-        let partners = zones.filter(|zone| zone[0].zone != me.zone).flat_map(|zone| {
-            around(zone, me.hash, if is_meshed { zone.len() } else { 2 }).map(|at| at.node_id.clone())
-        });
-        partners.collect()
     }
 
     /// Probes one of the alive members that a peer does not list. If the others have forgotten it, no neighbour watches
@@ -118,7 +146,7 @@ impl Protocol {
         is_listed: impl Fn(&NodeId) -> bool,
         now: Now,
     ) {
-        if self.is_meshed() || self.members.get(peer).is_none_or(|peer| peer.unsynced) {
+        if self.members.is_meshed(&self.config) || self.members.get(peer).is_none_or(|peer| peer.unsynced) {
             return;
         }
         let is_old = |member: &Member| {
@@ -130,40 +158,27 @@ impl Protocol {
         }
     }
 
-    /// Releases no connection for a while.
-    pub(in crate::proto) fn hold_connections(&mut self, now: Now) {
-        self.swim.overlay.held_until = Some(now.time + MESH_HELD);
-    }
-
     /// Replaces lost connections, and releases those that have been surplus for a whole sweep.
     pub(in crate::proto) fn sweep_overlay(&mut self, now: Now) {
-        if self.is_meshed() {
+        if self.members.is_meshed(&self.config) {
             return self.swim.overlay.surplus.clear();
         }
-        if self.swim.overlay.revision != self.members.revision() || self.lacks_connections() {
+        if self.swim.overlay.revision != self.members.revision()
+            || self.swim.overlay.lacks_connections(&self.members)
+        {
             self.plan_overlay(now);
         }
-        let Overlay { kept, held_until, .. } = &self.swim.overlay;
-        if !self.has_overlay()
-            || !self.sync_state.is_synced()
-            || held_until.is_some_and(|until| now.time < until)
-        {
-            return;
-        }
-        let surplus = self.members.ids_where(|m| m.linked && m.is_live() && !kept.contains(&m.body.node_id));
-        let before = std::mem::replace(&mut self.swim.overlay.surplus, surplus.into_iter().collect());
-        for peer in self.swim.overlay.surplus.intersection(&before) {
-            self.io.outputs.push_back(Output::Release { peer: peer.clone() });
-        }
+        self.swim.overlay.release_surplus(&mut self.io, &self.members, &self.sync_state, now);
     }
 }
 
+/// The mean number of connections within the zone. Half of the limit remains for those on demand.
+fn degree(config: &ProtocolConfig) -> usize {
+    config.kept_connections.min(config.max_connections / 2)
+}
+
 /// Up to `count` members of a zone, starting with the last one before a position.
-pub(in crate::proto) fn around(
-    zone: &[RingPlace],
-    hash: u64,
-    count: usize,
-) -> impl Iterator<Item = &RingPlace> {
+pub(super) fn around(zone: &[RingPlace], hash: u64, count: usize) -> impl Iterator<Item = &RingPlace> {
     let before = zone.partition_point(|other| other.hash < hash) + zone.len() - 1;
     (before..before + count.min(zone.len())).map(|at| &zone[at % zone.len()])
 }
@@ -189,6 +204,38 @@ fn small_world<'a>(
         distance(*at) <= near || (draw * total) >> 32 < far * weight(distance(*at))
     };
     others.iter().enumerate().filter(is_chosen).map(|(_, other)| &other.node_id)
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn is_meshed(&self) -> bool {
+        self.members.is_meshed(&self.config)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn is_kept(&self, id: &NodeId) -> bool {
+        self.swim.overlay.keeps(&self.members, &self.config, id)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn will_meet(&self, id: &NodeId) -> bool {
+        self.swim.overlay.may_keep(&self.members, &self.config, id)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn reach(&self) -> usize {
+        self.members.reach(&self.config)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn remote_partners(&mut self) -> Vec<NodeId> {
+        self.members.remote_partners(&self.config)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn hold_connections(&mut self, now: Now) {
+        self.swim.overlay.hold_connections(now)
+    }
 }
 
 #[cfg(test)]

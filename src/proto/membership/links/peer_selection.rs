@@ -2,73 +2,89 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use fastrand::Rng;
+
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Protocol,
-        membership::table::members::{Members, RingPlace},
+        Protocol, ProtocolConfig,
+        membership::table::members::{Members, RingPlace, part_within},
     },
+    wire::message::Span,
 };
 
 /// Random draws per wanted member before falling back to a full scan.
 const DRAWS: usize = 4;
 
-impl Protocol {
+impl Members {
     /// Picks up to `count` random alive members; only connected ones, if there are any.
-    pub(in crate::proto) fn some_alive(&mut self, count: usize, except: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let whole = 0..self.members.ring().len();
-        self.some_alive_within(whole, count, except)
+    pub(in crate::proto) fn some_alive(
+        &mut self,
+        rng: &mut Rng,
+        count: usize,
+        except: &BTreeSet<NodeId>,
+    ) -> Vec<NodeId> {
+        let whole = 0..self.ring().len();
+        self.some_alive_within(rng, whole, count, except)
     }
 
     /// Picks helpers for pinging `id`, preferring its ring neighbours, which are connected to it, then its zone. For a
     /// remote zone a third come from elsewhere, since the link to that zone may be what fails.
-    pub(in crate::proto) fn some_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
-        let (others, reach) = (self.members.ring().len(), self.reach());
+    pub(in crate::proto) fn some_alive_near(
+        &mut self,
+        rng: &mut Rng,
+        config: &ProtocolConfig,
+        id: &NodeId,
+        count: usize,
+    ) -> Vec<NodeId> {
+        let (others, reach) = (self.ring().len(), self.reach(config));
         let mut except = BTreeSet::from([id.clone()]);
-        let Some(place) = self.members.get(id).map(RingPlace::of) else {
-            return self.some_alive_within(0..others, count, &except);
+        let Some(place) = self.get(id).map(RingPlace::of) else {
+            return self.some_alive_within(rng, 0..others, count, &except);
         };
-        let part = self.part_of(&place.zone);
-        let is_remote = place.zone != *self.my_zone();
+        let part = part_within(self.ring(), &Span { zone: place.zone.clone(), lo: 0, hi: u64::MAX });
+        let is_remote = place.zone != self.me().body.zone;
         let most = if is_remote { count - count / 3 } else { count };
         let mut some = Vec::new();
         if reach < others {
-            let rank = self.members.ring().partition_point(|other| *other < place);
+            let rank = self.ring().partition_point(|other| *other < place);
             let near = rank.saturating_sub(reach).max(part.start)..(rank + reach + 1).min(part.end);
-            some = self.some_alive_within(near, most, &except);
-            some.retain(|helper| self.members.is_linked(helper));
+            some = self.some_alive_within(rng, near, most, &except);
+            some.retain(|helper| self.is_linked(helper));
             except.extend(some.iter().cloned());
         }
         if some.len() < most {
-            some.extend(self.some_alive_within(part.clone(), most - some.len(), &except));
+            some.extend(self.some_alive_within(rng, part.clone(), most - some.len(), &except));
         }
         // Fill up from the larger part of the ring outside that zone.
         let elsewhere = if part.start > others - part.end { 0..part.start } else { part.end..others };
         if some.len() < count && !elsewhere.is_empty() {
             except.extend(some.iter().cloned());
-            some.extend(self.some_alive_within(elsewhere, count - some.len(), &except));
+            some.extend(self.some_alive_within(rng, elsewhere, count - some.len(), &except));
         }
         some
     }
 
+    /// Picks up to `count` random alive members from a part of the ring; only connected ones, if there are any.
     pub(in crate::proto) fn some_alive_within(
         &mut self,
+        rng: &mut Rng,
         part: Range<usize>,
         count: usize,
         except: &BTreeSet<NodeId>,
     ) -> Vec<NodeId> {
-        let ring = self.members.take_ring();
+        let ring = self.take_ring();
         let nodes = &ring[part];
         let mut some: Vec<NodeId> = Vec::new();
-        let fits = |members: &Members, some: &[NodeId], id: &NodeId, linked: bool| {
-            members.get(id).is_some_and(|m| m.status == NodeStatus::Alive && m.is_direct() == linked)
+        let fits = |some: &[NodeId], id: &NodeId, linked: bool| {
+            self.get(id).is_some_and(|m| m.status == NodeStatus::Alive && m.is_direct() == linked)
                 && !except.contains(id)
                 && !some.contains(id)
         };
         // A few draws usually suffice and avoid scanning a large ring.
         for _ in 0..nodes.len().min(DRAWS * count) {
-            let drawn = &nodes[self.io.rng.usize(..nodes.len())].node_id;
-            if some.len() < count && fits(&self.members, &some, drawn, true) {
+            let drawn = &nodes[rng.usize(..nodes.len())].node_id;
+            if some.len() < count && fits(&some, drawn, true) {
                 some.push(drawn.clone());
             }
         }
@@ -77,11 +93,33 @@ impl Protocol {
                 break;
             }
             let rest = nodes.iter().map(|place| &place.node_id);
-            let rest = rest.filter(|id| fits(&self.members, &some, id, linked));
-            let drawn = self.io.rng.choose_multiple(rest, count - some.len());
+            let rest = rest.filter(|id| fits(&some, id, linked));
+            let drawn = rng.choose_multiple(rest, count - some.len());
             some.extend(drawn.into_iter().cloned());
         }
-        self.members.put_ring(ring);
+        self.put_ring(ring);
         some
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn some_alive(&mut self, count: usize, except: &BTreeSet<NodeId>) -> Vec<NodeId> {
+        self.members.some_alive(&mut self.io.rng, count, except)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn some_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
+        self.members.some_alive_near(&mut self.io.rng, &self.config, id, count)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn some_alive_within(
+        &mut self,
+        part: Range<usize>,
+        count: usize,
+        except: &BTreeSet<NodeId>,
+    ) -> Vec<NodeId> {
+        self.members.some_alive_within(&mut self.io.rng, part, count, except)
     }
 }

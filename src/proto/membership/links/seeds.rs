@@ -2,19 +2,32 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use super::{
+    overlay::Overlay,
+    rejoin::{first_wait, shared_interval},
+};
 use crate::{
     NodeId, NodeStatus,
-    proto::{Now, Output, Protocol, Time, timers::Timer},
+    proto::{
+        Now, Output, Protocol, Time,
+        io::Io,
+        membership::table::members::{Member, Members},
+        sync_state::SyncState,
+        timers::Timer,
+    },
 };
 
 /// The interval for a seed that answers: its name may resolve differently later.
 const ANSWERED: Duration = Duration::from_secs(30);
-/// The cluster-wide interval for a silent seed; `SILENT_LONG` applies after `LONG`.
+/// The cluster-wide interval for a silent seed. It bounds how long a seed that starts late stays alone.
 const SILENT: Duration = Duration::from_secs(1);
+/// The interval after `LONG` of silence, when the seed may be gone for good.
 const SILENT_LONG: Duration = Duration::from_secs(2);
 const LONG: Duration = Duration::from_secs(60);
-/// The back-off range after refusals, each of which both sides log.
-const REFUSED: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The first back-off after a refusal. It doubles, because both sides log each refusal.
+const REFUSED_MIN: Duration = Duration::from_secs(1);
+/// The longest such back-off, which bounds the wait once the cause is fixed.
+const REFUSED_MAX: Duration = Duration::from_secs(60);
 /// A seed's member is pinged after this much silence. If it restarts and is its own only seed, only a packet to the new
 /// process reveals that it is back.
 const UNHEARD: Duration = Duration::from_millis(400);
@@ -40,24 +53,76 @@ struct Seed {
     refusals: u32,
 }
 
+impl Seed {
+    fn note_answer(&mut self, answer: Answer, now: Time) {
+        self.refusals = if answer == Answer::Refused { self.refusals.saturating_add(1) } else { 0 };
+        if self.answer.as_ref().map(std::mem::discriminant) != Some(std::mem::discriminant(&answer)) {
+            self.since = now;
+        }
+        self.answer = Some(answer);
+    }
+
+    /// The seed's member, if it is connected, or needs no connection because its neighbours in the overlay watch it.
+    fn present_member(&self, members: &Members, overlay: &Overlay) -> Option<NodeId> {
+        let Some(Answer::Member(id)) = &self.answer else { return None };
+        let is_present = |member: &Member| {
+            member.status == NodeStatus::Alive && (member.linked || overlay.is_established(members))
+        };
+        members.get(id).is_some_and(is_present).then(|| id.clone())
+    }
+
+    /// The interval between contacts while the seed leads to no present member.
+    fn interval(&self, members: &Members, sync_state: &SyncState, now: Time) -> Duration {
+        match self.answer {
+            Some(Answer::Member(_)) => SILENT,
+            // When nodes start together, a name gains its addresses one by one.
+            Some(Answer::NobodyElse) if !sync_state.is_synced() => SILENT,
+            Some(Answer::NobodyElse) => ANSWERED,
+            Some(Answer::Refused) => {
+                REFUSED_MIN.saturating_mul(1 << self.refusals.min(7) >> 1).min(REFUSED_MAX)
+            }
+            Some(Answer::Silence) | None => {
+                shared_interval(members, if now.since(self.since) < LONG { SILENT } else { SILENT_LONG })
+            }
+        }
+    }
+}
+
 /// All seeds, by the numbers that the host gave them.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Seeds(BTreeMap<u64, Seed>);
 
-impl Protocol {
+impl Seeds {
     /// Whether a seed may still lead to an unknown node.
-    pub(in crate::proto) fn is_any_seed_unanswered(&self) -> bool {
-        let mut answers = self.swim.seeds.0.values().map(|seed| &seed.answer);
-        answers.any(|answer| matches!(answer, None | Some(Answer::Refused | Answer::Silence)))
+    pub(in crate::proto) fn is_any_unanswered(&self) -> bool {
+        self.0.values().any(|seed| matches!(seed.answer, None | Some(Answer::Refused | Answer::Silence)))
     }
 
+    /// Ends the back-off of the seeds that refused this node.
+    pub(in crate::proto) fn retry_refused(&mut self, io: &mut Io, now: Now) {
+        for (number, seed) in self.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
+            seed.refusals = 0;
+            io.timers.set(Timer::Seed(*number), now.time);
+        }
+    }
+
+    /// Contacts the seeds that led to a missing member, since they will lead to its replacement.
+    pub(super) fn retry_for(&self, io: &mut Io, members: &Members, missing: &NodeId, now: Now) {
+        for (number, seed) in &self.0 {
+            if matches!(&seed.answer, Some(Answer::Member(id)) if id == missing) {
+                let wait = first_wait(io, members);
+                io.timers.set_by(Timer::Seed(*number), now.time + wait);
+            }
+        }
+    }
+}
+
+impl Protocol {
     /// Adds a seed, which is contacted periodically until it is dropped.
     pub(crate) fn add_seed(&mut self, number: u64, now: Now) {
         self.enter(now);
-        self.swim
-            .seeds
-            .0
-            .insert(number, Seed { asked: now.time, answer: None, since: now.time, refusals: 0 });
+        let seed = Seed { asked: now.time, answer: None, since: now.time, refusals: 0 };
+        self.swim.seeds.0.insert(number, seed);
         self.io.outputs.push_back(Output::AskSeed { number });
     }
 
@@ -68,85 +133,40 @@ impl Protocol {
 
     pub(in crate::proto) fn on_seed_answer(&mut self, number: u64, answer: Answer, now: Now) {
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else { return };
-        seed.refusals = if answer == Answer::Refused { seed.refusals.saturating_add(1) } else { 0 };
-        if seed.answer.as_ref().map(std::mem::discriminant) != Some(std::mem::discriminant(&answer)) {
-            seed.since = now.time;
+        seed.note_answer(answer, now.time);
+        if let Some(id) = seed.present_member(&self.members, &self.swim.overlay) {
+            return self.watch_seed(number, &id, now);
         }
-        seed.answer = Some(answer);
-        match self.next_question(number, now) {
-            Some(at) => self.io.timers.set(Timer::Seed(number), at.max(now.time)),
-            None => self.watch_seed(number, now),
-        }
-    }
-
-    /// When to contact a seed next; `None` if it leads to a connected member, which is watched instead.
-    fn next_question(&mut self, number: u64, now: Now) -> Option<Time> {
-        let seed = self.swim.seeds.0.get(&number)?;
-        let (asked, silent) = (seed.asked, now.time.since(seed.since));
-        let wait = match seed.answer.as_ref()? {
-            Answer::Member(id) if self.is_here(id) => return None,
-            Answer::Member(_) => SILENT,
-            // When nodes start together, a name gains its addresses one by one.
-            Answer::NobodyElse if !self.sync_state.is_synced() => SILENT,
-            Answer::NobodyElse => ANSWERED,
-            Answer::Refused => REFUSED.0.saturating_mul(1 << seed.refusals.min(7) >> 1).min(REFUSED.1),
-            Answer::Silence => self.shared_out(if silent < LONG { SILENT } else { SILENT_LONG }),
-        };
-        Some(asked + wait + self.io.jitter(wait / 4))
+        let wait = seed.interval(&self.members, &self.sync_state, now.time);
+        let at = seed.asked + wait + self.io.jitter(wait / 4);
+        self.io.timers.set(Timer::Seed(number), at.max(now.time));
     }
 
     pub(in crate::proto) fn ask_seed(&mut self, number: u64, now: Now) {
-        let Some(seed) = self.swim.seeds.0.get(&number).filter(|_| !self.is_leaving()) else { return };
-        let is_recent = now.time.since(seed.asked) < ANSWERED;
-        if is_recent && matches!(&seed.answer, Some(Answer::Member(id)) if self.is_here(id)) {
-            return self.watch_seed(number, now);
+        let Some(seed) = self.swim.seeds.0.get_mut(&number).filter(|_| !self.swim.leave.has_begun()) else {
+            return;
+        };
+        if now.time.since(seed.asked) < ANSWERED
+            && let Some(id) = seed.present_member(&self.members, &self.swim.overlay)
+        {
+            return self.watch_seed(number, &id, now);
         }
-        if let Some(seed) = self.swim.seeds.0.get_mut(&number) {
-            seed.asked = now.time;
-        }
+        seed.asked = now.time;
         self.io.outputs.push_back(Output::AskSeed { number });
     }
 
-    /// Whether a member is connected, or needs no connection because its neighbours in the overlay watch it.
-    fn is_here(&self, id: &NodeId) -> bool {
-        self.members
-            .get(id)
-            .is_some_and(|member| member.status == NodeStatus::Alive && (member.linked || self.has_overlay()))
-    }
-
     /// Pings a seed's member if it has been quiet.
-    fn watch_seed(&mut self, number: u64, now: Now) {
-        let Some(Seed { answer: Some(Answer::Member(id)), .. }) = self.swim.seeds.0.get(&number) else {
-            return;
-        };
-        let id = id.clone();
-        if self
-            .members
-            .get(&id)
-            .is_some_and(|member| member.linked && !member.is_heard_within(UNHEARD, now.time))
-        {
-            self.ask_sign_of_life(&id, now);
+    fn watch_seed(&mut self, number: u64, id: &NodeId, now: Now) {
+        if self.members.get(id).is_some_and(|m| m.linked && !m.is_heard_within(UNHEARD, now.time)) {
+            self.ask_sign_of_life(id, now);
         }
-        let next = self.shared_out(UNHEARD);
-        self.io.timers.set(Timer::Seed(number), now.time + next);
+        self.io.timers.set(Timer::Seed(number), now.time + shared_interval(&self.members, UNHEARD));
     }
+}
 
-    /// Ends the back-off of the seeds that refused this node.
-    pub(in crate::proto) fn ask_refusing_seeds(&mut self, now: Now) {
-        for (number, seed) in self.swim.seeds.0.iter_mut().filter(|(_, seed)| seed.refusals > 0) {
-            seed.refusals = 0;
-            self.io.timers.set(Timer::Seed(*number), now.time);
-        }
-    }
-
-    /// Contacts the seeds that led to a missing member, since they will lead to its replacement.
-    pub(super) fn ask_seeds_of(&mut self, id: &NodeId, now: Now) {
-        let of_it = |seed: &Seed| seed.answer == Some(Answer::Member(id.clone()));
-        let numbers: Vec<_> =
-            self.swim.seeds.0.iter().filter(|(_, seed)| of_it(seed)).map(|(number, _)| *number).collect();
-        for number in numbers {
-            let wait = self.first_return();
-            self.io.timers.set_by(Timer::Seed(number), now.time + wait);
-        }
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn is_any_seed_unanswered(&self) -> bool {
+        self.swim.seeds.is_any_unanswered()
     }
 }

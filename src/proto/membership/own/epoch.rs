@@ -7,18 +7,23 @@ use crate::{
     NodeId, StateType,
     proto::{
         MemberChange, Now, Protocol, Time,
-        membership::table::claims::{AHEAD_MAX_MS, is_future},
-        store::ranges::Ranges,
+        membership::table::{
+            claims::{AHEAD_MAX_MS, is_future},
+            members::Members,
+        },
+        store::{Store, ranges::Ranges},
     },
 };
 
-/// The largest random step of an epoch.
+/// The largest random step of an epoch. Two processes that leave one epoch draw the same step once in this many times.
 pub(crate) const EPOCH_STEP_MAX_MS: u64 = 1_024;
 /// The minimum interval between raises for a rival claim. The rival may be a live process that does the same.
 const CLAIM_EVERY: Duration = Duration::from_secs(30);
-/// The back-off range for unproven reports. Each epoch enters all version vectors, and a peer can lie endlessly.
-const REPORT_BACK_OFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(32));
-/// The back-off resets after this long.
+/// The first back-off for unproven reports. It is short, because the first report is usually true.
+const BACK_OFF_MIN: Duration = Duration::from_secs(1);
+/// The longest such back-off. Each epoch enters all version vectors, and a peer can lie endlessly.
+const BACK_OFF_MAX: Duration = Duration::from_secs(32);
+/// The back-off resets after this long without a raise, so that a liar gains little by pausing.
 const BACK_OFF_RESET: Duration = Duration::from_secs(600);
 
 /// Limits raises of the epoch. Signed claims have their own limit, which unproven reports cannot use up.
@@ -32,6 +37,7 @@ pub(in crate::proto) struct EpochGuard {
 }
 
 impl EpochGuard {
+    /// Allows a raise for a rival claim, and then none for `CLAIM_EVERY`.
     pub(in crate::proto) fn allow_for_claim(&mut self, now: Time) -> bool {
         let allowed = self.for_claim.is_none_or(|last| now.since(last) >= CLAIM_EVERY);
         if allowed {
@@ -40,16 +46,38 @@ impl EpochGuard {
         allowed
     }
 
-    /// Whether the back-off is over. Doubles it if so.
+    /// Allows a raise above an epoch that a peer remembers, or defers it until the back-off is over.
+    fn allow_or_defer(&mut self, remembered: u64, now: Time) -> bool {
+        let allowed = self.allow_for_report(now);
+        if !allowed {
+            self.deferred = self.deferred.max(remembered);
+        }
+        allowed
+    }
+
+    /// Allows a raise if the back-off is over, and then doubles the back-off.
     fn allow_for_report(&mut self, now: Time) -> bool {
-        let (shortest, longest) = REPORT_BACK_OFF;
         let wait = match self.for_report {
             Some((last, wait)) if now.since(last) < wait => return false,
-            Some((last, wait)) if now.since(last) < BACK_OFF_RESET => (wait * 2).min(longest),
-            _ => shortest,
+            Some((last, wait)) if now.since(last) < BACK_OFF_RESET => (wait * 2).min(BACK_OFF_MAX),
+            _ => BACK_OFF_MIN,
         };
         self.for_report = Some((now, wait));
         true
+    }
+}
+
+impl Members {
+    /// Whether the dots name this node's current or a later epoch, but this process did not write them.
+    pub(in crate::proto) fn is_impersonated(
+        &self,
+        store: &Store,
+        source: &NodeId,
+        epoch: u64,
+        state_type: &StateType,
+        dots: &Ranges,
+    ) -> bool {
+        source == self.my_id() && epoch >= self.me().body.epoch && !store.has_written(state_type, epoch, dots)
     }
 }
 
@@ -60,29 +88,14 @@ impl Protocol {
         if remembered <= epoch || remembered >= now.wall_ms.saturating_add(AHEAD_MAX_MS) {
             return;
         }
-        if !self.swim.epoch_guard.allow_for_report(now.time) {
-            self.swim.epoch_guard.deferred = self.swim.epoch_guard.deferred.max(remembered);
-            return;
+        if self.swim.epoch_guard.allow_or_defer(remembered, now.time) {
+            self.raise_epoch(remembered, now);
         }
-        self.raise_epoch(remembered, now);
     }
 
     pub(in crate::proto) fn raise_deferred_epoch(&mut self, now: Now) {
         let remembered = std::mem::take(&mut self.swim.epoch_guard.deferred);
         self.raise_epoch_for_peer(remembered, now);
-    }
-
-    /// Whether the dots name this node's current or a later epoch, but this process did not write them.
-    pub(in crate::proto) fn is_impersonated(
-        &self,
-        source: &NodeId,
-        epoch: u64,
-        state_type: &StateType,
-        dots: &Ranges,
-    ) -> bool {
-        *source == self.me
-            && epoch >= self.members.me().body.epoch
-            && !self.store.has_written(state_type, epoch, dots)
     }
 
     /// Leaves an epoch that has foreign records: they are forged, or this node lost its state or its clock went back.
@@ -93,20 +106,13 @@ impl Protocol {
         }
         self.io.counters.impersonations += 1;
         let reason = format!("{sender} holds records of this node that this process did not write");
-        self.report_conflict(&reason, now);
+        self.members.report_conflict(&mut self.io, &reason, now);
         self.raise_epoch(self.members.me().body.epoch.max(used), now);
     }
 
     pub(in crate::proto) fn raise_epoch(&mut self, above: u64, now: Now) {
-        let epoch = self.draw_epoch(above, now);
+        let epoch = draw_epoch(&mut self.io.rng, above, now);
         self.begin_epoch(epoch, now);
-    }
-
-    /// Draws an epoch greater than `above` and not before now. The step is random, because an earlier process may
-    /// have left the same epoch, and two writers in one epoch would reuse dots.
-    fn draw_epoch(&mut self, above: u64, now: Now) -> u64 {
-        let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
-        above.saturating_add(self.io.rng.u64(1..=EPOCH_STEP_MAX_MS)).max(now.wall_ms).min(latest)
     }
 
     /// Switches to a later epoch and republishes this node's records.
@@ -120,7 +126,7 @@ impl Protocol {
     /// Corrects the epoch of an unconnected node. A connected peer has accepted the epoch, so then the clock may be
     /// wrong at present, and only an exchange can tell.
     pub(in crate::proto) fn correct_epoch_if_alone(&mut self, now: Now) {
-        if is_future(self.members.me().body.epoch, now.wall_ms) && self.links() == 0 {
+        if is_future(self.members.me().body.epoch, now.wall_ms) && self.swim.dials.links() == 0 {
             self.correct_epoch(now);
         }
     }
@@ -130,14 +136,14 @@ impl Protocol {
     /// The new epoch follows this node's earlier ones. Peers refuse records beyond a live member's claim, and would
     /// never report those that this node knows already.
     pub(in crate::proto) fn correct_epoch(&mut self, now: Now) {
-        if self.is_leaving() {
+        if self.swim.leave.has_begun() {
             return;
         }
         let earlier = self.store.last_own_epoch(now.wall_ms.saturating_add(AHEAD_MAX_MS));
-        let epoch = self.draw_epoch(earlier, now);
+        let epoch = draw_epoch(&mut self.io.rng, earlier, now);
         self.on_member(&self.me.clone(), MemberChange::EpochWithdrawn, now);
         self.switch_epoch(epoch, now);
-        self.ask_refusing_seeds(now);
+        self.swim.seeds.retry_refused(&mut self.io, now);
     }
 
     fn switch_epoch(&mut self, epoch: u64, now: Now) {
@@ -150,5 +156,25 @@ impl Protocol {
             });
         });
         self.flush_soon(now);
+    }
+}
+
+/// Draws an epoch greater than `above` and not before now. The step is random, because an earlier process may
+/// have left the same epoch, and two writers in one epoch would reuse dots.
+fn draw_epoch(rng: &mut fastrand::Rng, above: u64, now: Now) -> u64 {
+    let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
+    above.saturating_add(rng.u64(1..=EPOCH_STEP_MAX_MS)).max(now.wall_ms).min(latest)
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn is_impersonated(
+        &self,
+        source: &NodeId,
+        epoch: u64,
+        state_type: &StateType,
+        dots: &Ranges,
+    ) -> bool {
+        self.members.is_impersonated(&self.store, source, epoch, state_type, dots)
     }
 }

@@ -4,10 +4,13 @@ use std::time::Duration;
 
 use crate::{
     NodeStatus,
-    proto::{Now, Output, Protocol, timers::Timer},
+    proto::{
+        Now, Output, Protocol, io::Io, membership::table::members::Members, sync_state::SyncState,
+        timers::Timer,
+    },
 };
 
-/// How long a leave waits for acknowledgements.
+/// How long a leave waits for acknowledgements. It bounds the delay that a silent relay adds to a shutdown.
 const LEAVE_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default)]
@@ -16,11 +19,33 @@ pub(in crate::proto) struct Leave {
     done: bool,
 }
 
+impl Leave {
+    pub(in crate::proto) fn has_begun(&self) -> bool {
+        self.begun
+    }
+
+    /// Stops waiting for acknowledgements, and lets the host shut down.
+    pub(in crate::proto) fn end(&mut self, io: &mut Io) {
+        if !std::mem::replace(&mut self.done, true) {
+            io.timers.clear(&Timer::Leave);
+            io.outputs.push_back(Output::LeaveSpread);
+        }
+    }
+}
+
+impl Members {
+    /// Whether all connected peers are unsynced, so that leaving now would lose state.
+    pub(in crate::proto) fn is_last_source(&self, sync_state: &SyncState) -> bool {
+        let mut others = self.others().filter(|(_, member)| member.is_live() && member.linked).peekable();
+        sync_state.is_synced() && others.peek().is_some() && others.all(|(_, member)| member.unsynced)
+    }
+}
+
 impl Protocol {
     /// Starts to leave the cluster. `Output::LeaveSpread` follows within two seconds.
     pub(crate) fn leave(&mut self, now: Now) {
         self.enter(now);
-        if self.is_leaving() {
+        if self.swim.leave.has_begun() {
             return;
         }
         self.announce_gathered(now);
@@ -35,33 +60,36 @@ impl Protocol {
         self.end_leave_if_spread();
     }
 
-    /// Whether all connected peers are unsynced, so that leaving now would lose state.
-    pub(in crate::proto) fn is_last_source(&self) -> bool {
-        let mut others =
-            self.members.others().filter(|(_, member)| member.is_live() && member.linked).peekable();
-        self.sync_state.is_synced() && others.peek().is_some() && others.all(|(_, member)| member.unsynced)
-    }
-
     pub(in crate::proto) fn end_leave_if_spread(&mut self) {
         let is_signed = self.io.timers.at(&Timer::Sign).is_none();
-        if self.is_leaving() && is_signed && !self.is_last_source() && !self.has_unsent() {
-            self.end_leave();
+        if self.swim.leave.has_begun()
+            && is_signed
+            && !self.members.is_last_source(&self.sync_state)
+            && !self.has_unsent()
+        {
+            self.swim.leave.end(&mut self.io);
         }
-    }
-
-    pub(in crate::proto) fn end_leave(&mut self) {
-        if !std::mem::replace(&mut self.swim.leave.done, true) {
-            self.io.timers.clear(&Timer::Leave);
-            self.io.outputs.push_back(Output::LeaveSpread);
-        }
-    }
-
-    pub(in crate::proto) fn is_leaving(&self) -> bool {
-        self.swim.leave.begun
     }
 
     #[cfg(any(test, feature = "fuzzing"))]
     pub(in crate::proto) fn has_left(&self) -> bool {
         self.swim.leave.done
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn is_last_source(&self) -> bool {
+        self.members.is_last_source(&self.sync_state)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn end_leave(&mut self) {
+        self.swim.leave.end(&mut self.io)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn is_leaving(&self) -> bool {
+        self.swim.leave.has_begun()
     }
 }

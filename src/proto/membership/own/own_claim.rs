@@ -7,7 +7,8 @@ use bytes::Bytes;
 use crate::{
     EventKind,
     proto::{
-        ChainTerm, Now, Protocol,
+        ChainTerm, CoreCrypto, Now, Protocol, ProtocolConfig,
+        io::Io,
         membership::table::{
             chains::chain_hash, claims::signed_message, members::Member, stored_claim::StoredClaim,
         },
@@ -20,9 +21,9 @@ use crate::{
     },
 };
 
-/// The wait after the key failed to sign.
+/// The wait after the key failed to sign. Less burdens a failing key; more delays a refutation.
 const RETRY: Duration = Duration::from_secs(1);
-/// A slow key's silence counts as a failure at this interval.
+/// A slow key's silence counts as a failure at this interval. The request is not withdrawn.
 const OVERDUE: Duration = Duration::from_secs(3);
 
 /// The claim's progress at a slow key. `Timer::Sign` is set for as long as the current claim is unsigned.
@@ -50,9 +51,9 @@ impl Protocol {
         let chain = self.crypto.chain();
         let signed = if self.crypto.is_slow() {
             self.publish_claim(now);
-            self.with_signature(&body, Bytes::new(), &chain)
+            with_signature(&self.config, &body, Bytes::new(), &chain)
         } else {
-            self.sign(&body, &chain)
+            body.sign(&mut self.io, &self.config, &*self.crypto, &chain)
         };
         self.members.keep_chain(signed.chain_hash, &chain);
         let mut member = Member::new(body, &signed, self.members.place_of(&self.me), now.time, now.wall_ms);
@@ -71,7 +72,7 @@ impl Protocol {
     fn publish_claim(&mut self, now: Now) {
         if !self.crypto.is_slow() {
             let body = self.members.me().body.clone();
-            let signature = self.crypto.sign(&self.claim_message(&body));
+            let signature = self.crypto.sign(&claim_message(&self.config, &body));
             return self.spread_own_claim(&body, signature, now);
         }
         self.io.timers.set_by(Timer::Sign, now.time + OVERDUE);
@@ -85,7 +86,7 @@ impl Protocol {
         matches!(self.swim.own_claim, OwnClaim::Wanted).then(|| {
             let body = &self.members.me().body;
             self.swim.own_claim = OwnClaim::Signing(Box::new(body.clone()));
-            self.claim_message(body)
+            claim_message(&self.config, body)
         })
     }
 
@@ -113,13 +114,13 @@ impl Protocol {
         };
         self.io.timers.clear(&Timer::Sign);
         let (chain, before) = (self.crypto.chain(), self.members.me().signed.chain_hash);
-        let signed = self.with_signature(body, signature, &chain);
+        let signed = with_signature(&self.config, body, signature, &chain);
         // The chain is attached only when new; peers that lack it request it.
         let first = body.incarnation == 0 || signed.chain_hash != before;
         let with_chain = SignedClaim { chain: Some(chain.clone()), ..signed.clone() };
         self.members.keep_chain(signed.chain_hash, &chain);
         self.members.update(&self.me.clone(), now.time, |member| member.signed = StoredClaim::of(&signed));
-        self.piggyback(&self.me.clone(), kind::CLAIM, &signed);
+        self.swim.piggyback.queue(&self.members, &self.me.clone(), kind::CLAIM, &signed);
         let sent = if first { with_chain } else { signed };
         self.spread(Packet::of(kind::CLAIM, &sent), body.left, now);
     }
@@ -137,30 +138,10 @@ impl Protocol {
     }
 
     fn continue_leave(&mut self, now: Now) {
-        if self.is_leaving() {
+        if self.swim.leave.has_begun() {
             self.flush_now(now);
             self.end_leave_if_spread();
         }
-    }
-
-    /// Signs a claim at once. The signature is empty if the key fails.
-    pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &Bytes) -> SignedClaim {
-        let signature = self.crypto.sign(&self.claim_message(body));
-        self.io.counters.sign_failures += u64::from(signature.is_none());
-        self.with_signature(body, signature.unwrap_or_default(), chain)
-    }
-
-    fn with_signature(&self, body: &ClaimBody, signature: Bytes, chain: &Bytes) -> SignedClaim {
-        SignedClaim {
-            body: body.encode(self.config.versions.1),
-            signature,
-            chain_hash: chain_hash(chain),
-            chain: None,
-        }
-    }
-
-    fn claim_message(&self, body: &ClaimBody) -> Vec<u8> {
-        signed_message(&self.config.cluster, &body.encode(self.config.versions.1))
     }
 
     /// Notes the validity of this node's certificate.
@@ -184,7 +165,7 @@ impl Protocol {
     /// Advertises a new address. Existing connections stay.
     pub(crate) fn move_to(&mut self, address: SocketAddr, now: Now) {
         self.enter(now);
-        if self.members.me().body.address == address || self.is_leaving() {
+        if self.members.me().body.address == address || self.swim.leave.has_begun() {
             return;
         }
         self.update_claim(now, |body| {
@@ -192,5 +173,40 @@ impl Protocol {
             body.incarnation = body.incarnation.saturating_add(1);
         });
         self.event(EventKind::NodeUpdate, &self.me.clone(), "its address has changed", now);
+    }
+}
+
+impl ClaimBody {
+    /// Signs the claim at once. The signature is empty if the key fails.
+    pub(in crate::proto) fn sign(
+        &self,
+        io: &mut Io,
+        config: &ProtocolConfig,
+        crypto: &dyn CoreCrypto,
+        chain: &[u8],
+    ) -> SignedClaim {
+        let signature = crypto.sign(&claim_message(config, self));
+        io.counters.sign_failures += u64::from(signature.is_none());
+        with_signature(config, self, signature.unwrap_or_default(), chain)
+    }
+}
+
+fn with_signature(config: &ProtocolConfig, body: &ClaimBody, signature: Bytes, chain: &[u8]) -> SignedClaim {
+    SignedClaim {
+        body: body.encode(config.versions.1),
+        signature,
+        chain_hash: chain_hash(chain),
+        chain: None,
+    }
+}
+
+fn claim_message(config: &ProtocolConfig, body: &ClaimBody) -> Vec<u8> {
+    signed_message(&config.cluster, &body.encode(config.versions.1))
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &Bytes) -> SignedClaim {
+        body.sign(&mut self.io, &self.config, &*self.crypto, chain)
     }
 }

@@ -3,7 +3,7 @@
 use crate::{
     NodeId,
     proto::{
-        Now, Protocol, Time,
+        Now, Protocol, ProtocolConfig, Time,
         membership::{detection::suspicion, table::members::Member},
         timers::Timer,
     },
@@ -18,6 +18,23 @@ pub(in crate::proto) struct Refutation {
     /// The sender of the latest accusation.
     sender: Option<NodeId>,
     is_new_sender: bool,
+}
+
+impl Refutation {
+    fn note_accusation(&mut self, incarnation: u64, sender: &NodeId) {
+        self.pending = Some(incarnation);
+        // An accusation suggests a local fault (Lifeguard); repeats from one sender do not.
+        if self.sender.as_ref() != Some(sender) {
+            self.sender = Some(sender.clone());
+            self.is_new_sender = true;
+        }
+    }
+
+    /// The earliest time for the next refutation: one per gossip tick, or accusers could make this node sign
+    /// and spread at any rate.
+    fn earliest(&self, config: &ProtocolConfig) -> Time {
+        self.last.map_or(Time::ZERO, |last| last + config.gossip_interval)
+    }
 }
 
 impl Protocol {
@@ -35,7 +52,7 @@ impl Protocol {
             }
             self.refute(incarnation, from, now);
         } else if epoch <= mine.epoch {
-            self.send_claim(from, &self.me.clone());
+            self.io.send_claim(&self.members, from, &self.me.clone());
         }
     }
 
@@ -46,15 +63,8 @@ impl Protocol {
             return;
         }
         // Ignore `accused`: a later incarnation is a lie, and must not drive this node's to its bound.
-        self.swim.refutation.pending = Some(mine.body.incarnation);
-        // An accusation suggests a local fault (Lifeguard); repeats from one sender do not.
-        if self.swim.refutation.sender.as_ref() != Some(sender) {
-            self.swim.refutation.sender = Some(sender.clone());
-            self.swim.refutation.is_new_sender = true;
-        }
-        // At most once per gossip tick, or accusers could make this node sign and spread at any rate.
-        let earliest =
-            self.swim.refutation.last.map_or(Time::ZERO, |last| last + self.config.gossip_interval);
+        self.swim.refutation.note_accusation(mine.body.incarnation, sender);
+        let earliest = self.swim.refutation.earliest(&self.config);
         if earliest <= now.time {
             self.refute_now(now);
         } else {

@@ -3,26 +3,50 @@
 
 use std::time::Duration;
 
-use super::claims::AHEAD_MAX_MS;
+use super::{claims::AHEAD_MAX_MS, members::Members};
 use crate::{
     EventKind, NodeId, NodeStatus,
     proto::{
-        MemberChange, Now, Output, Protocol, Rule,
+        MemberChange, Now, Output, Protocol, ProtocolConfig, Rule,
+        io::Io,
         membership::detection::suspicion::{self, Suspicion},
         timers::Timer,
     },
     wire::{
         codec::Packet,
-        message::{Accusation, RowStatus, Solicit, kind},
+        message::{Accusation, RowStatus, kind},
     },
 };
+
+impl Members {
+    /// Builds this node's accusation of a member's current incarnation.
+    pub(in crate::proto) fn accusation(&self, id: &NodeId, dead: bool) -> Option<Accusation> {
+        let member = self.get(id)?;
+        Some(Accusation {
+            node_id: id.clone(),
+            epoch: member.body.epoch,
+            incarnation: member.body.incarnation,
+            dead,
+            accuser: self.my_id().clone(),
+        })
+    }
+}
+
+impl Io {
+    /// Informs a member that this node considers it dead, so that it can refute.
+    pub(in crate::proto) fn send_dead(&mut self, members: &Members, id: &NodeId) {
+        if let Some(accusation) = members.accusation(id, true) {
+            self.send_part(members, id, kind::ACCUSATION, &accusation);
+        }
+    }
+}
 
 impl Protocol {
     /// Handles an accusation. `from` is the sender, which need not be the accuser.
     pub(in crate::proto) fn on_accusation(&mut self, from: &NodeId, accusation: &Accusation, now: Now) {
         let said = (accusation.epoch, accusation.incarnation);
         let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS);
-        if said.0 > latest || said.1 > latest || !self.take_token(from, now) {
+        if said.0 > latest || said.1 > latest || !self.swim.report_limit.take(from, now.time) {
             self.io.counters.accusations_ignored += 1;
             return;
         }
@@ -35,10 +59,10 @@ impl Protocol {
         if said < known {
             // The accuser has not heard the refutation yet.
             if *from == accusation.accuser {
-                self.send_claim(from, &accusation.node_id);
+                self.io.send_claim(&self.members, from, &accusation.node_id);
             }
         } else if said > known {
-            self.need_claim(from, &accusation.node_id, now);
+            self.swim.claim_requests.request(&mut self.io, &self.members, from, &accusation.node_id, now);
         } else if member.is_live() {
             let verify = self.config.has(Rule::VerifyFirst);
             if accusation.dead && !verify {
@@ -46,7 +70,7 @@ impl Protocol {
                 self.declare_dead(&accusation.node_id, now);
             } else if status == NodeStatus::Alive && heard && verify {
                 // Direct contact outweighs a report, but the member should still refute it.
-                self.warn_accused(accusation, now);
+                warn_accused(&mut self.io, &mut self.members, &self.config, accusation, now);
             } else {
                 self.suspect(accusation, "a peer suspects it", now);
                 // All senders share one budget, because one accuser's reports arrive through many relays.
@@ -54,22 +78,12 @@ impl Protocol {
                     && verify
                     && !self.swim.suspicion_limit.take(&self.me, now.time)
                 {
-                    self.check_soon(&accusation.node_id, now);
+                    check_soon(&mut self.io, &self.config, &accusation.node_id, now);
                 }
             }
         } else if accusation.dead {
             self.io.timers.clear(&Timer::ReportDeath(accusation.node_id.clone()));
         }
-    }
-
-    /// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it refutes.
-    fn warn_accused(&mut self, accusation: &Accusation, now: Now) {
-        let warned = self.members.get(&accusation.node_id).and_then(|member| member.notes().warned);
-        if warned.is_some_and(|warned| now.time.since(warned) < self.config.gossip_interval) {
-            return;
-        }
-        self.members.note(&accusation.node_id, |member| member.notes_mut().warned = Some(now.time));
-        self.io.send_part(&self.members, &accusation.node_id, kind::ACCUSATION, accusation);
     }
 
     /// Suspects a live member, or counts one more accuser.
@@ -79,7 +93,8 @@ impl Protocol {
         let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
         let by_neighbour = self.is_neighbour(&accusation.accuser, member);
         // A check that must dial takes a ping timeout, so it begins that much earlier.
-        let dials = !member.linked && !self.is_meshed() && self.config.has(Rule::VerifyFirst);
+        let dials =
+            !member.linked && !self.members.is_meshed(&self.config) && self.config.has(Rule::VerifyFirst);
         let lead = if dials { self.config.ping_timeout } else { Duration::ZERO };
         if member.status == NodeStatus::Alive {
             let mut suspicion = Suspicion::new(accusation.accuser.clone(), &self.config, members, now.time);
@@ -108,14 +123,8 @@ impl Protocol {
             }
         }
         if accusation.dead && !self.swim.checks.is_running(id) && self.config.has(Rule::VerifyFirst) {
-            self.check_soon(id, now);
+            check_soon(&mut self.io, &self.config, id, now);
         }
-    }
-
-    /// Schedules an early check, with jitter, because all members receive an accusation at the same time.
-    fn check_soon(&mut self, id: &NodeId, now: Now) {
-        let jitter = self.io.jitter(self.config.ping_timeout / 4);
-        self.io.timers.set_by(Timer::EarlyCheck(id.clone()), now.time + jitter);
     }
 
     /// Starts the last check of a suspect that was reported dead. Any other suspect gets a ping, so that a peer that
@@ -131,7 +140,7 @@ impl Protocol {
 
     /// Suspects a member that failed this node's probe, and spreads the accusation.
     pub(in crate::proto) fn accuse(&mut self, id: &NodeId, cause: &str, now: Now) {
-        let Some(accusation) = self.accusation(id, false).filter(|_| self.members.is_live(id)) else {
+        let Some(accusation) = self.members.accusation(id, false).filter(|_| self.members.is_live(id)) else {
             return;
         };
         let first = self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive);
@@ -148,31 +157,18 @@ impl Protocol {
             return;
         }
         self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
-        self.piggyback(id, kind::ACCUSATION, &accusation);
+        self.swim.piggyback.queue(&self.members, id, kind::ACCUSATION, &accusation);
         if first && self.config.has(Rule::Solicit) {
             self.solicit(id);
         }
     }
 
-    /// Builds an accusation of a member's current incarnation.
-    pub(in crate::proto) fn accusation(&self, id: &NodeId, dead: bool) -> Option<Accusation> {
-        let member = self.members.get(id)?;
-        Some(Accusation {
-            node_id: id.clone(),
-            epoch: member.body.epoch,
-            incarnation: member.body.incarnation,
-            dead,
-            accuser: self.me.clone(),
-        })
-    }
-
     /// Asks K + 2 members to ping a suspect now, so that confirmations need not wait for the probe schedule.
     pub(in crate::proto) fn solicit(&mut self, id: &NodeId) {
         let Some(member) = self.members.get(id) else { return };
-        let solicit =
-            Solicit { node_id: id.clone(), epoch: member.body.epoch, incarnation: member.body.incarnation };
+        let solicit = member.solicitation();
         let count = suspicion::confirmations_needed(&self.config, self.members.live()) + 2;
-        for peer in self.some_alive_near(id, count) {
+        for peer in self.members.some_alive_near(&mut self.io.rng, &self.config, id, count) {
             self.io.send_part(&self.members, &peer, kind::SOLICIT, &solicit);
         }
     }
@@ -189,7 +185,7 @@ impl Protocol {
             (was, standing, was_indirect) = (member.status, member.standing(), member.indirect);
         });
         if was_indirect {
-            self.end_path(id);
+            self.swim.indirect.end(&mut self.members, id);
         }
         match standing {
             // Plain SWIM accepts only a refutation.
@@ -201,25 +197,16 @@ impl Protocol {
             }
             RowStatus::Dead | RowStatus::Closed => {
                 // The other members need a refutation.
-                self.send_dead(id);
+                self.io.send_dead(&self.members, id);
                 self.change_member(id, |core| core.set_alive(id, "it is reachable again", now));
                 self.event(EventKind::NodeJoin, id, "it is reachable again", now);
                 self.after_revival(id, was, now);
             }
-            RowStatus::Left => self.remind(id, now),
+            RowStatus::Left => resend_leave_claim(&mut self.io, &mut self.members, &self.config, id, now),
             RowStatus::Alive => {}
         }
         self.regain_zone_of(id, now);
         self.end_isolation(now);
-    }
-
-    /// Sends a member that left its own leave claim. It may have restarted with a lower epoch, and must then raise it.
-    fn remind(&mut self, id: &NodeId, now: Now) {
-        let reminded = self.members.get(id).and_then(|member| member.notes().warned);
-        if reminded.is_none_or(|reminded| now.time.since(reminded) >= self.config.ping_interval) {
-            self.members.note(id, |member| member.notes_mut().warned = Some(now.time));
-            self.send_claim(id, id);
-        }
     }
 
     pub(in crate::proto) fn set_alive(&mut self, id: &NodeId, cause: &str, now: Now) {
@@ -239,19 +226,19 @@ impl Protocol {
             accusers.join(", ")
         );
         self.set_dead(id, &cause, now);
-        if let Some(accusation) = self.accusation(id, true) {
+        if let Some(accusation) = self.members.accusation(id, true) {
             if !suspicion.reported_dead {
                 // Only the first to declare a death spreads it, or every member would.
                 self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
             }
-            self.piggyback(id, kind::ACCUSATION, &accusation);
+            self.swim.piggyback.queue(&self.members, id, kind::ACCUSATION, &accusation);
         }
     }
 
     pub(in crate::proto) fn set_dead(&mut self, id: &NodeId, cause: &str, now: Now) {
         self.clear_suspicion(id);
         self.forget_probes_of(id);
-        self.end_path(id);
+        self.swim.indirect.end(&mut self.members, id);
         self.io.counters.deaths += 1;
         self.note_death(id, now);
         let is_doubtful = self.is_isolated();
@@ -263,8 +250,25 @@ impl Protocol {
         });
         self.event(EventKind::NodeDead, id, cause, now);
         self.io.outputs.push_back(Output::NodeFailed(id.clone()));
-        self.replan_overlay(now);
-        self.await_return(id, now);
+        self.swim.overlay.replan(&mut self.io, &self.members, &self.config, now);
+        self.swim.await_return(&mut self.io, &self.members, id, now);
+    }
+
+    /// Marks a member as left on the evidence of a close code alone. Other nodes declare it dead until a push-pull
+    /// corrects them. That needs no signature, since the member is dialled and can return either way.
+    pub(in crate::proto) fn note_left(&mut self, id: &NodeId, cause: &str, now: Now) {
+        self.clear_suspicion(id);
+        self.forget_probes_of(id);
+        self.swim.indirect.end(&mut self.members, id);
+        self.change_member(id, |core| {
+            core.members.update(id, now.time, |member| {
+                let since = if member.is_live() { now.time } else { member.since };
+                member.set_status(NodeStatus::Left, cause, since);
+            });
+        });
+        self.event(EventKind::NodeLeave, id, cause, now);
+        self.swim.overlay.replan(&mut self.io, &self.members, &self.config, now);
+        self.swim.await_return(&mut self.io, &self.members, id, now);
     }
 
     /// Follows up on a member becoming alive: syncs with it if it was dead or had left.
@@ -272,11 +276,54 @@ impl Protocol {
         self.end_isolation(now);
         if matches!(was, NodeStatus::Dead | NodeStatus::Left) {
             self.members.note_return(id);
-            self.replan_overlay(now);
+            self.swim.overlay.replan(&mut self.io, &self.members, &self.config, now);
             self.swim.isolation.forget_death(id);
             if self.members.is_linked(id) {
                 self.on_member(id, MemberChange::Returned, now);
             }
         }
+    }
+}
+
+/// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it refutes.
+fn warn_accused(
+    io: &mut Io,
+    members: &mut Members,
+    config: &ProtocolConfig,
+    accusation: &Accusation,
+    now: Now,
+) {
+    if take_warning(members, &accusation.node_id, config.gossip_interval, now) {
+        io.send_part(members, &accusation.node_id, kind::ACCUSATION, accusation);
+    }
+}
+
+/// Sends a member that left its own leave claim. It may have restarted with a lower epoch, and must then raise it.
+fn resend_leave_claim(io: &mut Io, members: &mut Members, config: &ProtocolConfig, id: &NodeId, now: Now) {
+    if take_warning(members, id, config.ping_interval, now) {
+        io.send_claim(members, id, id);
+    }
+}
+
+/// Notes a warning to a member, unless the last one is less than `interval` old. Returns whether it did.
+fn take_warning(members: &mut Members, id: &NodeId, interval: Duration, now: Now) -> bool {
+    let warned = members.get(id).and_then(|member| member.notes().warned);
+    let is_due = warned.is_none_or(|warned| now.time.since(warned) >= interval);
+    if is_due {
+        members.note(id, |member| member.notes_mut().warned = Some(now.time));
+    }
+    is_due
+}
+
+/// Schedules an early check, with jitter, because all members receive an accusation at the same time.
+fn check_soon(io: &mut Io, config: &ProtocolConfig, id: &NodeId, now: Now) {
+    let jitter = io.jitter(config.ping_timeout / 4);
+    io.timers.set_by(Timer::EarlyCheck(id.clone()), now.time + jitter);
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn accusation(&self, id: &NodeId, dead: bool) -> Option<Accusation> {
+        self.members.accusation(id, dead)
     }
 }

@@ -3,59 +3,78 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use super::members::{Members, rank};
 use crate::{
     NodeId,
-    proto::{Now, Protocol, Time, membership::table::members::rank, timers::Timer},
+    proto::{Now, Protocol, Time, io::Io, timers::Timer},
     wire::{
         codec::Packet,
         message::{SignedClaim, kind},
     },
 };
 
-/// The minimum delay; `SPREAD` is the jitter added to it.
+/// The minimum delay, in which a claim that is already being relayed can arrive.
 const WAIT: Duration = Duration::from_millis(50);
+/// The jitter added to it. With more, fewer nodes spread the same claim, but the first does so later.
 const SPREAD: Duration = Duration::from_secs(2);
 
 /// When each member's claim is due to be spread.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Announcements(BTreeMap<NodeId, Time>);
 
-impl Protocol {
-    pub(in crate::proto) fn announce_later(&mut self, id: &NodeId, now: Now) {
-        let at = now.time + WAIT + self.io.jitter(SPREAD);
-        self.swim.announcements.0.entry(id.clone()).or_insert(at);
-        self.io.timers.set_by(Timer::Announce, at);
+impl Announcements {
+    pub(in crate::proto) fn schedule(&mut self, io: &mut Io, id: &NodeId, now: Now) {
+        let at = now.time + WAIT + io.jitter(SPREAD);
+        self.0.entry(id.clone()).or_insert(at);
+        io.timers.set_by(Timer::Announce, at);
     }
 
     /// Cancels an announcement because another node has spread the claim.
-    pub(in crate::proto) fn note_announced(&mut self, signed: &SignedClaim, now: Now) {
-        if self.swim.announcements.0.is_empty() {
+    pub(in crate::proto) fn suppress(&mut self, members: &Members, signed: &SignedClaim, now: Now) {
+        if self.0.is_empty() {
             return;
         }
-        let Some(claim) = Self::read_claim(signed, now) else { return };
+        let Some(claim) = signed.checked_body(now) else { return };
         // An older claim is no substitute.
-        if self.members.get(&claim.node_id).is_some_and(|member| rank(&claim) >= rank(&member.body)) {
-            self.swim.announcements.0.remove(&claim.node_id);
+        if members.get(&claim.node_id).is_some_and(|member| rank(&claim) >= rank(&member.body)) {
+            self.0.remove(&claim.node_id);
         }
     }
 
+    fn take_due(&mut self, now: Time) -> Vec<NodeId> {
+        let due = self.0.iter().filter(|(_, at)| **at <= now).map(|(id, _)| id.clone()).collect();
+        self.0.retain(|_, at| *at > now);
+        due
+    }
+}
+
+impl Protocol {
     pub(in crate::proto) fn announce(&mut self, now: Now) {
-        let due = self.swim.announcements.0.iter().filter(|(_, at)| **at <= now.time);
-        for id in due.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
-            self.swim.announcements.0.remove(&id);
+        for id in self.swim.announcements.take_due(now.time) {
             // A claim without its status would revive a dead member.
-            if !self.members.is_live(&id) {
+            if !self.members.is_live(&id)
+                || self.members.is_meshed(&self.config) && self.members.is_linked(&id)
+            {
                 continue;
             }
-            if self.is_meshed() && self.members.is_linked(&id) {
-                continue;
-            }
-            if let Some(claim) = self.claim_with_chain(&id) {
+            if let Some(claim) = self.members.claim_with_chain(&id) {
                 self.spread(Packet::of(kind::CLAIM, &claim), false, now);
             }
         }
         if let Some(next) = self.swim.announcements.0.values().min() {
             self.io.timers.set(Timer::Announce, *next);
         }
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn announce_later(&mut self, id: &NodeId, now: Now) {
+        self.swim.announcements.schedule(&mut self.io, id, now)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn note_announced(&mut self, signed: &SignedClaim, now: Now) {
+        self.swim.announcements.suppress(&self.members, signed, now)
     }
 }

@@ -5,39 +5,52 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
+use super::{
+    chains::chain_hash,
+    members::{MEMBERS_MAX, Member, Members},
+};
 use crate::{
-    EventData, EventKind, NodeId, NodeStatus,
+    EventKind, NodeId, NodeStatus,
     proto::{
-        Now, Protocol, Time,
-        membership::table::{
-            chains::chain_hash,
-            members::{MEMBERS_MAX, Member, rank},
-        },
+        CoreCrypto, Now, Protocol, ProtocolConfig, Time, io::Io, membership::links::rejoin::plan_absent_dials,
     },
     wire::{
-        codec::{self, Packet},
-        limits,
-        message::{ClaimBody, Conflict, NeedClaim, RowStatus, SignedClaim, kind},
+        codec, limits,
+        message::{ClaimBody, NeedClaim, RowStatus, SignedClaim, kind},
     },
 };
 
-/// How far a peer's epoch or incarnation may lie ahead of this node's wall clock.
+/// How far a peer's epoch or incarnation may lie ahead of this node's wall clock. A day admits a clock that is set to
+/// the wrong time zone, and bounds how long a wrong epoch outranks correct ones.
 pub(crate) const AHEAD_MAX_MS: u64 = 24 * 3_600 * 1_000;
-/// The minimum interval between conflict events for one member.
-const CONFLICT_EVERY: Duration = Duration::from_secs(60);
-/// The minimum interval between requests for one claim.
-const NEED_EVERY: Duration = Duration::from_millis(500);
-/// The most claim requests in flight.
-const NEEDED_MAX: usize = 4_096;
-const NEED_AGE_MAX: Duration = Duration::from_secs(60);
+/// The minimum interval between requests for one claim. Less repeats requests whose answer is on its way.
+const REQUEST_EVERY: Duration = Duration::from_millis(500);
+/// The most claim requests in flight, since a peer can name any number of unknown nodes.
+const REQUESTS_MAX: usize = 4_096;
+/// An unanswered request stops counting towards that bound after this long.
+const REQUEST_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// When each missing claim was last requested.
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct ClaimRequests(BTreeMap<NodeId, Time>);
 
 impl ClaimRequests {
+    /// Requests a claim and its certificates from the peer that named it.
+    pub(super) fn request(&mut self, io: &mut Io, members: &Members, peer: &NodeId, id: &NodeId, now: Now) {
+        let is_recent = self.0.get(id).is_some_and(|asked| now.time.since(*asked) < REQUEST_EVERY);
+        if !is_recent && self.0.len() < REQUESTS_MAX {
+            self.0.insert(id.clone(), now.time);
+            io.send_part(members, peer, kind::NEED_CLAIM, &NeedClaim { node_id: id.clone() });
+        }
+    }
+
+    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    pub(in crate::proto) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
-        self.0.retain(|_, asked| now.since(*asked) < NEED_AGE_MAX);
+        self.0.retain(|_, asked| now.since(*asked) < REQUEST_AGE_MAX);
     }
 }
 
@@ -98,24 +111,52 @@ fn within_bounds(body: &ClaimBody, wall_ms: u64) -> bool {
         && limits::check_tags(&body.tags).is_ok()
 }
 
-fn may_report(last: Option<Time>, now: Now) -> bool {
-    last.is_none_or(|last| now.time.since(last) >= CONFLICT_EVERY)
+impl SignedClaim {
+    /// Decodes the claim and checks it against every bound that does not need its signature.
+    pub(in crate::proto) fn checked_body(&self, now: Now) -> Option<ClaimBody> {
+        let body: ClaimBody = codec::decode(&self.body).ok()?;
+        let chain_fits = self.chain.as_ref().is_none_or(|chain| chain.len() <= limits::CHAIN_LEN_MAX);
+        (chain_fits && self.body.len() <= limits::CLAIM_LEN_MAX && within_bounds(&body, now.wall_ms))
+            .then_some(body)
+    }
+}
+
+/// Whether the chain is trusted for the claim's node and zone, and its key signed the claim.
+pub(in crate::proto) fn is_signed(
+    crypto: &dyn CoreCrypto,
+    config: &ProtocolConfig,
+    body: &ClaimBody,
+    signed: &SignedClaim,
+    chain: &[u8],
+) -> bool {
+    let message = signed_message(&config.cluster, &signed.body);
+    crypto.verify((&body.node_id, body.zone.as_deref()), chain, &message, &signed.signature)
+}
+
+/// Whether the signature is valid if expiry, revocation and zone are ignored.
+fn was_signed(
+    crypto: &dyn CoreCrypto,
+    config: &ProtocolConfig,
+    body: &ClaimBody,
+    signed: &SignedClaim,
+    chain: &[u8],
+) -> bool {
+    let message = signed_message(&config.cluster, &signed.body);
+    chain_hash(chain) == signed.chain_hash
+        && crypto.has_issued(&body.node_id, chain)
+        && crypto.is_by(chain, &message, &signed.signature)
+}
+
+impl Io {
+    /// Sends a peer the claim of a member, with its certificates.
+    pub(in crate::proto) fn send_claim(&mut self, members: &Members, to: &NodeId, id: &NodeId) {
+        if let Some(signed) = members.claim_with_chain(id) {
+            self.send_part(members, to, kind::CLAIM, &signed);
+        }
+    }
 }
 
 impl Protocol {
-    /// Decodes a claim and checks it against every bound that does not need its signature.
-    pub(in crate::proto) fn read_claim(signed: &SignedClaim, now: Now) -> Option<ClaimBody> {
-        let body: ClaimBody = codec::decode(&signed.body).ok()?;
-        let chain_fits = signed.chain.as_ref().is_none_or(|chain| chain.len() <= limits::CHAIN_LEN_MAX);
-        (chain_fits && signed.body.len() <= limits::CLAIM_LEN_MAX && within_bounds(&body, now.wall_ms))
-            .then_some(body)
-    }
-
-    pub(in crate::proto) fn is_signed(&self, body: &ClaimBody, signed: &SignedClaim, chain: &[u8]) -> bool {
-        let message = signed_message(&self.config.cluster, &signed.body);
-        self.crypto.verify((&body.node_id, body.zone.as_deref()), chain, &message, &signed.signature)
-    }
-
     /// Verifies and applies a claim.
     pub(in crate::proto) fn on_claim(
         &mut self,
@@ -124,7 +165,7 @@ impl Protocol {
         origin: ClaimOrigin,
         now: Now,
     ) -> ClaimOutcome {
-        let Some(body) = Self::read_claim(signed, now) else {
+        let Some(body) = signed.checked_body(now) else {
             self.io.counters.claims_refused += 1;
             return ClaimOutcome::Refused;
         };
@@ -132,42 +173,53 @@ impl Protocol {
             self.on_own_claim(sender, &body, signed, now);
             return ClaimOutcome::Nothing;
         }
-        let news = self.would_change(&body, &signed.body, origin, now);
+        let news = would_change(&self.members, &body, &signed.body, origin, now);
         let doubled = self.members.get(&body.node_id).is_some_and(|member| {
-            member.is_doubled_by(&body, &signed.body) && (news || may_report(member.notes().doubled, now))
+            member.is_doubled_by(&body, &signed.body) && (news || member.may_report_equivocation(now))
         });
         if !news && !doubled {
             return ClaimOutcome::Nothing;
         }
         let Some(chain) = self.members.chain_for(signed) else {
             if !self.unknown.has_met(&body.node_id, signed.chain_hash, now.time) {
-                self.need_claim(sender, &body.node_id, now);
+                self.swim.claim_requests.request(&mut self.io, &self.members, sender, &body.node_id, now);
             }
             return ClaimOutcome::Nothing;
         };
         // Verifying a signature costs as much as a hundred pings. A push-pull carries a whole cluster's claims, so only
         // its invalid ones are charged to the rate limit.
         let is_counted = doubled || origin == ClaimOrigin::Relayed;
-        let may = if is_counted { self.take_token(sender, now) } else { self.has_token(sender, now) };
-        if origin != ClaimOrigin::Directly && !may {
+        let limit = &mut self.swim.report_limit;
+        let is_allowed =
+            if is_counted { limit.take(sender, now.time) } else { limit.has_token(sender, now.time) };
+        if origin != ClaimOrigin::Directly && !is_allowed {
             self.io.counters.claims_over_budget += 1;
             return ClaimOutcome::Nothing;
         }
-        if chain_hash(&chain) != signed.chain_hash || !self.is_signed(&body, signed, &chain) {
+        if chain_hash(&chain) != signed.chain_hash
+            || !is_signed(&*self.crypto, &self.config, &body, signed, &chain)
+        {
             if let ClaimOrigin::Row(standing, age) = origin
-                && self.was_signed(&body, signed, &chain)
+                && was_signed(&*self.crypto, &self.config, &body, signed, &chain)
             {
-                let last = (body, signed, &chain, standing, age);
-                return if news { self.on_revoked_claim(last, now) } else { ClaimOutcome::Nothing };
+                if !news {
+                    return ClaimOutcome::Nothing;
+                }
+                return self.on_revoked_claim(body, signed, &chain, standing, age, now);
             }
             if !self.is_claim_of_unknown_root(&body, signed, &chain, now) {
                 self.io.counters.claims_forged += 1;
             }
-            self.take_token(sender, now);
+            self.swim.report_limit.take(sender, now.time);
             return ClaimOutcome::Refused;
         }
         if doubled {
-            self.report_equivocation(&body.node_id, "two different claims under one incarnation", now);
+            self.members.report_equivocation(
+                &mut self.io,
+                &body.node_id,
+                "two different claims under one incarnation",
+                now,
+            );
         }
         if !news {
             return ClaimOutcome::Nothing;
@@ -175,8 +227,11 @@ impl Protocol {
         self.members.keep_chain(signed.chain_hash, &chain);
         self.swim.claim_requests.0.remove(&body.node_id);
         let id = body.node_id.clone();
-        if self.members.get(&id).is_none() && origin.gone_as(&body).is_none() {
-            self.make_room(now);
+        if self.members.get(&id).is_none()
+            && origin.gone_as(&body).is_none()
+            && let Some(gone) = self.members.next_to_evict()
+        {
+            self.remove_member(&gone, now);
         }
         match self.members.get(&id) {
             Some(_) => self.apply_claim(body, signed, origin, now),
@@ -186,47 +241,20 @@ impl Protocol {
             }
             None => self.admit(body, signed, origin, now),
         }
-        self.note_term(&id);
-        self.replan_overlay(now);
+        note_term(&mut self.members, &*self.crypto, &id);
+        self.swim.overlay.replan(&mut self.io, &self.members, &self.config, now);
         ClaimOutcome::News
-    }
-
-    /// Notes the validity of the certificate behind a member's claim, which may be newer than its connection's.
-    fn note_term(&mut self, id: &NodeId) {
-        let chain = self.members.get(id).and_then(|member| self.members.chain(member.signed.chain_hash));
-        let term = chain.and_then(|chain| self.crypto.term(&chain));
-        self.members.note(id, |member| member.term = term);
-    }
-
-    /// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse came from wrong
-    /// clocks, and would outrank the member's claims for years.
-    fn would_change(&self, body: &ClaimBody, text: &[u8], origin: ClaimOrigin, now: Now) -> bool {
-        match (self.members.get(&body.node_id), self.members.forgotten(&body.node_id)) {
-            (Some(member), _) => {
-                member.is_superseded_by(body, text) || is_future(member.body.epoch, now.wall_ms)
-            }
-            // A forgotten member that connects is readmitted; a relayed claim must be newer.
-            (None, Some(forgotten)) if origin != ClaimOrigin::Directly => {
-                (body.epoch, body.incarnation) > (forgotten.epoch, forgotten.incarnation)
-                    || is_future(forgotten.epoch, now.wall_ms)
-            }
-            (None, _) => true,
-        }
-    }
-
-    /// Whether the signature is valid if expiry, revocation and zone are ignored.
-    fn was_signed(&self, body: &ClaimBody, signed: &SignedClaim, chain: &Bytes) -> bool {
-        let message = signed_message(&self.config.cluster, &signed.body);
-        chain_hash(chain) == signed.chain_hash
-            && self.crypto.has_issued(&body.node_id, chain)
-            && self.crypto.is_by(chain, &message, &signed.signature)
     }
 
     /// Stores the last claim of a revoked node that the sender reports dead or left. This never revives the node, but
     /// without it member tables would differ until the node is forgotten.
     fn on_revoked_claim(
         &mut self,
-        (body, signed, chain, standing, age): (ClaimBody, &SignedClaim, &Bytes, RowStatus, Duration),
+        body: ClaimBody,
+        signed: &SignedClaim,
+        chain: &Bytes,
+        standing: RowStatus,
+        age: Duration,
         now: Now,
     ) -> ClaimOutcome {
         let is_gone = standing.is_gone_unsigned() || body.left;
@@ -251,33 +279,6 @@ impl Protocol {
         ClaimOutcome::Nothing
     }
 
-    /// Requests a claim and its certificates from the sender.
-    pub(super) fn need_claim(&mut self, sender: &NodeId, node_id: &NodeId, now: Now) {
-        let requests = &mut self.swim.claim_requests.0;
-        let asked = requests.get(node_id);
-        if asked.is_some_and(|asked| now.time.since(*asked) < NEED_EVERY) || requests.len() >= NEEDED_MAX {
-            return;
-        }
-        requests.insert(node_id.clone(), now.time);
-        self.io.send_part(&self.members, sender, kind::NEED_CLAIM, &NeedClaim { node_id: node_id.clone() });
-    }
-
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(in crate::proto) fn claims_requested(&self) -> usize {
-        self.swim.claim_requests.0.len()
-    }
-
-    pub(in crate::proto) fn send_claim(&mut self, to: &NodeId, node_id: &NodeId) {
-        if let Some(signed) = self.claim_with_chain(node_id) {
-            self.io.send_part(&self.members, to, kind::CLAIM, &signed);
-        }
-    }
-
-    pub(in crate::proto) fn claim_with_chain(&self, node_id: &NodeId) -> Option<SignedClaim> {
-        let stored = &self.members.get(node_id)?.signed;
-        Some(stored.to_wire(self.members.chain(stored.chain_hash)))
-    }
-
     /// Adds a new member to the table.
     fn admit(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin, now: Now) {
         let id = body.node_id.clone();
@@ -289,7 +290,7 @@ impl Protocol {
             // No event, but the member can be queried and dialled.
             member.set_status(status, "already gone when first seen", now.time - origin.age());
             self.members.insert(member, now.time);
-            return self.plan_absent_dials(now);
+            return plan_absent_dials(&mut self.io, now);
         }
         if let ClaimOrigin::Row(RowStatus::Suspect, age) = origin {
             member.notes_mut().suspected_since = Some(now.time - age);
@@ -300,7 +301,7 @@ impl Protocol {
         self.renew_lost(&id, now);
         let cause = if origin == ClaimOrigin::Directly { "it connected" } else { "a peer announced it" };
         self.event(EventKind::NodeJoin, &id, cause, now);
-        self.plan_dial(&id, now);
+        self.swim.plan_dial(&mut self.io, &self.members, &self.config, &id, now);
     }
 
     /// Applies a newer claim of a known member, such as a refutation, a restart or a leave.
@@ -331,31 +332,11 @@ impl Protocol {
         let restarted = body.epoch != old.epoch;
         let left = body.left;
         let moved = body.address != old.address;
-        let (status, kind, cause) = if body.left {
-            (
-                NodeStatus::Left,
-                (was != NodeStatus::Left).then_some(EventKind::NodeLeave),
-                "it left gracefully",
-            )
-        } else {
-            let kind = match was {
-                NodeStatus::Dead | NodeStatus::Left => Some(EventKind::NodeJoin),
-                NodeStatus::Suspect => Some(EventKind::NodeAlive),
-                NodeStatus::Alive => {
-                    let same =
-                        (&old.address, &old.zone, &old.tags) == (&body.address, &body.zone, &body.tags);
-                    (restarted || !same).then_some(EventKind::NodeUpdate)
-                }
-            };
-            let cause = match (restarted, was) {
-                (true, _) => "it restarted",
-                (false, NodeStatus::Dead) => "it refuted its death",
-                (false, NodeStatus::Suspect) => "it refuted the suspicion",
-                (false, _) => "it updated its membership data",
-            };
+        let status = if left { NodeStatus::Left } else { NodeStatus::Alive };
+        let (kind, cause) = describe_change(was, &old, &body);
+        if !left {
             self.renew_lost(&id, now);
-            (NodeStatus::Alive, kind, cause)
-        };
+        }
         self.change_member(&id, |core| {
             core.members.update(&id, now.time, |member| {
                 if member.status != status || restarted {
@@ -388,105 +369,87 @@ impl Protocol {
             self.end_port_check(&id);
         }
         // A ping sent before a refutation must not accuse the new incarnation. Each such accusation would solicit
-        // further pings, and one slow member would set off an avalanche.
+        // further pings, and one slow member would cause ever more of both.
         self.forget_probes_of(&id);
         if let Some(kind) = kind {
             self.event(kind, &id, cause, now);
         }
         if status == NodeStatus::Alive {
             self.after_revival(&id, was, now);
-            self.plan_dial(&id, now);
+            self.swim.plan_dial(&mut self.io, &self.members, &self.config, &id, now);
             if self.is_lost(&id) {
                 self.probe_now(&id, now); // the claim came from the zone, so a helper may reach it
             }
         } else {
-            self.end_path(&id);
-            self.await_return(&id, now);
+            self.swim.indirect.end(&mut self.members, &id);
+            self.swim.await_return(&mut self.io, &self.members, &id, now);
         }
     }
+}
 
-    /// Handles a claim in this node's name: an echo, or one from another process. Peers would prefer a later claim even
-    /// if its process is long gone, so this node raises its epoch above it.
-    fn on_own_claim(&mut self, sender: &NodeId, body: &ClaimBody, signed: &SignedClaim, now: Now) {
-        let me = self.members.me();
-        let same_incarnation = me.is_doubled_by(body, &signed.body);
-        if rank(body) < rank(&me.body) && !same_incarnation || signed.body == me.signed.body() {
-            return;
+/// Whether the claim, if true, changes anything. A stored epoch that this node would now refuse came from wrong
+/// clocks, and would outrank the member's claims for years.
+fn would_change(members: &Members, body: &ClaimBody, text: &[u8], origin: ClaimOrigin, now: Now) -> bool {
+    match (members.get(&body.node_id), members.forgotten(&body.node_id)) {
+        (Some(member), _) => member.is_superseded_by(body, text) || is_future(member.body.epoch, now.wall_ms),
+        // A forgotten member that connects is readmitted; a relayed claim must be newer.
+        (None, Some(forgotten)) if origin != ClaimOrigin::Directly => {
+            (body.epoch, body.incarnation) > (forgotten.epoch, forgotten.incarnation)
+                || is_future(forgotten.epoch, now.wall_ms)
         }
-        let Some(chain) = self.members.chain_for(signed) else {
-            return; // cannot be verified
-        };
-        // Each costs a signature check, valid or not.
-        if !self.take_token(sender, now) {
-            self.io.counters.claims_over_budget += 1;
-            return;
+        (None, _) => true,
+    }
+}
+
+/// The event, if any, and the cause for a member with the status `was` whose claim `new` replaces `old`.
+fn describe_change(was: NodeStatus, old: &ClaimBody, new: &ClaimBody) -> (Option<EventKind>, &'static str) {
+    if new.left {
+        return ((was != NodeStatus::Left).then_some(EventKind::NodeLeave), "it left gracefully");
+    }
+    let restarted = new.epoch != old.epoch;
+    let kind = match was {
+        NodeStatus::Dead | NodeStatus::Left => Some(EventKind::NodeJoin),
+        NodeStatus::Suspect => Some(EventKind::NodeAlive),
+        NodeStatus::Alive => {
+            let same = (&old.address, &old.zone, &old.tags) == (&new.address, &new.zone, &new.tags);
+            (restarted || !same).then_some(EventKind::NodeUpdate)
         }
-        let mine = &self.members.me().body;
-        if chain_hash(&chain) != signed.chain_hash || !self.is_signed(body, signed, &chain) {
-            if !self.is_claim_of_unknown_root(body, signed, &chain, now) {
-                self.io.counters.claims_forged += 1;
-            }
-            return;
-        }
-        if body.left && body.epoch == mine.epoch && !mine.left {
-            // An earlier run had the same epoch and left, which is final for that epoch.
-            self.raise_epoch(body.epoch, now);
-            return;
-        }
-        let what = if same_incarnation {
-            "two different claims were signed with its key under one incarnation: the key is used twice"
-        } else {
-            "another process signs as this node, with a later epoch: a second process under its id, or its clock went back"
-        };
-        self.report_conflict(&format!("{what} (reported by {sender}, address {})", body.address), now);
-        if self.swim.epoch_guard.allow_for_claim(now.time) {
-            // Also for equal epochs: only the epoch separates the dots of two processes.
-            self.raise_epoch(body.epoch, now);
-        }
+    };
+    let cause = match (restarted, was) {
+        (true, _) => "it restarted",
+        (false, NodeStatus::Dead) => "it refuted its death",
+        (false, NodeStatus::Suspect) => "it refuted the suspicion",
+        (false, _) => "it updated its membership data",
+    };
+    (kind, cause)
+}
+
+/// Notes the validity of the certificate behind a member's claim, which may be newer than its connection's.
+fn note_term(members: &mut Members, crypto: &dyn CoreCrypto, id: &NodeId) {
+    let chain = members.get(id).and_then(|member| members.chain(member.signed.chain_hash));
+    let term = chain.and_then(|chain| crypto.term(&chain));
+    members.note(id, |member| member.term = term);
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn read_claim(signed: &SignedClaim, now: Now) -> Option<ClaimBody> {
+        signed.checked_body(now)
     }
 
-    /// Reports that a member signed two things under one number: its key is shared, and can be revoked.
-    pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str, now: Now) {
-        if self.members.get(id).is_some_and(|member| may_report(member.notes().doubled, now)) {
-            self.members.note(id, |member| member.notes_mut().doubled = Some(now.time));
-            self.io.counters.signed_twice += 1;
-            let data = EventData::Reason(format!("it signed {what}: its key is used twice"));
-            self.io.event_data(EventKind::NodeConflict, Some(id.clone()), data, now);
-        }
+    // FORWARD
+    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    pub(in crate::proto) fn claims_requested(&self) -> usize {
+        self.swim.claim_requests.len()
     }
 
-    pub(in crate::proto) fn report_conflict(&mut self, reason: &str, now: Now) {
-        self.io.counters.conflicts += 1;
-        self.emit_conflict(&self.me.clone(), reason, now);
+    // FORWARD
+    pub(in crate::proto) fn send_claim(&mut self, to: &NodeId, node_id: &NodeId) {
+        self.io.send_claim(&self.members, to, node_id)
     }
 
-    /// Reports that this node met two live processes with one id. Returns whether an event was emitted.
-    pub(crate) fn meet_conflict(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
-        self.enter(now);
-        let news = self.emit_conflict(node, reason, now);
-        if news {
-            self.spread(Packet::of(kind::CONFLICT, &Conflict { node_id: node.clone() }), false, now);
-        }
-        news
-    }
-
-    /// Handles a peer's conflict report. It cannot be verified, so it only causes an event.
-    pub(in crate::proto) fn on_conflict(&mut self, sender: &NodeId, conflict: &Conflict, now: Now) {
-        if self.take_token(sender, now) {
-            let reason = format!("two live processes have this id (reported by {sender})");
-            self.emit_conflict(&conflict.node_id, &reason, now);
-        }
-    }
-
-    /// Emits a conflict event, rate-limited per member. Returns whether it did.
-    fn emit_conflict(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
-        let Some(member) = self.members.get(node) else { return false };
-        if !may_report(member.notes().conflict, now) {
-            return false;
-        }
-        self.members.note(node, |member| member.notes_mut().conflict = Some(now.time));
-        let data = EventData::Reason(reason.into());
-        self.io.event_data(EventKind::NodeConflict, Some(node.clone()), data, now);
-        true
+    // FORWARD
+    pub(in crate::proto) fn claim_with_chain(&self, node_id: &NodeId) -> Option<SignedClaim> {
+        self.members.claim_with_chain(node_id)
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::members::MEMBERS_MAX;
+use super::members::{MEMBERS_MAX, Member, Members};
 use crate::{
     Error, EventKind, NodeId, NodeStatus,
     proto::{MemberChange, Now, Output, Protocol, timers::Timer},
@@ -14,31 +14,38 @@ use crate::{
     },
 };
 
-impl Protocol {
+impl Member {
+    /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared dead.
+    fn is_forgettable(&self, is_lost: bool) -> bool {
+        !self.is_live() || self.status == NodeStatus::Suspect && is_lost
+    }
+}
+
+impl Members {
     /// Takes a peer's ages where they are greater, but not from before this node last heard the member.
     pub(in crate::proto) fn adopt_ages<'a>(&mut self, rows: impl Iterator<Item = &'a MemberRow>, now: Now) {
         for row in rows.filter(|row| !matches!(row.standing, RowStatus::Alive | RowStatus::Suspect)) {
-            let Some(member) = self.members.get(&row.node_id) else { continue };
+            let Some(member) = self.get(&row.node_id) else { continue };
             let is_same = (member.body.epoch, member.body.incarnation) == (row.epoch, row.incarnation);
             let reported = now.time - Duration::from_millis(row.since_ms);
             let since = member.heard.map_or(reported, |heard| heard.max(reported));
             if is_same && !member.is_live() && since < member.since {
-                self.members.note(&row.node_id, |member| member.since = since);
+                self.note(&row.node_id, |member| member.since = since);
             }
         }
     }
 
-    /// Removes the member that has been gone longest from a full table.
-    pub(super) fn make_room(&mut self, now: Now) {
-        if self.members.len() < MEMBERS_MAX {
-            return;
+    /// The member to remove for a newcomer if the table is full: the one that has been gone longest.
+    pub(super) fn next_to_evict(&self) -> Option<NodeId> {
+        if self.len() < MEMBERS_MAX {
+            return None;
         }
-        let gone = self.members.others().filter(|(_, member)| !member.is_live());
-        if let Some(id) = gone.min_by_key(|(_, member)| member.since).map(|(id, _)| id.clone()) {
-            self.remove_member(&id, now);
-        }
+        let gone = self.others().filter(|(_, member)| !member.is_live());
+        gone.min_by_key(|(_, member)| member.since).map(|(id, _)| id.clone())
     }
+}
 
+impl Protocol {
     /// Applies a `Forget` and returns whether the member was removed.
     pub(in crate::proto) fn forget_member(&mut self, forget: &Forget, now: Now) -> bool {
         if forget.node_id == self.me {
@@ -46,7 +53,8 @@ impl Protocol {
         }
         let Some(member) = self.members.get(&forget.node_id) else { return false };
         let known = (member.body.epoch, member.body.incarnation);
-        if !self.is_forgettable(&forget.node_id) || known > (forget.epoch, forget.incarnation) {
+        if !member.is_forgettable(self.is_lost(&forget.node_id)) || known > (forget.epoch, forget.incarnation)
+        {
             return false;
         }
         if member.is_live() {
@@ -57,15 +65,6 @@ impl Protocol {
         self.remove_member(&forget.node_id, now);
         self.end_isolation(now);
         true
-    }
-
-    /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared dead.
-    fn is_forgettable(&self, id: &NodeId) -> bool {
-        self.members.get(id).is_some_and(|member| match member.status {
-            NodeStatus::Dead | NodeStatus::Left => true,
-            NodeStatus::Suspect => self.is_lost(id),
-            NodeStatus::Alive => false,
-        })
     }
 
     /// Removes a member and remembers its last incarnation, so that old claims cannot bring it back.
@@ -82,7 +81,7 @@ impl Protocol {
             self.swim.false_alarms.forget(id);
             self.swim.dials.forget(&member);
             self.swim.indirect.forget(id);
-            self.end_dial(id, now);
+            self.swim.end_dial(&mut self.io, &self.members, &self.config, id, now);
             self.on_member(id, MemberChange::Removed, now);
             self.io.outputs.push_back(Output::Forgotten(id.clone()));
             if member.linked {
@@ -98,20 +97,22 @@ impl Protocol {
     }
 
     pub(crate) fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
-        let status = self.members.get(node).map(|member| member.status);
-        if *node == self.me || !self.is_forgettable(node) {
-            let status = status.map_or("unknown", NodeStatus::as_str).into();
+        let known = self.members.get(node);
+        let Some(member) = known.filter(|m| *node != self.me && m.is_forgettable(self.is_lost(node))) else {
+            let status = known.map_or("unknown", |member| member.status.as_str()).into();
             return Err(Error::NotForgettable { node_id: node.clone(), status });
-        }
-        if let Some(member) = self.members.get(node) {
-            let forget = Forget {
-                node_id: node.clone(),
-                epoch: member.body.epoch,
-                incarnation: member.body.incarnation,
-            };
-            self.forget_member(&forget, now);
-            self.spread(Packet::of(kind::FORGET, &forget), false, now);
-        }
+        };
+        let forget =
+            Forget { node_id: node.clone(), epoch: member.body.epoch, incarnation: member.body.incarnation };
+        self.forget_member(&forget, now);
+        self.spread(Packet::of(kind::FORGET, &forget), false, now);
         Ok(())
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn adopt_ages<'a>(&mut self, rows: impl Iterator<Item = &'a MemberRow>, now: Now) {
+        self.members.adopt_ages(rows, now)
     }
 }

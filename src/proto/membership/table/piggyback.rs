@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::members::Members;
 use crate::{
     NodeId,
     proto::{Protocol, membership::detection::schedule},
@@ -21,24 +22,29 @@ impl Piggyback {
     pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
         self.0.remove(member);
     }
-}
 
-impl Protocol {
     /// Queues an update, replacing any earlier one about the same member.
-    pub(in crate::proto) fn piggyback<T: serde::Serialize>(&mut self, about: &NodeId, kind: u8, body: &T) {
+    pub(in crate::proto) fn queue<T: serde::Serialize>(
+        &mut self,
+        members: &Members,
+        about: &NodeId,
+        kind: u8,
+        body: &T,
+    ) {
         let mut packet = Packet::new();
         packet.push(kind, body);
         let part = packet.into_parts();
-        self.swim.piggyback.0.remove(about);
+        self.0.remove(about);
         if part.len() > UPDATE_LEN_MAX {
             return; // left to the relays
         }
-        let sends = 3 * schedule::log10_ceil(self.members.live() + 1);
-        self.swim.piggyback.0.insert(about.clone(), (part, sends));
+        let sends = 3 * schedule::log10_ceil(members.live() + 1);
+        self.0.insert(about.clone(), (part, sends));
     }
 
-    pub(in crate::proto) fn add_piggybacked(&mut self, packet: &mut Packet, to: &NodeId) {
-        self.swim.piggyback.0.retain(|about, (part, sends)| {
+    /// Adds the updates that fit in the datagram, except one about its receiver.
+    pub(in crate::proto) fn add_to(&mut self, packet: &mut Packet, to: &NodeId) {
+        self.0.retain(|about, (part, sends)| {
             if about != to && packet.len() + part.len() <= limits::DATAGRAM_LEN_MAX {
                 packet.push_parts(part);
                 *sends -= 1;
@@ -48,7 +54,25 @@ impl Protocol {
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    pub(in crate::proto) fn updates(&self) -> impl ExactSizeIterator<Item = (&NodeId, &Bytes)> {
+        self.0.iter().map(|(about, (part, _))| (about, part))
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn piggyback<T: serde::Serialize>(&mut self, about: &NodeId, kind: u8, body: &T) {
+        self.swim.piggyback.queue(&self.members, about, kind, body)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn add_piggybacked(&mut self, packet: &mut Packet, to: &NodeId) {
+        self.swim.piggyback.add_to(packet, to)
+    }
+
+    // FORWARD
+    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
     pub(in crate::proto) fn piggybacked(&self) -> impl ExactSizeIterator<Item = (&NodeId, &Bytes)> {
-        self.swim.piggyback.0.iter().map(|(about, (part, _))| (about, part))
+        self.swim.piggyback.updates()
     }
 }

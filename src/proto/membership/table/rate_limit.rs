@@ -8,20 +8,25 @@ use crate::{
     wire::limits,
 };
 
-/// The rate per second and burst of reported suspicions, beyond which suspects are pinged. Real ones are rarer.
-const SUSPECTS: (u32, u32) = (1, 8);
+/// The suspicions per second that peers may report before suspects are pinged at once. Real ones are rarer.
+const SUSPICIONS_PER_SECOND: u32 = 1;
+/// The burst of such suspicions. It bounds how many members a liar can keep suspect unchecked.
+const SUSPICIONS_BURST: u32 = 8;
+/// Buckets count thousandths of a token, so that a millisecond adds a whole number.
+const TOKEN: u64 = 1_000;
 
+/// A token bucket for each sender. Senders are members, which bounds the map.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct RateLimit {
-    /// The rate per second and the burst.
-    budget: (u32, u32),
+    per_second: u32,
+    burst: u32,
     /// Thousandths of tokens left; a sender without an entry has a full bucket.
     left: BTreeMap<NodeId, (Time, u64)>,
 }
 
 impl RateLimit {
-    pub(in crate::proto) fn new(budget: (u32, u32)) -> Self {
-        Self { budget, left: BTreeMap::new() }
+    pub(in crate::proto) fn new((per_second, burst): (u32, u32)) -> Self {
+        Self { per_second, burst, left: BTreeMap::new() }
     }
 
     pub(in crate::proto) fn for_reports() -> Self {
@@ -29,34 +34,38 @@ impl RateLimit {
     }
 
     pub(in crate::proto) fn for_suspicions() -> Self {
-        Self::new(SUSPECTS)
+        Self::new((SUSPICIONS_PER_SECOND, SUSPICIONS_BURST))
     }
 
-    fn burst(&self) -> u64 {
-        u64::from(self.budget.1) * 1_000
+    fn full(&self) -> u64 {
+        u64::from(self.burst) * TOKEN
     }
 
     fn left(&self, sender: &NodeId, now: Time) -> u64 {
-        let (rate, burst) = (u64::from(self.budget.0), self.burst());
-        self.left.get(sender).map_or(burst, |(at, left)| {
+        let (rate, full) = (u64::from(self.per_second), self.full());
+        self.left.get(sender).map_or(full, |(at, left)| {
             let ms = u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
-            ms.saturating_mul(rate).saturating_add(*left).min(burst)
+            ms.saturating_mul(rate).saturating_add(*left).min(full)
         })
+    }
+
+    pub(in crate::proto) fn has_token(&self, sender: &NodeId, now: Time) -> bool {
+        self.left(sender, now) >= TOKEN
     }
 
     /// Takes a token if there is one.
     pub(in crate::proto) fn take(&mut self, sender: &NodeId, now: Time) -> bool {
         let left = self.left(sender, now);
-        if left >= 1_000 {
-            self.left.insert(sender.clone(), (now, left - 1_000));
+        if left >= TOKEN {
+            self.left.insert(sender.clone(), (now, left - TOKEN));
         }
-        left >= 1_000
+        left >= TOKEN
     }
 
     /// Forgets full buckets.
     pub(in crate::proto) fn sweep(&mut self, now: Time) {
         let full: Vec<_> =
-            self.left.keys().filter(|sender| self.left(sender, now) >= self.burst()).cloned().collect();
+            self.left.keys().filter(|sender| self.left(sender, now) >= self.full()).cloned().collect();
         for sender in full {
             self.left.remove(&sender);
         }
@@ -64,13 +73,14 @@ impl RateLimit {
 }
 
 impl Protocol {
-    /// Charges a report to its sender; `false` if over the limit. Senders are members, which bounds the map.
+    // FORWARD
     pub(in crate::proto) fn take_token(&mut self, sender: &NodeId, now: Now) -> bool {
         self.swim.report_limit.take(sender, now.time)
     }
 
+    // FORWARD
     pub(in crate::proto) fn has_token(&self, sender: &NodeId, now: Now) -> bool {
-        self.swim.report_limit.left(sender, now.time) >= 1_000
+        self.swim.report_limit.has_token(sender, now.time)
     }
 }
 
@@ -85,9 +95,9 @@ mod tests {
         let (a, b) = (NodeId::new("a").unwrap(), NodeId::new("b").unwrap());
         let at = |ms| Time::ZERO + Duration::from_millis(ms);
         let mut limit = RateLimit::for_reports();
-        let mut told = |sender: &NodeId, ms| (0..9_999).filter(|_| limit.take(sender, at(ms))).count();
-        assert_eq!([told(&a, 0), told(&b, 0), told(&a, 500)], [2_000, 2_000, 100]);
-        assert_eq!(told(&a, 4), 0, "a clock that goes back gives nothing");
+        let mut taken = |sender: &NodeId, ms| (0..9_999).filter(|_| limit.take(sender, at(ms))).count();
+        assert_eq!([taken(&a, 0), taken(&b, 0), taken(&a, 500)], [2_000, 2_000, 100]);
+        assert_eq!(taken(&a, 4), 0, "a clock that goes back gives nothing");
         limit.sweep(at(10_000));
         assert_eq!(limit.left.len(), 1, "the bucket of b is full again");
     }

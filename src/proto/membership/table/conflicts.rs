@@ -1,0 +1,141 @@
+//! Reports conflicts: a node id that two processes use, or a key that has signed two things under one number.
+
+use std::time::Duration;
+
+use super::{
+    chains::chain_hash,
+    claims::is_signed,
+    members::{Member, Members, rank},
+    rate_limit::RateLimit,
+};
+use crate::{
+    EventData, EventKind, NodeId,
+    proto::{Now, Protocol, Time, io::Io},
+    wire::{
+        codec::Packet,
+        message::{ClaimBody, Conflict, SignedClaim, kind},
+    },
+};
+
+/// The minimum interval between conflict events for one member. A conflict lasts until an operator ends it.
+const CONFLICT_EVERY: Duration = Duration::from_secs(60);
+
+fn may_report(last: Option<Time>, now: Now) -> bool {
+    last.is_none_or(|last| now.time.since(last) >= CONFLICT_EVERY)
+}
+
+impl Member {
+    pub(super) fn may_report_equivocation(&self, now: Now) -> bool {
+        may_report(self.notes().doubled, now)
+    }
+}
+
+impl Members {
+    /// Reports that a member signed two things under one number: its key is shared, and can be revoked.
+    pub(in crate::proto) fn report_equivocation(&mut self, io: &mut Io, id: &NodeId, what: &str, now: Now) {
+        if self.get(id).is_some_and(|member| member.may_report_equivocation(now)) {
+            self.note(id, |member| member.notes_mut().doubled = Some(now.time));
+            io.counters.signed_twice += 1;
+            let data = EventData::Reason(format!("it signed {what}: its key is used twice"));
+            io.event_data(EventKind::NodeConflict, Some(id.clone()), data, now);
+        }
+    }
+
+    /// Reports that another process acts in this node's name.
+    pub(in crate::proto) fn report_conflict(&mut self, io: &mut Io, reason: &str, now: Now) {
+        io.counters.conflicts += 1;
+        self.emit_conflict(io, &self.my_id().clone(), reason, now);
+    }
+
+    /// Handles a peer's conflict report. It cannot be verified, so it only causes an event.
+    pub(in crate::proto) fn on_conflict(
+        &mut self,
+        io: &mut Io,
+        limit: &mut RateLimit,
+        sender: &NodeId,
+        conflict: &Conflict,
+        now: Now,
+    ) {
+        if limit.take(sender, now.time) {
+            let reason = format!("two live processes have this id (reported by {sender})");
+            self.emit_conflict(io, &conflict.node_id, &reason, now);
+        }
+    }
+
+    /// Emits a conflict event, rate-limited per member. Returns whether it did.
+    fn emit_conflict(&mut self, io: &mut Io, node: &NodeId, reason: &str, now: Now) -> bool {
+        let is_due = self.get(node).is_some_and(|member| may_report(member.notes().conflict, now));
+        if is_due {
+            self.note(node, |member| member.notes_mut().conflict = Some(now.time));
+            io.event_data(EventKind::NodeConflict, Some(node.clone()), EventData::Reason(reason.into()), now);
+        }
+        is_due
+    }
+}
+
+impl Protocol {
+    /// Handles a claim in this node's name: an echo, or one from another process. Peers would prefer a later claim even
+    /// if its process is long gone, so this node raises its epoch above it.
+    pub(super) fn on_own_claim(&mut self, sender: &NodeId, body: &ClaimBody, signed: &SignedClaim, now: Now) {
+        let me = self.members.me();
+        let same_incarnation = me.is_doubled_by(body, &signed.body);
+        if rank(body) < rank(&me.body) && !same_incarnation || signed.body == me.signed.body() {
+            return;
+        }
+        let Some(chain) = self.members.chain_for(signed) else {
+            return; // cannot be verified
+        };
+        // Each costs a signature check, valid or not.
+        if !self.swim.report_limit.take(sender, now.time) {
+            self.io.counters.claims_over_budget += 1;
+            return;
+        }
+        let mine = &self.members.me().body;
+        if chain_hash(&chain) != signed.chain_hash
+            || !is_signed(&*self.crypto, &self.config, body, signed, &chain)
+        {
+            if !self.is_claim_of_unknown_root(body, signed, &chain, now) {
+                self.io.counters.claims_forged += 1;
+            }
+            return;
+        }
+        if body.left && body.epoch == mine.epoch && !mine.left {
+            // An earlier run had the same epoch and left, which is final for that epoch.
+            self.raise_epoch(body.epoch, now);
+            return;
+        }
+        let what = if same_incarnation {
+            "two different claims were signed with its key under one incarnation: the key is used twice"
+        } else {
+            "another process signs as this node, with a later epoch: a second process under its id, or its clock went back"
+        };
+        let reason = format!("{what} (reported by {sender}, address {})", body.address);
+        self.members.report_conflict(&mut self.io, &reason, now);
+        if self.swim.epoch_guard.allow_for_claim(now.time) {
+            // Also for equal epochs: only the epoch separates the dots of two processes.
+            self.raise_epoch(body.epoch, now);
+        }
+    }
+
+    /// Reports that this node met two live processes with one id. Returns whether an event was emitted.
+    pub(crate) fn meet_conflict(&mut self, node: &NodeId, reason: &str, now: Now) -> bool {
+        self.enter(now);
+        let news = self.members.emit_conflict(&mut self.io, node, reason, now);
+        if news {
+            self.spread(Packet::of(kind::CONFLICT, &Conflict { node_id: node.clone() }), false, now);
+        }
+        news
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str, now: Now) {
+        self.members.report_equivocation(&mut self.io, id, what, now)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn on_conflict(&mut self, sender: &NodeId, conflict: &Conflict, now: Now) {
+        self.members.on_conflict(&mut self.io, &mut self.swim.report_limit, sender, conflict, now)
+    }
+}

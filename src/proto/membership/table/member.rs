@@ -1,0 +1,265 @@
+//! One row of the member table: a member's claim, its status, and this node's own observations of it.
+
+use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, time::Duration};
+
+use super::stored_claim::StoredClaim;
+use crate::{
+    LastProbe, NodeInfo, NodeStatus, ProbeOutcome, StateType,
+    proto::{
+        Time,
+        crypto::ChainTerm,
+        membership::detection::{round_trip::Rtt, suspicion::Suspicion},
+        time::wall_time,
+    },
+    wire::message::{ClaimBody, RowStatus, Signed, SignedClaim, Solicit},
+};
+
+/// A member, this node included.
+#[derive(Clone, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub(crate) struct Member {
+    pub(crate) body: ClaimBody,
+    /// The signed encoding of `body`.
+    pub(crate) signed: StoredClaim,
+    pub(crate) status: NodeStatus,
+    /// When the status last changed.
+    pub(crate) since: Time,
+    pub(crate) cause: Cow<'static, str>,
+    pub(crate) joined_ms: u64,
+    /// When a message last arrived directly from the member.
+    pub(crate) heard: Option<Time>,
+    pub(crate) heard_ms: u64,
+    /// A connection is established.
+    pub(crate) linked: bool,
+    /// The member last reported that its initial sync is incomplete.
+    pub(crate) unsynced: bool,
+    /// The position on the ring.
+    pub(crate) place: u64,
+    /// Invariant: `Some` exactly while the status is `Suspect`. Boxed, since few rows have one.
+    pub(crate) suspicion: Option<Box<Suspicion>>,
+    pub(crate) port: PortTrust,
+    /// Dials that failed in a row.
+    pub(crate) failed_dials: u32,
+    /// The last dial was refused for a lasting reason, so the member is not redialled.
+    pub(crate) refuses: bool,
+    /// The last probe succeeded only indirectly.
+    pub(crate) missed: bool,
+    /// The member is reached only through helpers, even if a connection has not timed out yet.
+    pub(crate) indirect: bool,
+    /// The member's newest wire version; 0 before the first handshake.
+    pub(crate) speaks: u16,
+    /// Declared dead while this node was isolated.
+    pub(crate) doubted: bool,
+    /// Times the member came back after being declared dead, except for doubted deaths.
+    pub(crate) returns: u32,
+    /// The validity of the certificate that signed the claim.
+    pub(crate) term: Option<ChainTerm>,
+    /// Absent from most rows of a large cluster, where a node deals with few members.
+    notes: Option<Box<MemberNotes>>,
+}
+
+/// The fields of a member that keep their defaults until this node has dealt with it.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberNotes {
+    pub(crate) rtt: Option<Rtt>,
+    /// How this node's last probe of it ended, and when.
+    pub(crate) probed: Option<(ProbeOutcome, u64)>,
+    /// Types that the member does not replicate.
+    pub(crate) disabled: BTreeSet<StateType>,
+    pub(crate) signed_types: Signed,
+    /// Since when peers have suspected a member that this node has never heard.
+    pub(crate) suspected_since: Option<Time>,
+    /// The address at which the member sees this node, if it reported a mismatch.
+    pub(crate) seen_at: Option<SocketAddr>,
+    /// When the member was last sent an accusation against it, or its own leave claim.
+    pub(crate) warned: Option<Time>,
+    /// When it was last found to have signed two things under one number.
+    pub(crate) doubled: Option<Time>,
+    /// When a duplicate of the member's id was last reported.
+    pub(crate) conflict: Option<Time>,
+    /// The earliest time for the next early push-pull, and the back-off after it.
+    pub(crate) early_sync: (Time, Duration),
+    /// Until when the member counts as unable to reach some members of its zone.
+    pub(crate) needs_help_until: Time,
+}
+
+static NO_NOTES: MemberNotes = MemberNotes {
+    rtt: None,
+    probed: None,
+    disabled: BTreeSet::new(),
+    signed_types: Signed::None,
+    suspected_since: None,
+    seen_at: None,
+    warned: None,
+    doubled: None,
+    conflict: None,
+    early_sync: (Time::ZERO, Duration::ZERO),
+    needs_help_until: Time::ZERO,
+};
+
+/// The result of probing a member's port while it ran.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PortTrust {
+    Untested,
+    Answers,
+    /// The port may appear closed although the member is alive.
+    Misleads,
+}
+
+impl Member {
+    pub(crate) fn new(body: ClaimBody, signed: &SignedClaim, place: u64, now: Time, wall_ms: u64) -> Self {
+        Self {
+            body,
+            signed: StoredClaim::of(signed),
+            status: NodeStatus::Alive,
+            since: now,
+            cause: Cow::default(),
+            joined_ms: wall_ms,
+            heard: None,
+            heard_ms: wall_ms,
+            linked: false,
+            unsynced: false,
+            place,
+            suspicion: None,
+            port: PortTrust::Untested,
+            failed_dials: 0,
+            refuses: false,
+            missed: false,
+            indirect: false,
+            speaks: 0,
+            doubted: false,
+            returns: 0,
+            term: None,
+            notes: None,
+        }
+    }
+
+    pub(crate) fn notes(&self) -> &MemberNotes {
+        self.notes.as_deref().unwrap_or(&NO_NOTES)
+    }
+
+    pub(crate) fn notes_mut(&mut self) -> &mut MemberNotes {
+        self.notes.get_or_insert_with(|| Box::new(NO_NOTES.clone()))
+    }
+
+    pub(crate) fn rtt(&self) -> Option<Rtt> {
+        self.notes().rtt
+    }
+
+    pub(crate) fn set_claim(&mut self, body: ClaimBody, signed: &SignedClaim) {
+        (self.body, self.signed) = (body, StoredClaim::of(signed));
+    }
+
+    /// Drops the traces of accusations, which a new claim overrides.
+    pub(crate) fn forget_accusations(&mut self) {
+        if let Some(notes) = &mut self.notes {
+            (notes.suspected_since, notes.warned) = (None, None);
+        }
+    }
+
+    /// Changes the status, which ends any suspicion.
+    pub(crate) fn set_status(&mut self, status: NodeStatus, cause: &str, now: Time) {
+        (self.status, self.since, self.cause, self.suspicion) = (status, now, cause.to_owned().into(), None);
+    }
+
+    pub(crate) fn set_suspect(&mut self, suspicion: Suspicion, cause: &str) {
+        self.set_status(NodeStatus::Suspect, cause, suspicion.since);
+        self.suspicion = Some(Box::new(suspicion));
+    }
+
+    pub(crate) fn is_live(&self) -> bool {
+        matches!(self.status, NodeStatus::Alive | NodeStatus::Suspect)
+    }
+
+    /// Whether the member has a connection that is not known to be cut.
+    pub(crate) fn is_direct(&self) -> bool {
+        self.linked && !self.indirect
+    }
+
+    pub(crate) fn can_relay(&self) -> bool {
+        self.status == NodeStatus::Alive && self.is_direct()
+    }
+
+    /// Whether the member speaks wire version 2 or later in the epoch of its claim. Needs no connection.
+    pub(crate) fn speaks_v2(&self) -> bool {
+        self.signed.speaks_v2()
+    }
+
+    pub(crate) fn is_heard_within(&self, span: Duration, now: Time) -> bool {
+        self.heard.is_some_and(|heard| now.since(heard) < span)
+    }
+
+    /// Whether the last probe got no answer, and nothing has arrived since.
+    pub(crate) fn is_unanswering(&self) -> bool {
+        matches!(self.notes().probed, Some((ProbeOutcome::Void | ProbeOutcome::Failed, ms)) if self.heard_ms < ms)
+    }
+
+    /// Whether the member counts as alive although the last dial or probe failed, as after a relayed refutation.
+    pub(crate) fn is_alive_but_unreached(&self) -> bool {
+        let is_refuted =
+            || matches!(self.notes().probed, Some((ProbeOutcome::Failed, _))) && self.is_unanswering();
+        self.status == NodeStatus::Alive && (!self.linked && self.failed_dials > 0 || is_refuted())
+    }
+
+    /// A request that a peer ping the member's current incarnation.
+    pub(crate) fn solicitation(&self) -> Solicit {
+        Solicit {
+            node_id: self.body.node_id.clone(),
+            epoch: self.body.epoch,
+            incarnation: self.body.incarnation,
+        }
+    }
+
+    pub(crate) fn info(&self) -> NodeInfo {
+        NodeInfo {
+            node_id: self.body.node_id.clone(),
+            address: self.body.address,
+            incarnation: self.body.incarnation,
+            epoch: self.body.epoch,
+            status: self.status,
+            join_time: wall_time(self.joined_ms),
+            last_seen: wall_time(self.heard_ms),
+            last_probe: self.notes().probed.map(|(outcome, ms)| LastProbe { outcome, at: wall_time(ms) }),
+            reached_through: None,
+            zone: self.body.zone.clone(),
+            tags: self.body.tags.clone(),
+            rtt: self.rtt().map(|rtt| rtt.smooth),
+            certificate_end: self.term.map(|term| wall_time(term.end_ms)),
+            renew_by: self.term.map(|term| wall_time(term.renew_by_ms)),
+        }
+    }
+
+    /// Dead, or left without a signed claim. Such a member is dialled periodically and revives when heard.
+    pub(crate) fn is_gone_unsigned(&self) -> bool {
+        self.standing().is_gone_unsigned()
+    }
+
+    /// Whether a claim supersedes the stored one. The bytes break ties, so nodes converge even if a key is shared.
+    pub(crate) fn is_superseded_by(&self, body: &ClaimBody, text: &[u8]) -> bool {
+        (rank(body), text) > (rank(&self.body), self.signed.body())
+    }
+
+    /// Whether a claim differs from the stored one despite equal epoch and incarnation.
+    pub(crate) fn is_doubled_by(&self, body: &ClaimBody, text: &[u8]) -> bool {
+        (body.epoch, body.incarnation) == (self.body.epoch, self.body.incarnation)
+            && text != self.signed.body()
+    }
+
+    pub(crate) fn standing(&self) -> RowStatus {
+        match self.status {
+            NodeStatus::Alive => RowStatus::Alive,
+            NodeStatus::Suspect => RowStatus::Suspect,
+            NodeStatus::Dead => RowStatus::Dead,
+            NodeStatus::Left if self.body.left => RowStatus::Left,
+            NodeStatus::Left => RowStatus::Closed,
+        }
+    }
+}
+
+/// Orders a node's claims: by epoch, then incarnation, then leave over alive.
+///
+/// A leave raises the incarnation, so it follows all earlier claims of its epoch. It must not beat a greater
+/// incarnation: the known incarnation would go back, and an old claim could revive the member once forgotten.
+pub(crate) fn rank(body: &ClaimBody) -> (u64, u64, bool) {
+    (body.epoch, body.incarnation, body.left)
+}
