@@ -1,9 +1,14 @@
 //! One type's records with their indexes, version vector, deadlines and digest. The store validates all input.
+//!
+//! This file stores and indexes records. `record` has their forms, `vector` and `entries` the version vector, and
+//! `signers` the proofs.
 
 #[cfg(any(test, feature = "fuzzing"))]
 mod check;
 mod entries;
+mod record;
 mod signers;
+mod vector;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,19 +17,22 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
-pub(super) use self::{entries::EntrySummary, signers::signer_of};
+pub(super) use self::{
+    entries::EntrySummary,
+    record::{Incoming, OwnedRecord, RecordRef},
+    signers::signer_of,
+};
 use super::{
-    RECORD_OVERHEAD, Taken,
-    dots::{DotIndex, block_of},
+    Taken,
+    dots::DotIndex,
     index::Index,
-    slots::{Fate, RecordHead, Slots, Stored},
+    slots::{Fate, RecordHead, Slots},
 };
 use crate::{
-    NodeId, StateType, SyncableState, Value,
-    proto::{Time, store::ranges::Ranges, time::wall_time},
+    NodeId,
+    proto::{Time, store::ranges::Ranges},
 };
 
 /// Records up to this size are hashed from a single stack buffer.
@@ -37,35 +45,6 @@ pub(crate) type Vector = BTreeMap<(NodeId, u64), Ranges>;
 
 /// The hash of each block of stored records, by source and epoch.
 pub(crate) type BlockSums = BTreeMap<(NodeId, u64), BTreeMap<u64, u64>>;
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct OwnedRecord {
-    pub(super) source: NodeId,
-    pub(super) epoch: u64,
-    pub(super) head: RecordHead,
-    /// Empty if it is a tombstone.
-    pub(super) value: Bytes,
-    /// The writer's signature; empty for unsigned types, and for a local record until it is sent.
-    pub(super) proof: Bytes,
-}
-
-/// A borrowed record to be stored.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Incoming<'a> {
-    pub(super) key: &'a str,
-    pub(super) source: &'a NodeId,
-    pub(super) epoch: u64,
-    pub(super) head: RecordHead,
-    pub(super) value: &'a [u8],
-    pub(super) proof: &'a [u8],
-}
-
-/// A reference to a stored record.
-#[derive(Clone, Copy)]
-pub(super) struct RecordRef<'a> {
-    entry: &'a SourceEpoch,
-    slot: Stored<'a>,
-}
 
 /// The known dots and stored records of one epoch of a source.
 #[derive(Clone, Debug)]
@@ -116,122 +95,6 @@ pub(super) struct RecordTable {
     live: usize,
 }
 
-impl OwnedRecord {
-    pub(super) fn is_deleted(&self) -> bool {
-        matches!(self.head.fate, Fate::Ended(_))
-    }
-
-    pub(super) fn to_state(&self, state_type: &StateType, key: &str) -> SyncableState {
-        self.under(key).to_state(state_type, || self.value.clone())
-    }
-
-    pub(super) fn under<'a>(&'a self, key: &'a str) -> Incoming<'a> {
-        let Self { source, epoch, head, value, proof } = self;
-        Incoming { key, source, epoch: *epoch, head: *head, value, proof }
-    }
-}
-
-impl Incoming<'_> {
-    pub(super) fn is_deleted(&self) -> bool {
-        matches!(self.head.fate, Fate::Ended(_))
-    }
-
-    pub(super) fn to_state(self, state_type: &StateType, value: impl FnOnce() -> Bytes) -> SyncableState {
-        SyncableState {
-            state_type: state_type.clone(),
-            key: self.key.into(),
-            value: if self.is_deleted() { Value::NIL } else { Value::from_checked(value()) },
-            version: self.head.version,
-            source_node: self.source.clone(),
-            timestamp: wall_time(self.head.timestamp_ms),
-            deleted: self.is_deleted(),
-        }
-    }
-}
-
-impl<'a> RecordRef<'a> {
-    pub(super) fn key(self) -> &'a str {
-        self.slot.key()
-    }
-
-    pub(super) fn source(self) -> &'a NodeId {
-        &self.entry.source
-    }
-
-    pub(super) fn epoch(self) -> u64 {
-        self.entry.epoch
-    }
-
-    pub(super) fn seq(self) -> u64 {
-        self.slot.seq()
-    }
-
-    pub(super) fn version(self) -> u64 {
-        self.slot.version()
-    }
-
-    pub(super) fn timestamp_ms(self) -> u64 {
-        self.slot.timestamp_ms()
-    }
-
-    pub(super) fn fate(self) -> Fate {
-        self.slot.fate()
-    }
-
-    pub(super) fn is_deleted(self) -> bool {
-        self.slot.is_deleted()
-    }
-
-    pub(super) fn value(self) -> &'a [u8] {
-        self.slot.value()
-    }
-
-    pub(super) fn value_bytes(self) -> Bytes {
-        self.slot.value_bytes()
-    }
-
-    pub(super) fn proof(self) -> &'a [u8] {
-        self.slot.proof()
-    }
-
-    /// Whether a peer has the same hash for this record's block.
-    pub(super) fn is_in_step(self, theirs: &BlockSums) -> bool {
-        let (block, of) = (block_of(self.seq()), (self.source().clone(), self.epoch()));
-        theirs.get(&of).and_then(|sums| sums.get(&block)).copied() == self.entry.dots.sum(block)
-    }
-
-    /// The approximate wire size.
-    pub(super) fn size(self) -> usize {
-        self.slot.len() + RECORD_OVERHEAD
-    }
-
-    pub(super) fn to_record(self) -> OwnedRecord {
-        OwnedRecord {
-            source: self.source().clone(),
-            epoch: self.epoch(),
-            head: self.slot.head(),
-            value: self.slot.value_bytes(),
-            proof: Bytes::copy_from_slice(self.proof()),
-        }
-    }
-
-    pub(super) fn to_state(self, state_type: &StateType) -> SyncableState {
-        self.to_record().to_state(state_type, self.key())
-    }
-
-    /// Whether readers would see no difference, given equal keys.
-    fn says_the_same(self, other: &Incoming<'_>) -> bool {
-        let same = self.is_same_write(other) && self.is_deleted() == other.is_deleted();
-        same && (self.is_deleted() || self.value() == other.value)
-    }
-
-    /// Whether both are the same write, regardless of dot and expiry.
-    pub(super) fn is_same_write(self, other: &Incoming<'_>) -> bool {
-        (self.source(), self.version(), self.timestamp_ms())
-            == (other.source, other.head.version, other.head.timestamp_ms)
-    }
-}
-
 impl RecordTable {
     pub(super) fn new(per_node: bool, hash_key: (u64, u64), index_key: (u64, u64)) -> Self {
         Self {
@@ -276,188 +139,6 @@ impl RecordTable {
 
     pub(super) fn live(&self) -> usize {
         self.live
-    }
-}
-
-/// The version vector.
-impl RecordTable {
-    pub(super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
-        let entries = self.numbers.values().map(|number| &self.entries[*number as usize]);
-        entries
-            .filter(|entry| !entry.known.is_empty())
-            .map(|entry| (&entry.source, entry.epoch, &entry.known))
-    }
-
-    /// The number of vector entries, including empty ones.
-    pub(super) fn entries(&self) -> usize {
-        self.numbers.len()
-    }
-
-    pub(super) fn has_entry(&self, source: &NodeId, epoch: u64) -> bool {
-        self.entry(source, epoch).is_some()
-    }
-
-    /// Adds an entry, unless the source already has `most` entries beyond the table's first `others`.
-    pub(super) fn reserve_entry(&mut self, source: &NodeId, epoch: u64, others: usize, most: usize) {
-        let entries = self.numbers.range((source.clone(), 0)..=(source.clone(), u64::MAX));
-        if entries.filter(|(_, number)| **number as usize >= others).count() < most {
-            self.entry_number(source, epoch);
-        }
-    }
-
-    fn entry(&self, source: &NodeId, epoch: u64) -> Option<&SourceEpoch> {
-        let number = self.numbers.get(&(source.clone(), epoch))?;
-        self.entries.get(*number as usize)
-    }
-
-    fn entry_number(&mut self, source: &NodeId, epoch: u64) -> u32 {
-        // The records of a batch share one source epoch.
-        if let Some(entry) = self.entries.get(self.latest as usize)
-            && (entry.epoch, &entry.source) == (epoch, source)
-        {
-            return self.latest;
-        }
-        let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
-        let next = self.unused.last().copied().unwrap_or(end);
-        let number = *self.numbers.entry((source.clone(), epoch)).or_insert(next);
-        if number == next {
-            let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
-            // Pad to whole words, so that hashing a record needs no unaligned shifts.
-            let mut name = source.as_str().as_bytes().to_vec();
-            name.push(1);
-            name.resize(name.len().next_multiple_of(size_of::<u64>()), 0);
-            hasher.write(&name);
-            hasher.write(&epoch.to_le_bytes());
-            let entry = SourceEpoch {
-                source: source.clone(),
-                epoch,
-                known: Ranges::default(),
-                floor: 0,
-                spent_ms: None,
-                dots: DotIndex::default(),
-                hasher,
-                stays: 0,
-                signers: BTreeMap::new(),
-            };
-            match self.unused.pop() {
-                Some(unused) => self.entries[unused as usize] = entry,
-                None => self.entries.push(entry),
-            }
-        }
-        self.latest = number;
-        number
-    }
-
-    pub(super) fn ranges(&self, source: &NodeId, epoch: u64) -> Option<&Ranges> {
-        self.entry(source, epoch).map(|entry| &entry.known).filter(|known| !known.is_empty())
-    }
-
-    /// The known dots of a source, from `epoch` on.
-    pub(super) fn known_from(&self, source: &NodeId, epoch: u64) -> impl Iterator<Item = (u64, &Ranges)> {
-        let entries = self.numbers.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
-        let entries = entries.map(|((_, epoch), number)| (*epoch, &self.entries[*number as usize].known));
-        entries.filter(|(_, known)| !known.is_empty())
-    }
-
-    /// The known dots and floor of each source epoch that has a floor.
-    pub(super) fn floors(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges, u64)> {
-        let entries = self.entries.iter().filter(|entry| entry.floor > 0);
-        entries.map(|entry| (&entry.source, entry.epoch, &entry.known, entry.floor))
-    }
-
-    pub(super) fn floor(&self, source: &NodeId, epoch: u64) -> u64 {
-        self.entry(source, epoch).map_or(0, |entry| entry.floor)
-    }
-
-    pub(super) fn stays(&self, source: &NodeId, epoch: u64) -> u64 {
-        self.entry(source, epoch).map_or(0, |entry| entry.stays)
-    }
-
-    /// Raises the floor, but not above the known dots.
-    pub(super) fn raise_floor(&mut self, source: &NodeId, epoch: u64, floor: u64) {
-        let Some(number) = self.numbers.get(&(source.clone(), epoch)) else { return };
-        let entry = &mut self.entries[*number as usize];
-        entry.floor = entry.floor.max(floor.min(entry.known.max().unwrap_or(0)));
-    }
-
-    /// Lets `learn` add dots to a source epoch.
-    pub(super) fn learn<R>(
-        &mut self,
-        source: &NodeId,
-        epoch: u64,
-        learn: impl FnOnce(&mut Learner<'_>) -> R,
-    ) -> R {
-        let number = self.entry_number(source, epoch) as usize;
-        let SourceEpoch { known, dots, .. } = &mut self.entries[number];
-        self.named.take();
-        let (key, digest) = ((self.hash_key, source, epoch), &mut self.digest);
-        let mut learner = Learner { known, held: dots.len(), key, digest, last: None };
-        let learnt = learn(&mut learner);
-        learner.count_last();
-        learnt
-    }
-
-    fn unlearn(&mut self, source: &NodeId, epoch: u64) {
-        let number = self.entry_number(source, epoch) as usize;
-        let entry = &mut self.entries[number];
-        entry.floor = 0;
-        for range in std::mem::take(&mut entry.known).iter() {
-            self.named.take();
-            self.digest = self.digest.wrapping_sub(range_hash((self.hash_key, source, epoch), range));
-        }
-    }
-}
-
-/// Adds dots to a vector entry and updates the digest incrementally, at a cost independent of the entry's size.
-pub(super) struct Learner<'a> {
-    known: &'a mut Ranges,
-    /// The number of stored records of the entry.
-    pub(super) held: usize,
-    key: ((u64, u64), &'a NodeId, u64),
-    digest: &'a mut u64,
-    /// The latest range, not yet in the digest, since most dots arrive in order and extend it.
-    last: Option<(u64, u64)>,
-}
-
-impl Learner<'_> {
-    /// Whether all of `lo..=hi` is known.
-    pub(super) fn knows(&self, lo: u64, hi: u64) -> bool {
-        // Fast path for dots that arrive in order.
-        self.known.max() >= Some(hi)
-            && matches!(self.known.touching(lo, hi), [(first, last)] if *first <= lo && hi <= *last)
-    }
-
-    /// Adds `lo..=hi` unless that would exceed `most` ranges. Returns whether it did.
-    pub(super) fn add(&mut self, lo: u64, hi: u64, most: usize) -> bool {
-        if let Some((_, end)) = &mut self.last
-            && lo.checked_sub(1) == Some(*end)
-            && self.known.lengthen(*end, hi)
-        {
-            *end = hi;
-            return true;
-        }
-        let touching = self.known.touching(lo, hi);
-        if self.known.len() + 1 - touching.len() > most {
-            return false;
-        }
-        let mut gone = 0_u64;
-        for range in touching {
-            if self.last == Some(*range) {
-                self.last = None; // it was never counted
-            } else {
-                gone = gone.wrapping_add(range_hash(self.key, *range));
-            }
-        }
-        *self.digest = self.digest.wrapping_sub(gone);
-        self.count_last();
-        self.last = Some(self.known.insert_range(lo, hi));
-        true
-    }
-
-    fn count_last(&mut self) {
-        if let Some(range) = self.last.take() {
-            *self.digest = self.digest.wrapping_add(range_hash(self.key, range));
-        }
     }
 }
 
@@ -774,14 +455,4 @@ impl RecordTable {
         }
         held.entry.hasher.hash(&whole[..end])
     }
-}
-
-/// A range's term in the digest.
-fn range_hash((hash_key, source, epoch): ((u64, u64), &NodeId, u64), (lo, hi): (u64, u64)) -> u64 {
-    let mut hasher = SipHasher13::new_with_keys(hash_key.0, hash_key.1);
-    hasher.write(source.as_str().as_bytes());
-    hasher.write_u8(2);
-    hasher.write(&epoch.to_le_bytes());
-    hasher.write([lo, hi].map(u64::to_le_bytes).as_flattened());
-    hasher.finish()
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Fate, RecordRef, RecordTable, block_of, range_hash, signer_of};
+use super::{Fate, RecordRef, RecordTable, signer_of, vector::range_hash};
+use crate::proto::store::dots::block_of;
 
 impl RecordTable {
     pub(in super::super) fn check(&self) {

@@ -8,6 +8,7 @@ use super::model::*;
 use crate::{
     Value,
     proto::{store::*, testing::support::id},
+    wire::message::RecordBatch,
 };
 
 #[derive(Clone, Debug)]

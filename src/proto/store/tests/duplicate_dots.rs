@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::{model::*, tombstone_gc::GcWorld};
 use crate::{
     proto::{store::*, testing::support::id},
-    wire::message::TypeName,
+    wire::message::{RecordBatch, TypeName, WireRecord},
 };
 
 /// A batch from one of two liars, and the stores that receive it.

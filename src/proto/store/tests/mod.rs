@@ -11,7 +11,10 @@ use super::*;
 use crate::{
     Value,
     proto::{Time, testing::support::id},
-    wire::codec,
+    wire::{
+        codec,
+        message::{RecordBatch, WireRecord},
+    },
 };
 
 const WALL_MS: u64 = 1_767_225_600_000;

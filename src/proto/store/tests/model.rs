@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use crate::{
     Value,
     proto::{Time, store::*, testing::support::id},
-    wire::message::TypeName,
+    wire::message::{RecordBatch, TypeName, WireRecord},
 };
 
 const WALL_MS: u64 = 1_767_225_600_000;

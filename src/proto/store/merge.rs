@@ -1,0 +1,267 @@
+//! Merges the records and dots of peers, within the limits that keep a peer from filling the store.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{
+    BatchOutcome, CLOCKS_APART_MAX, ENTRIES_MAX, EPOCH_AHEAD_MS, EPOCHS_MAX, Effect, Fate, Heard, Incoming,
+    PREFETCHED, RANGES_MAX, RecordHead, SEQ_MAX, Store, Vector, lamport, ranges::Ranges,
+};
+use crate::{
+    NodeId, StateType,
+    proto::Now,
+    wire::{
+        limits,
+        message::{RecordBatch, WireRecord},
+    },
+};
+
+impl Store {
+    /// Merges a batch. Each record is accepted, superseded, known or refused; a refused dot stays unknown.
+    pub(crate) fn merge<K: AsRef<str>, B: AsRef<[u8]>>(
+        &mut self,
+        batch: &RecordBatch<WireRecord<K, B>>,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> BatchOutcome {
+        let mut outcome = BatchOutcome::default();
+        let state_type = StateType::from(&batch.state_type);
+        if self.config.disabled.contains(&state_type) {
+            return outcome;
+        }
+        if !self.has_room(&state_type, &batch.source, batch.epoch, now) {
+            outcome.refused = batch.records.iter().map(|record| record.seq).collect();
+            return outcome;
+        }
+        // Only this node assigns its dots, and a record of a later epoch would hide all its current writes.
+        let own = self.is_own_now(&batch.source, batch.epoch);
+        if own {
+            self.recall(&state_type);
+        }
+        let known = self.tables.get(&state_type).and_then(|table| table.ranges(&batch.source, batch.epoch));
+        let mut fresh = Vec::with_capacity(batch.records.len());
+        for record in &batch.records {
+            if known.is_some_and(|known| known.contains(record.seq)) {
+                outcome.known += 1;
+            } else if own {
+                // Accepted like any other record once this node has raised its epoch.
+                outcome.forged = true;
+                outcome.refused.push(record.seq);
+            } else if is_valid(record, now) {
+                fresh.push(record);
+            } else {
+                outcome.refused.push(record.seq);
+            }
+        }
+        self.learn(&state_type, batch, &mut fresh, &mut outcome);
+        outcome.new_dots = !fresh.is_empty();
+        // Once per batch: the clock is atomic, so each update waits for all earlier writes to memory.
+        if batch.epoch > now.wall_ms {
+            self.calendar.witness(batch.epoch, now); // the writer has started with a clock that was ahead
+        }
+        let latest = fresh.iter().map(|record| record.version).max().unwrap_or(0);
+        self.clock.witness(latest, now.wall_ms);
+        if latest > lamport::least(now.wall_ms) {
+            outcome.written_ms = fresh.iter().map(|record| record.timestamp_ms).max();
+        }
+        let (entry, interest) = ((&batch.source, batch.epoch), self.listeners.interest_in(&state_type));
+        let is_earlier_run = batch.source == self.config.me;
+        for records in fresh.chunks(PREFETCHED) {
+            let keys = records.iter().map(|record| record.key.as_ref());
+            let hashes = self.table(&state_type).prefetch(keys, &batch.source);
+            for (record, hash) in records.iter().zip(hashes) {
+                if is_earlier_run && self.supersede_earlier_run(&state_type, record, now, effects) {
+                    outcome.rewritten = true;
+                    outcome.superseded += 1;
+                } else if self.accept(&state_type, entry, record, hash, interest, now, effects) {
+                    outcome.accepted += 1;
+                } else {
+                    outcome.superseded += 1;
+                }
+            }
+        }
+        if let Some(carried) =
+            Ranges::from_wire(&batch.carried).filter(|_| !own && outcome.refused.is_empty())
+        {
+            outcome.new_dots |= self.learn_all(&state_type, &batch.source, batch.epoch, &carried);
+        }
+        outcome
+    }
+
+    /// Merges records although their dots are known. Returns how many won.
+    pub(crate) fn heal(&mut self, batch: &RecordBatch, now: Now, effects: &mut Vec<Effect>) -> u64 {
+        let state_type = StateType::from(&batch.state_type);
+        let own = state_type.is_per_node() && self.is_own_now(&batch.source, batch.epoch);
+        if self.config.disabled.contains(&state_type) || own {
+            return 0;
+        }
+        let (mut healed, interest) = (0, self.listeners.interest_in(&state_type));
+        for record in &batch.records {
+            let known = self.holds(&state_type, &batch.source, batch.epoch, record.seq);
+            if known && is_valid(record, now) {
+                self.clock.witness(record.version, now.wall_ms);
+                let entry = (&batch.source, batch.epoch);
+                let hash = self.table(&state_type).key_hash(&record.key, &batch.source);
+                healed += u64::from(self.accept(&state_type, entry, record, hash, interest, now, effects));
+            }
+        }
+        healed
+    }
+
+    /// Whether the source is this node, in its current or a later epoch.
+    pub(super) fn is_own_now(&self, source: &NodeId, epoch: u64) -> bool {
+        *source == self.config.me && epoch >= self.config.epoch
+    }
+
+    #[expect(clippy::too_many_arguments, reason = "per-batch values are computed once")]
+    pub(super) fn accept<K: AsRef<str>, B: AsRef<[u8]>>(
+        &mut self,
+        state_type: &StateType,
+        (source, epoch): (&NodeId, u64),
+        record: &WireRecord<K, B>,
+        hash: u32,
+        interest: Heard,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let (key, is_signed) = (record.key.as_ref(), self.config.signed.covers(state_type.as_str()));
+        let fate = match record.ttl_ms {
+            Some(rest) if record.deleted => {
+                Fate::Ended(now.time + Duration::from_millis(rest).min(self.config.tombstone_ttl))
+            }
+            None if record.deleted => self.tombstone(state_type, key, source, now),
+            None => Fate::Stays,
+            Some(ttl) => Fate::Ends(now.time + Duration::from_millis(ttl)),
+        };
+        let mut incoming = Incoming {
+            key,
+            source,
+            epoch,
+            head: RecordHead {
+                seq: record.seq,
+                version: record.version,
+                timestamp_ms: record.timestamp_ms,
+                fate,
+            },
+            value: if record.deleted { &[] } else { record.value.as_ref() },
+            proof: if is_signed { record.proof.as_ref() } else { &[] },
+        };
+        // An expired record does not come back because its writer republished it under a new dot.
+        if matches!(fate, Fate::Ends(at) if at.since(now.time) <= CLOCKS_APART_MAX)
+            && let Some(table) = self.tables.get(state_type)
+            && let Some(held) = table.held(key, source)
+            && held.is_deleted()
+            && held.is_same_write(&incoming)
+        {
+            (incoming.head.fate, incoming.value) = (held.fate(), &[]);
+        }
+        let taken = self.place(state_type, hash, &incoming, interest, effects);
+        if taken.is_some_and(|taken| taken.is_news) && interest.records {
+            // Copied, or a provider that keeps the value would pin the whole frame.
+            let value = || Bytes::copy_from_slice(incoming.value);
+            effects.push(Effect::Apply(incoming.to_state(state_type, value)));
+        }
+        taken.is_some()
+    }
+
+    /// Whether the type, source and epoch are within the limits.
+    fn has_room(&self, state_type: &StateType, source: &NodeId, epoch: u64, now: Now) -> bool {
+        let name = state_type.as_str();
+        let fits = (1..=limits::TYPE_LEN_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
+        let soon = epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
+        fits && soon
+            && match self.tables.get(state_type) {
+                None => self.tables.len() < limits::TYPES_MAX,
+                Some(table) => table.has_entry(source, epoch) || table.entries() < ENTRIES_MAX,
+            }
+    }
+
+    pub(crate) fn has_type(&self, state_type: &StateType) -> bool {
+        self.tables.contains_key(state_type)
+    }
+
+    /// How many types are known, those without records included.
+    pub(crate) fn types_len(&self) -> usize {
+        self.tables.len()
+    }
+
+    /// Whether any type has reached `ENTRIES_MAX`.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.tables.values().any(|table| table.entries() >= ENTRIES_MAX)
+    }
+
+    /// Adds a vector entry despite `ENTRIES_MAX`.
+    pub(crate) fn reserve_entry(&mut self, state_type: &StateType, source: &NodeId, epoch: u64) {
+        if let Some(table) = self.tables.get_mut(state_type) {
+            table.reserve_entry(source, epoch, ENTRIES_MAX, EPOCHS_MAX);
+        }
+    }
+
+    /// Adds the dots of `fresh` to the vector, and refuses records that would exceed `RANGES_MAX`.
+    fn learn<K, B>(
+        &mut self,
+        state_type: &StateType,
+        batch: &RecordBatch<WireRecord<K, B>>,
+        fresh: &mut Vec<&WireRecord<K, B>>,
+        outcome: &mut BatchOutcome,
+    ) {
+        if fresh.is_empty() {
+            return;
+        }
+        self.table(state_type).learn(&batch.source, batch.epoch, |known| {
+            let most = RANGES_MAX + known.held;
+            fresh.retain(|record| {
+                let is_known = known.knows(record.seq, record.seq);
+                let fits = !is_known && known.add(record.seq, record.seq, most);
+                if is_known {
+                    outcome.known += 1; // twice in one batch
+                } else if !fits {
+                    outcome.refused.push(record.seq);
+                }
+                fits
+            });
+        });
+    }
+
+    /// Adds dots to the vector, within `RANGES_MAX`. Returns whether any was new.
+    fn learn_all(&mut self, state_type: &StateType, source: &NodeId, epoch: u64, dots: &Ranges) -> bool {
+        if dots.is_empty() || dots.max().is_some_and(|max| max > SEQ_MAX) {
+            return false;
+        }
+        self.table(state_type).learn(source, epoch, |known| {
+            let most = RANGES_MAX + known.held;
+            let new = dots.iter().filter(|(lo, hi)| !known.knows(*lo, *hi) && known.add(*lo, *hi, most));
+            new.count() > 0
+        })
+    }
+
+    /// Adds the dots that a peer's complete delta covers. If some name this node's current or a later epoch but were
+    /// not written here, returns the greatest such epoch.
+    pub(crate) fn cover(&mut self, state_type: &StateType, vector: &Vector, now: Now) -> Option<u64> {
+        let mut forged = None;
+        if self.config.disabled.contains(state_type) {
+            return None;
+        }
+        for ((source, epoch), dots) in vector {
+            if self.is_own_now(source, *epoch) {
+                self.recall(state_type);
+                let made = self.has_written(state_type, *epoch, dots);
+                let soon = *epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
+                forged = forged.max((!made && soon).then_some(*epoch));
+            } else if self.has_room(state_type, source, *epoch, now) {
+                self.learn_all(state_type, source, *epoch, dots);
+            }
+        }
+        forged
+    }
+}
+
+/// Validates a record. Depends only on the record and a growing bound, so all nodes eventually agree.
+fn is_valid<K: AsRef<str>, B: AsRef<[u8]>>(record: &WireRecord<K, B>, now: Now) -> bool {
+    (1..=SEQ_MAX).contains(&record.seq)
+        && (1..=limits::KEY_LEN_MAX).contains(&record.key.as_ref().len())
+        && record.proof.as_ref().len() <= limits::PROOF_LEN_MAX
+        && record.version <= lamport::bound(now.wall_ms)
+        && (record.deleted || limits::check_value(record.value.as_ref()).is_ok())
+}

@@ -1,0 +1,166 @@
+//! The three forms of a record at a table's boundary: owned, to be stored, and stored.
+
+use bytes::Bytes;
+
+use super::{BlockSums, SourceEpoch};
+use crate::{
+    NodeId, StateType, SyncableState, Value,
+    proto::{
+        store::{
+            RECORD_OVERHEAD,
+            dots::block_of,
+            slots::{Fate, RecordHead, Stored},
+        },
+        time::wall_time,
+    },
+};
+
+/// A record that is copied out of its table, without its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in super::super) struct OwnedRecord {
+    pub(in super::super) source: NodeId,
+    pub(in super::super) epoch: u64,
+    pub(in super::super) head: RecordHead,
+    /// Empty if it is a tombstone.
+    pub(in super::super) value: Bytes,
+    /// The writer's signature; empty for unsigned types, and for a local record until it is sent.
+    pub(in super::super) proof: Bytes,
+}
+
+/// A borrowed record to be stored.
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) struct Incoming<'a> {
+    pub(in super::super) key: &'a str,
+    pub(in super::super) source: &'a NodeId,
+    pub(in super::super) epoch: u64,
+    pub(in super::super) head: RecordHead,
+    pub(in super::super) value: &'a [u8],
+    pub(in super::super) proof: &'a [u8],
+}
+
+/// A reference to a stored record.
+#[derive(Clone, Copy)]
+pub(in super::super) struct RecordRef<'a> {
+    pub(super) entry: &'a SourceEpoch,
+    pub(super) slot: Stored<'a>,
+}
+
+impl OwnedRecord {
+    pub(in super::super) fn is_deleted(&self) -> bool {
+        matches!(self.head.fate, Fate::Ended(_))
+    }
+
+    pub(in super::super) fn to_state(&self, state_type: &StateType, key: &str) -> SyncableState {
+        self.under(key).to_state(state_type, || self.value.clone())
+    }
+
+    pub(in super::super) fn under<'a>(&'a self, key: &'a str) -> Incoming<'a> {
+        let Self { source, epoch, head, value, proof } = self;
+        Incoming { key, source, epoch: *epoch, head: *head, value, proof }
+    }
+}
+
+impl Incoming<'_> {
+    pub(in super::super) fn is_deleted(&self) -> bool {
+        matches!(self.head.fate, Fate::Ended(_))
+    }
+
+    pub(in super::super) fn to_state(
+        self,
+        state_type: &StateType,
+        value: impl FnOnce() -> Bytes,
+    ) -> SyncableState {
+        SyncableState {
+            state_type: state_type.clone(),
+            key: self.key.into(),
+            value: if self.is_deleted() { Value::NIL } else { Value::from_checked(value()) },
+            version: self.head.version,
+            source_node: self.source.clone(),
+            timestamp: wall_time(self.head.timestamp_ms),
+            deleted: self.is_deleted(),
+        }
+    }
+}
+
+impl<'a> RecordRef<'a> {
+    pub(in super::super) fn key(self) -> &'a str {
+        self.slot.key()
+    }
+
+    pub(in super::super) fn source(self) -> &'a NodeId {
+        &self.entry.source
+    }
+
+    pub(in super::super) fn epoch(self) -> u64 {
+        self.entry.epoch
+    }
+
+    pub(in super::super) fn seq(self) -> u64 {
+        self.slot.seq()
+    }
+
+    pub(in super::super) fn version(self) -> u64 {
+        self.slot.version()
+    }
+
+    pub(in super::super) fn timestamp_ms(self) -> u64 {
+        self.slot.timestamp_ms()
+    }
+
+    pub(in super::super) fn fate(self) -> Fate {
+        self.slot.fate()
+    }
+
+    pub(in super::super) fn is_deleted(self) -> bool {
+        self.slot.is_deleted()
+    }
+
+    pub(in super::super) fn value(self) -> &'a [u8] {
+        self.slot.value()
+    }
+
+    pub(in super::super) fn value_bytes(self) -> Bytes {
+        self.slot.value_bytes()
+    }
+
+    pub(in super::super) fn proof(self) -> &'a [u8] {
+        self.slot.proof()
+    }
+
+    /// Whether a peer has the same hash for this record's block.
+    pub(in super::super) fn is_in_step(self, theirs: &BlockSums) -> bool {
+        let (block, of) = (block_of(self.seq()), (self.source().clone(), self.epoch()));
+        theirs.get(&of).and_then(|sums| sums.get(&block)).copied() == self.entry.dots.sum(block)
+    }
+
+    /// The approximate wire size.
+    pub(in super::super) fn size(self) -> usize {
+        self.slot.len() + RECORD_OVERHEAD
+    }
+
+    pub(in super::super) fn to_record(self) -> OwnedRecord {
+        OwnedRecord {
+            source: self.source().clone(),
+            epoch: self.epoch(),
+            head: self.slot.head(),
+            value: self.slot.value_bytes(),
+            proof: Bytes::copy_from_slice(self.proof()),
+        }
+    }
+
+    pub(in super::super) fn to_state(self, state_type: &StateType) -> SyncableState {
+        self.to_record().to_state(state_type, self.key())
+    }
+
+    /// Whether readers would see no difference, given equal keys.
+    pub(super) fn says_the_same(self, other: &Incoming<'_>) -> bool {
+        let same = self.is_same_write(other) && self.is_deleted() == other.is_deleted();
+        same && (self.is_deleted() || self.value() == other.value)
+    }
+
+    /// Whether both are the same write, regardless of dot and expiry.
+    pub(in super::super) fn is_same_write(self, other: &Incoming<'_>) -> bool {
+        (self.source(), self.version(), self.timestamp_ms())
+            == (other.source, other.head.version, other.head.timestamp_ms)
+    }
+}

@@ -1,0 +1,212 @@
+//! A table's version vector: the known dots and the floor of each source epoch, and their terms in the digest.
+
+use std::{collections::BTreeMap, hash::Hasher as _};
+
+use siphasher::sip::SipHasher13;
+
+use super::{RecordTable, SourceEpoch};
+use crate::{
+    NodeId,
+    proto::store::{dots::DotIndex, ranges::Ranges},
+};
+
+impl RecordTable {
+    pub(in super::super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {
+        let entries = self.numbers.values().map(|number| &self.entries[*number as usize]);
+        entries
+            .filter(|entry| !entry.known.is_empty())
+            .map(|entry| (&entry.source, entry.epoch, &entry.known))
+    }
+
+    /// The number of vector entries, including empty ones.
+    pub(in super::super) fn entries(&self) -> usize {
+        self.numbers.len()
+    }
+
+    pub(in super::super) fn has_entry(&self, source: &NodeId, epoch: u64) -> bool {
+        self.entry(source, epoch).is_some()
+    }
+
+    /// Adds an entry, unless the source already has `most` entries beyond the table's first `others`.
+    pub(in super::super) fn reserve_entry(
+        &mut self,
+        source: &NodeId,
+        epoch: u64,
+        others: usize,
+        most: usize,
+    ) {
+        let entries = self.numbers.range((source.clone(), 0)..=(source.clone(), u64::MAX));
+        if entries.filter(|(_, number)| **number as usize >= others).count() < most {
+            self.entry_number(source, epoch);
+        }
+    }
+
+    pub(super) fn entry(&self, source: &NodeId, epoch: u64) -> Option<&SourceEpoch> {
+        let number = self.numbers.get(&(source.clone(), epoch))?;
+        self.entries.get(*number as usize)
+    }
+
+    pub(super) fn entry_number(&mut self, source: &NodeId, epoch: u64) -> u32 {
+        // The records of a batch share one source epoch.
+        if let Some(entry) = self.entries.get(self.latest as usize)
+            && (entry.epoch, &entry.source) == (epoch, source)
+        {
+            return self.latest;
+        }
+        let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
+        let next = self.unused.last().copied().unwrap_or(end);
+        let number = *self.numbers.entry((source.clone(), epoch)).or_insert(next);
+        if number == next {
+            let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
+            // Pad to whole words, so that hashing a record needs no unaligned shifts.
+            let mut name = source.as_str().as_bytes().to_vec();
+            name.push(1);
+            name.resize(name.len().next_multiple_of(size_of::<u64>()), 0);
+            hasher.write(&name);
+            hasher.write(&epoch.to_le_bytes());
+            let entry = SourceEpoch {
+                source: source.clone(),
+                epoch,
+                known: Ranges::default(),
+                floor: 0,
+                spent_ms: None,
+                dots: DotIndex::default(),
+                hasher,
+                stays: 0,
+                signers: BTreeMap::new(),
+            };
+            match self.unused.pop() {
+                Some(unused) => self.entries[unused as usize] = entry,
+                None => self.entries.push(entry),
+            }
+        }
+        self.latest = number;
+        number
+    }
+
+    pub(in super::super) fn ranges(&self, source: &NodeId, epoch: u64) -> Option<&Ranges> {
+        self.entry(source, epoch).map(|entry| &entry.known).filter(|known| !known.is_empty())
+    }
+
+    /// The known dots of a source, from `epoch` on.
+    pub(in super::super) fn known_from(
+        &self,
+        source: &NodeId,
+        epoch: u64,
+    ) -> impl Iterator<Item = (u64, &Ranges)> {
+        let entries = self.numbers.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
+        let entries = entries.map(|((_, epoch), number)| (*epoch, &self.entries[*number as usize].known));
+        entries.filter(|(_, known)| !known.is_empty())
+    }
+
+    /// The known dots and floor of each source epoch that has a floor.
+    pub(in super::super) fn floors(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges, u64)> {
+        let entries = self.entries.iter().filter(|entry| entry.floor > 0);
+        entries.map(|entry| (&entry.source, entry.epoch, &entry.known, entry.floor))
+    }
+
+    pub(in super::super) fn floor(&self, source: &NodeId, epoch: u64) -> u64 {
+        self.entry(source, epoch).map_or(0, |entry| entry.floor)
+    }
+
+    pub(in super::super) fn stays(&self, source: &NodeId, epoch: u64) -> u64 {
+        self.entry(source, epoch).map_or(0, |entry| entry.stays)
+    }
+
+    /// Raises the floor, but not above the known dots.
+    pub(in super::super) fn raise_floor(&mut self, source: &NodeId, epoch: u64, floor: u64) {
+        let Some(number) = self.numbers.get(&(source.clone(), epoch)) else { return };
+        let entry = &mut self.entries[*number as usize];
+        entry.floor = entry.floor.max(floor.min(entry.known.max().unwrap_or(0)));
+    }
+
+    /// Lets `learn` add dots to a source epoch.
+    pub(in super::super) fn learn<R>(
+        &mut self,
+        source: &NodeId,
+        epoch: u64,
+        learn: impl FnOnce(&mut Learner<'_>) -> R,
+    ) -> R {
+        let number = self.entry_number(source, epoch) as usize;
+        let SourceEpoch { known, dots, .. } = &mut self.entries[number];
+        self.named.take();
+        let (key, digest) = ((self.hash_key, source, epoch), &mut self.digest);
+        let mut learner = Learner { known, held: dots.len(), key, digest, last: None };
+        let learnt = learn(&mut learner);
+        learner.count_last();
+        learnt
+    }
+
+    pub(super) fn unlearn(&mut self, source: &NodeId, epoch: u64) {
+        let number = self.entry_number(source, epoch) as usize;
+        let entry = &mut self.entries[number];
+        entry.floor = 0;
+        for range in std::mem::take(&mut entry.known).iter() {
+            self.named.take();
+            self.digest = self.digest.wrapping_sub(range_hash((self.hash_key, source, epoch), range));
+        }
+    }
+}
+
+/// Adds dots to a vector entry and updates the digest incrementally, at a cost independent of the entry's size.
+pub(in super::super) struct Learner<'a> {
+    known: &'a mut Ranges,
+    /// The number of stored records of the entry.
+    pub(in super::super) held: usize,
+    key: ((u64, u64), &'a NodeId, u64),
+    digest: &'a mut u64,
+    /// The latest range, not yet in the digest, since most dots arrive in order and extend it.
+    last: Option<(u64, u64)>,
+}
+
+impl Learner<'_> {
+    /// Whether all of `lo..=hi` is known.
+    pub(in super::super) fn knows(&self, lo: u64, hi: u64) -> bool {
+        // Fast path for dots that arrive in order.
+        self.known.max() >= Some(hi)
+            && matches!(self.known.touching(lo, hi), [(first, last)] if *first <= lo && hi <= *last)
+    }
+
+    /// Adds `lo..=hi` unless that would exceed `most` ranges. Returns whether it did.
+    pub(in super::super) fn add(&mut self, lo: u64, hi: u64, most: usize) -> bool {
+        if let Some((_, end)) = &mut self.last
+            && lo.checked_sub(1) == Some(*end)
+            && self.known.lengthen(*end, hi)
+        {
+            *end = hi;
+            return true;
+        }
+        let touching = self.known.touching(lo, hi);
+        if self.known.len() + 1 - touching.len() > most {
+            return false;
+        }
+        let mut gone = 0_u64;
+        for range in touching {
+            if self.last == Some(*range) {
+                self.last = None; // it was never counted
+            } else {
+                gone = gone.wrapping_add(range_hash(self.key, *range));
+            }
+        }
+        *self.digest = self.digest.wrapping_sub(gone);
+        self.count_last();
+        self.last = Some(self.known.insert_range(lo, hi));
+        true
+    }
+
+    fn count_last(&mut self) {
+        if let Some(range) = self.last.take() {
+            *self.digest = self.digest.wrapping_add(range_hash(self.key, range));
+        }
+    }
+}
+
+/// A range's term in the digest.
+pub(super) fn range_hash((hash_key, source, epoch): ((u64, u64), &NodeId, u64), (lo, hi): (u64, u64)) -> u64 {
+    let mut hasher = SipHasher13::new_with_keys(hash_key.0, hash_key.1);
+    hasher.write(source.as_str().as_bytes());
+    hasher.write_u8(2);
+    hasher.write(&epoch.to_le_bytes());
+    hasher.write([lo, hi].map(u64::to_le_bytes).as_flattened());
+    hasher.finish()
+}
