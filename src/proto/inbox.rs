@@ -5,7 +5,8 @@ use bytes::Bytes;
 use crate::{
     NodeId,
     proto::{
-        Now, Output, Protocol,
+        Now, Output, Protocol, ProtocolConfig,
+        io::Io,
         membership::table::claims::{ClaimOrigin, ClaimOutcome},
     },
     wire::{
@@ -109,6 +110,53 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
     })
 }
 
+/// Splits a packet or frame of any supported version into parts.
+pub(super) fn parts(config: &ProtocolConfig, packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
+    let newest = u8::try_from(config.versions.1).unwrap_or(u8::MAX);
+    let parts = codec::parts_up_to(newest, packet)?;
+    #[cfg(test)]
+    let parts = super::testing::next_version::read(packet, parts);
+    Ok(parts)
+}
+
+/// Decodes all parts of a message or datagram.
+fn message_parts(config: &ProtocolConfig, packet: &Bytes) -> Result<Vec<Part>, Malformed> {
+    let parts = parts(config, packet)?;
+    if parts.len() > PARTS_MAX {
+        return Err(Malformed("more parts than a message may have"));
+    }
+    parts.into_iter().map(|(kind, body)| decode(kind, &body)).collect()
+}
+
+/// Decodes a relayed batch, refusing the kinds of parts that must not be relayed.
+pub(super) fn spread_parts(payload: &Bytes) -> Result<Vec<Part>, Malformed> {
+    let parts = codec::bare_parts(payload)?;
+    if parts.len() > SPREAD_PARTS_MAX {
+        return Err(Malformed("more parts than a batch may have"));
+    }
+    let parts = parts.into_iter().map(|(kind, body)| match kind {
+        kind::CLAIM
+        | kind::ACCUSATION
+        | kind::RECORDS
+        | kind::PACKED
+        | kind::FORGET
+        | kind::CONFLICT
+        | kind::PORT_CLOSED => decode(kind, &body),
+        kind if kind >= codec::OPTIONAL_FROM => Ok(Part::Unknown),
+        _ => Err(Malformed("a part that may not be spread")),
+    });
+    parts.collect()
+}
+
+impl Io {
+    /// Closes the connection to a peer that sent something no honest node sends.
+    pub(super) fn on_violation(&mut self, peer: &NodeId, reason: &'static str) {
+        self.counters.violations += 1;
+        let code = CloseCode::PROTOCOL_VIOLATION;
+        self.outputs.push_back(Output::Close { peer: peer.clone(), code, reason });
+    }
+}
+
 impl Protocol {
     /// Handles a message from a peer's stream. A malformed one spoils the stream, so the connection is closed.
     pub(crate) fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
@@ -129,7 +177,7 @@ impl Protocol {
         if *from != self.me && self.members.get(from).is_some() {
             self.hear(from, now);
             self.sync_state.note_slow_transfer(self.io.entered);
-            self.await_lists_of(from, now);
+            self.lists.note_arriving(from, now);
         }
     }
 
@@ -140,35 +188,13 @@ impl Protocol {
             self.io.counters.messages_from_strangers += 1;
             return Ok(());
         }
-        let parts = self.parts(bytes).and_then(|parts| {
-            if parts.len() > PARTS_MAX {
-                return Err(Malformed("more parts than a message may have"));
-            }
-            parts.into_iter().map(|(kind, body)| decode(kind, &body)).collect::<Result<Vec<_>, _>>()
-        });
-        let result = parts.and_then(|parts| {
+        let result = message_parts(&self.config, bytes).and_then(|parts| {
             self.hear(from, now);
             parts.into_iter().try_for_each(|part| self.handle_part(from, part, now))
         });
         self.acknowledge(from, now);
         self.io.counters.malformed += u64::from(result.is_err());
         result
-    }
-
-    /// Splits a packet or frame of any supported version into parts.
-    pub(super) fn parts(&self, packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
-        let newest = u8::try_from(self.config.versions.1).unwrap_or(u8::MAX);
-        let parts = codec::parts_up_to(newest, packet)?;
-        #[cfg(test)]
-        let parts = super::testing::next_version::read(packet, parts);
-        Ok(parts)
-    }
-
-    /// Closes the connection to a peer that sent something no honest node sends.
-    pub(super) fn on_violation(&mut self, peer: &NodeId, reason: &'static str) {
-        self.io.counters.violations += 1;
-        let code = CloseCode::PROTOCOL_VIOLATION;
-        self.io.outputs.push_back(Output::Close { peer: peer.clone(), code, reason });
     }
 
     fn handle_part(&mut self, from: &NodeId, part: Part, now: Now) -> Result<(), Malformed> {
@@ -192,39 +218,23 @@ impl Protocol {
             Part::HeldBy(answer) => self.on_held_by(from, answer),
             Part::NeedsHelp => self.on_needs_help(from, now),
             Part::Gone => self.sync_early(from, now),
-            Part::NeedChain(need) => self.on_need_chain(from, need),
+            Part::NeedChain(need) => {
+                self.signatures.chains.on_need_chain(&mut self.io, &self.members, from, need)
+            }
             Part::Chain(chain) => self.on_chain(from, &chain, false, now),
             Part::SeenAt(seen) => self.on_seen_at(from, seen, now),
             Part::Synced(synced) => self.on_synced(from, synced),
             Part::HandingOver => self.distrust_port(from),
-            Part::Lists(heads) => self.on_lists(from, &heads, now)?,
-            Part::NeedList(need) => self.on_need_list(from, need, now),
-            Part::NeedPiece(need) => self.on_need_piece(from, need, now),
-            Part::ListPiece(piece) => self.on_list_piece(from, &piece, now),
-            Part::List(list) => self.on_list(from, list, now),
+            Part::Lists(heads) => {
+                self.lists.on_heads(&mut self.io, &self.members, &*self.crypto, from, &heads, now)?
+            }
+            Part::NeedList(need) => self.lists.on_need_list(&mut self.io, &self.members, from, need, now),
+            Part::NeedPiece(need) => self.lists.on_need_piece(&mut self.io, &self.members, from, need, now),
+            Part::ListPiece(piece) => self.lists.on_piece(&mut self.io, &self.members, from, &piece, now),
+            Part::List(list) => self.lists.on_list(&mut self.io, &self.members, from, list, now),
             part => self.deliver(from, part, now),
         }
         Ok(())
-    }
-
-    /// Decodes a relayed batch, refusing the kinds of parts that must not be relayed.
-    pub(super) fn spread_parts(payload: &Bytes) -> Result<Vec<Part>, Malformed> {
-        let parts = codec::bare_parts(payload)?;
-        if parts.len() > SPREAD_PARTS_MAX {
-            return Err(Malformed("more parts than a batch may have"));
-        }
-        let parts = parts.into_iter().map(|(kind, body)| match kind {
-            kind::CLAIM
-            | kind::ACCUSATION
-            | kind::RECORDS
-            | kind::PACKED
-            | kind::FORGET
-            | kind::CONFLICT
-            | kind::PORT_CLOSED => decode(kind, &body),
-            kind if kind >= codec::OPTIONAL_FROM => Ok(Part::Unknown),
-            _ => Err(Malformed("a part that may not be spread")),
-        });
-        parts.collect()
     }
 
     /// Applies an update, whether it was relayed or sent directly.
@@ -247,5 +257,20 @@ impl Protocol {
             Part::Unknown => self.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),
         }
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn parts(&self, packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
+        crate::proto::inbox::parts(&self.config, packet)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn spread_parts(payload: &Bytes) -> Result<Vec<Part>, Malformed> {
+        crate::proto::inbox::spread_parts(payload)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn on_violation(&mut self, peer: &NodeId, reason: &'static str) {
+        self.io.on_violation(peer, reason)
     }
 }

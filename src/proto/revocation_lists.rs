@@ -14,7 +14,11 @@ use bytes::Bytes;
 pub(crate) use super::crypto::List;
 use crate::{
     NodeId,
-    proto::{Now, Output, Protocol, Time, membership::detection::schedule::log10_ceil},
+    proto::{
+        CoreCrypto, Now, Output, Protocol, Time,
+        io::Io,
+        membership::{detection::schedule::log10_ceil, table::members::Members},
+    },
     wire::{
         codec::{Malformed, Packet},
         limits,
@@ -22,13 +26,13 @@ use crate::{
     },
 };
 
-/// The fanout with which a new list is first advertised.
+/// The fanout with which a new list is first advertised. More spreads it in fewer hops, and costs a message each.
 const FIRST_FANOUT: usize = 8;
 /// The most issuers advertised, and the most requests in flight.
 const ISSUERS_MAX: usize = 64;
 /// A list's age is its number and its date; a number has at most 20 bytes (RFC 5280 §5.2.3).
 const AGE_LEN_MAX: usize = 64;
-/// The wait before a list is requested again, from any peer.
+/// The wait before a list is requested again, from any peer. A shorter one fetches more lists twice.
 const WAIT: Duration = Duration::from_millis(500);
 /// The most requests to one peer for one list.
 const TIMES_MAX: u32 = 4;
@@ -38,8 +42,9 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 const DISTRUST: Duration = Duration::from_secs(60);
 /// Limits repeats of a list to one peer: a request of a few bytes can fetch a megabyte.
 const SERVE_EVERY: Duration = Duration::from_millis(200);
-/// The length of a piece, and their greatest number: 16 MiB, the limit of a CRL file.
+/// The length of a piece, which fits a frame.
 const PIECE_LEN: usize = 256 * 1024;
+/// The most pieces of a list: 16 MiB, the limit of a CRL file.
 const PIECES_MAX: u32 = 64;
 /// The wait before a piece is requested again: its time on a link of 1 Mbit/s.
 const PIECE_WAIT: Duration = Duration::from_secs(2);
@@ -102,31 +107,17 @@ pub(super) struct Lists {
     ticks: u32,
 }
 
-impl Lists {
-    fn heads(&self) -> Option<ListHeads> {
-        let lists = self.held.values().filter(|list| !list.is_alias).take(ISSUERS_MAX);
-        let heads: Vec<_> =
-            lists.map(|list| ListHead { issuer: list.issuer, age: list.age.clone() }).collect();
-        (!heads.is_empty()).then_some(ListHeads { heads })
-    }
-
-    fn is_newer(&self, issuer: u64, age: &Bytes) -> bool {
-        self.held.get(&issuer).is_none_or(|held| held.age < *age)
-    }
-}
-
-/// Calls from the host.
 impl Protocol {
     /// Replaces the lists in force after a reload, and advertises them if any is newer.
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
-        let news = lists.iter().any(|list| self.lists.is_newer(list.issuer, &list.age));
-        self.lists.held = lists.into_iter().map(|list| (list.issuer, list)).collect();
-        if !news || self.is_leaving() {
-            return;
+        if self.lists.replace(lists)
+            && !self.is_leaving()
+            && let Some(heads) = self.lists.begin_advertising(&self.members, now)
+        {
+            for peer in self.some_alive(FIRST_FANOUT, &BTreeSet::new()) {
+                self.io.send_part(&self.members, &peer, kind::LISTS, &heads);
+            }
         }
-        self.lists.ticks = 2 * log10_ceil(self.members.live() + 1);
-        self.lists.asked.retain(|_, asked| asked.is_open(now));
-        self.advertise_lists(FIRST_FANOUT);
     }
 
     /// Takes the host's verdict on an `Output::List`.
@@ -134,39 +125,192 @@ impl Protocol {
         match judged {
             ListVerdict::News => self.io.counters.lists_taken += 1,
             ListVerdict::Known => self.io.counters.lists_known += 1,
-            ListVerdict::Bad => {
-                self.io.counters.lists_bad += 1;
-                if self.members.get(from).is_some() {
-                    self.lists.distrusted.insert(from.clone(), now.time);
-                }
+            ListVerdict::Bad => self.lists.distrust(&mut self.io, &self.members, from, now),
+        }
+    }
+
+    /// Repeats requests and advertisements on the gossip tick, since either may be lost.
+    pub(super) fn repeat_lists(&mut self, now: Now) {
+        self.lists.ask_again(&mut self.io, &self.members, now);
+        if let Some(heads) = self.lists.next_advertisement() {
+            for peer in self.some_alive(self.config.gossip_fanout, &BTreeSet::new()) {
+                self.io.send_part(&self.members, &peer, kind::LISTS, &heads);
             }
         }
     }
 
-    fn advertise_lists(&mut self, count: usize) {
-        let Some(heads) = self.lists.heads() else { return };
-        for peer in self.some_alive(count, &BTreeSet::new()) {
-            self.io.send_part(&self.members, &peer, kind::LISTS, &heads);
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn lists(&self) -> Vec<List> {
+        self.lists.held.values().cloned().collect()
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn advertise_lists_to(&mut self, peer: &NodeId) {
+        self.lists.advertise_to(&mut self.io, &self.members, peer)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn add_lists(&self, packet: &mut Packet) {
+        self.lists.add_heads(packet)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn on_lists(
+        &mut self,
+        from: &NodeId,
+        offer: &ListHeads,
+        now: Now,
+    ) -> Result<(), Malformed> {
+        self.lists.on_heads(&mut self.io, &self.members, &*self.crypto, from, offer, now)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn sweep_lists(&mut self, now: Now) {
+        self.lists.sweep(now)
+    }
+}
+
+#[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn lists_waiting(&self) -> usize {
+        self.lists.waiting_for()
+    }
+}
+
+/// Advertising and serving the lists in force.
+impl Lists {
+    /// Replaces the lists in force, and returns whether any is newer.
+    fn replace(&mut self, lists: Vec<List>) -> bool {
+        let is_news = lists.iter().any(|list| self.is_newer(list.issuer, &list.age));
+        self.held = lists.into_iter().map(|list| (list.issuer, list)).collect();
+        is_news
+    }
+
+    /// Plans the repeats of an advertisement, and returns the first.
+    fn begin_advertising(&mut self, members: &Members, now: Now) -> Option<ListHeads> {
+        self.ticks = 2 * log10_ceil(members.live() + 1);
+        self.asked.retain(|_, asked| asked.is_open(now));
+        self.heads()
+    }
+
+    fn next_advertisement(&mut self) -> Option<ListHeads> {
+        self.ticks = self.ticks.checked_sub(1)?;
+        self.heads()
+    }
+
+    /// Advertises the lists to a peer that has just connected.
+    pub(super) fn advertise_to(&self, io: &mut Io, members: &Members, peer: &NodeId) {
+        if let Some(heads) = self.heads() {
+            io.send_part(members, peer, kind::LISTS, &heads);
+        }
+    }
+
+    /// Advertises the lists in the opening of a push-pull, for peers that missed all other advertisements.
+    pub(super) fn add_heads(&self, packet: &mut Packet) {
+        if let Some(heads) = self.heads() {
+            packet.push(kind::LISTS, &heads);
+        }
+    }
+
+    fn heads(&self) -> Option<ListHeads> {
+        let lists = self.held.values().filter(|list| !list.is_alias).take(ISSUERS_MAX);
+        let heads: Vec<_> =
+            lists.map(|list| ListHead { issuer: list.issuer, age: list.age.clone() }).collect();
+        (!heads.is_empty()).then_some(ListHeads { heads })
+    }
+
+    pub(super) fn on_need_list(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        from: &NodeId,
+        need: NeedList,
+        now: Now,
+    ) {
+        self.on_need_piece(io, members, from, NeedPiece { issuer: need.issuer, index: 0 }, now);
+    }
+
+    /// Sends a piece of a long list, or all of a short one.
+    pub(super) fn on_need_piece(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        from: &NodeId,
+        NeedPiece { issuer, index }: NeedPiece,
+        now: Now,
+    ) {
+        let Some(List { age, bytes: list, .. }) = self.held.get(&issuer).cloned() else { return };
+        let (key, is_long) = ((issuer, from.clone()), list.len() > limits::LIST_LEN_MAX);
+        let is_repeated = self.served.get(&key).is_some_and(|(sent, piece, at)| {
+            *sent == age && (index <= *piece || !is_long) && now.time.since(*at) < SERVE_EVERY
+        });
+        if is_repeated {
+            io.counters.lists_withheld += 1;
+            return;
+        }
+        self.served.insert(key, (age.clone(), index, now.time));
+        io.counters.lists_served += u64::from(index == 0);
+        let mut pieces = list.chunks(PIECE_LEN);
+        if !is_long {
+            io.send_part(members, from, kind::LIST, &TheList { issuer, list });
+        } else if let Some(piece) = pieces.nth(index as usize) {
+            let (is_last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
+            io.send_part(
+                members,
+                from,
+                kind::LIST_PIECE,
+                &ListPiece { issuer, age, index, last: is_last, bytes },
+            );
         }
     }
 }
 
-/// Exchange with peers.
-impl Protocol {
-    /// Repeats requests and advertisements on the gossip tick, since either may be lost.
-    pub(super) fn repeat_lists(&mut self, now: Now) {
-        self.ask_for_lists_again(now);
-        if let Some(left) = self.lists.ticks.checked_sub(1) {
-            self.lists.ticks = left;
-            self.advertise_lists(self.config.gossip_fanout);
+/// Fetching newer lists.
+impl Lists {
+    /// Requests the advertised lists that are newer than ours.
+    pub(super) fn on_heads(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        crypto: &dyn CoreCrypto,
+        from: &NodeId,
+        offer: &ListHeads,
+        now: Now,
+    ) -> Result<(), Malformed> {
+        if offer.heads.len() > ISSUERS_MAX || offer.heads.iter().any(|head| head.age.len() > AGE_LEN_MAX) {
+            return Err(Malformed(
+                "more revocation lists than a node may have, or one with too long a number",
+            ));
         }
+        for head in &offer.heads {
+            if self.is_newer(head.issuer, &head.age) && crypto.trusts_issuer(head.issuer) {
+                self.request(io, members, from, head, now);
+            }
+        }
+        Ok(())
     }
 
-    fn ask_for_lists_again(&mut self, now: Now) {
-        let lists = &mut self.lists;
-        let held = &lists.held;
+    fn request(&mut self, io: &mut Io, members: &Members, from: &NodeId, head: &ListHead, now: Now) {
+        self.asked.retain(|_, asked| asked.is_open(now));
+        // Retries run on a timer. If each advertisement renewed the request, one peer could shut out all others.
+        let is_asked = self.asked.contains_key(&(head.issuer, from.clone()));
+        let is_awaited = |((issuer, _), asked): (&(u64, NodeId), &Asked)| {
+            *issuer == head.issuer && now.time.since(asked.first) < WAIT
+        };
+        let is_distrusted = self.distrusted.get(from).is_some_and(|at| now.time.since(*at) < DISTRUST);
+        if is_distrusted || is_asked || self.asked.iter().any(is_awaited) || self.asked.len() >= ISSUERS_MAX {
+            return;
+        }
+        let asked = Asked::new(head.age.clone(), now);
+        self.asked.insert((head.issuer, from.clone()), asked);
+        io.send_part(members, from, kind::NEED_LIST, &NeedList { issuer: head.issuer });
+    }
+
+    fn ask_again(&mut self, io: &mut Io, members: &Members, now: Now) {
+        let held = &self.held;
         let mut again = Vec::new();
-        for ((issuer, peer), asked) in &mut lists.asked {
+        for ((issuer, peer), asked) in &mut self.asked {
             let is_lacking = held.get(issuer).is_none_or(|held| held.age < asked.promised);
             let wait = if asked.pieces == 0 { WAIT } else { PIECE_WAIT };
             // A second copy would only queue behind the first.
@@ -178,168 +322,108 @@ impl Protocol {
         }
         for (issuer, peer, index) in again {
             match index {
-                0 => self.io.send_part(&self.members, &peer, kind::NEED_LIST, &NeedList { issuer }),
-                _ => self.io.send_part(&self.members, &peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
+                0 => io.send_part(members, &peer, kind::NEED_LIST, &NeedList { issuer }),
+                _ => io.send_part(members, &peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
             }
         }
     }
 
     /// Keeps the requests to a peer open while its bytes arrive. Other peers are still asked, or a revoked node could
     /// hold back the list by sending slowly.
-    pub(super) fn await_lists_of(&mut self, peer: &NodeId, now: Now) {
-        for (_, asked) in self.lists.asked.iter_mut().filter(|((_, of), _)| of == peer) {
+    pub(super) fn note_arriving(&mut self, peer: &NodeId, now: Now) {
+        for (_, asked) in self.asked.iter_mut().filter(|((_, of), _)| of == peer) {
             asked.arriving = Some(now.time);
         }
     }
 
-    /// Advertises the lists to a peer that has just connected.
-    pub(super) fn advertise_lists_to(&mut self, peer: &NodeId) {
-        if let Some(heads) = self.lists.heads() {
-            self.io.send_part(&self.members, peer, kind::LISTS, &heads);
-        }
-    }
-
-    /// Advertises the lists in the opening of a push-pull, for peers that missed all other advertisements.
-    pub(super) fn add_lists(&self, packet: &mut Packet) {
-        if let Some(heads) = self.lists.heads() {
-            packet.push(kind::LISTS, &heads);
-        }
-    }
-
-    /// Requests the advertised lists that are newer than ours.
-    pub(super) fn on_lists(&mut self, from: &NodeId, offer: &ListHeads, now: Now) -> Result<(), Malformed> {
-        if offer.heads.len() > ISSUERS_MAX || offer.heads.iter().any(|head| head.age.len() > AGE_LEN_MAX) {
-            return Err(Malformed(
-                "more revocation lists than a node may have, or one with too long a number",
-            ));
-        }
-        for head in &offer.heads {
-            if self.lists.is_newer(head.issuer, &head.age) && self.crypto.trusts_issuer(head.issuer) {
-                self.need_list(from, head, now);
-            }
-        }
-        Ok(())
-    }
-
-    fn need_list(&mut self, from: &NodeId, head: &ListHead, now: Now) {
-        let lists = &mut self.lists;
-        lists.asked.retain(|_, asked| asked.is_open(now));
-        // Retries run on a timer. If each advertisement renewed the request, one peer could shut out all others.
-        let is_asked = lists.asked.contains_key(&(head.issuer, from.clone()));
-        let is_awaited = |((issuer, _), asked): (&(u64, NodeId), &Asked)| {
-            *issuer == head.issuer && now.time.since(asked.first) < WAIT
-        };
-        let is_distrusted = lists.distrusted.get(from).is_some_and(|at| now.time.since(*at) < DISTRUST);
-        if is_distrusted || is_asked || lists.asked.iter().any(is_awaited) || lists.asked.len() >= ISSUERS_MAX
-        {
-            return;
-        }
-        let asked = Asked::new(head.age.clone(), now);
-        lists.asked.insert((head.issuer, from.clone()), asked);
-        self.io.send_part(&self.members, from, kind::NEED_LIST, &NeedList { issuer: head.issuer });
-    }
-
-    pub(super) fn on_need_list(&mut self, from: &NodeId, need: NeedList, now: Now) {
-        self.on_need_piece(from, NeedPiece { issuer: need.issuer, index: 0 }, now);
-    }
-
-    /// Sends a piece of a long list, or all of a short one.
-    pub(super) fn on_need_piece(&mut self, from: &NodeId, NeedPiece { issuer, index }: NeedPiece, now: Now) {
-        let Some(List { age, bytes: list, .. }) = self.lists.held.get(&issuer).cloned() else { return };
-        let (key, is_long) = ((issuer, from.clone()), list.len() > limits::LIST_LEN_MAX);
-        let is_repeated = self.lists.served.get(&key).is_some_and(|(sent, piece, at)| {
-            *sent == age && (index <= *piece || !is_long) && now.time.since(*at) < SERVE_EVERY
-        });
-        if is_repeated {
-            self.io.counters.lists_withheld += 1;
-            return;
-        }
-        self.lists.served.insert(key, (age.clone(), index, now.time));
-        self.io.counters.lists_served += u64::from(index == 0);
-        let mut pieces = list.chunks(PIECE_LEN);
-        if !is_long {
-            self.io.send_part(&self.members, from, kind::LIST, &TheList { issuer, list });
-        } else if let Some(piece) = pieces.nth(index as usize) {
-            let (is_last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
-            self.io.send_part(
-                &self.members,
-                from,
-                kind::LIST_PIECE,
-                &ListPiece { issuer, age, index, last: is_last, bytes },
-            );
-        }
-    }
-
     /// Collects a requested piece, and requests the next.
-    pub(super) fn on_list_piece(&mut self, from: &NodeId, piece: &ListPiece, now: Now) {
+    pub(super) fn on_piece(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        from: &NodeId,
+        piece: &ListPiece,
+        now: Now,
+    ) {
         let (issuer, key) = (piece.issuer, (piece.issuer, from.clone()));
-        let is_next =
-            self.lists.asked.get(&key).is_some_and(|of| of.is_open(now) && of.pieces == piece.index);
-        let Some(mut asked) = is_next.then(|| self.lists.asked.remove(&key)).flatten() else {
-            self.io.counters.lists_unasked += 1;
+        let is_next = self.asked.get(&key).is_some_and(|of| of.is_open(now) && of.pieces == piece.index);
+        let Some(mut asked) = is_next.then(|| self.asked.remove(&key)).flatten() else {
+            io.counters.lists_unasked += 1;
             return;
         };
         if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
-            return self.list_judged(from, ListVerdict::Bad, now);
+            return self.distrust(io, members, from, now);
         }
-        let mut downloads = self.lists.asked.iter().filter(|(_, other)| other.pieces > 0);
+        let mut downloads = self.asked.iter().filter(|(_, other)| other.pieces > 0);
         let is_busy =
             downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, peer), _)| peer == from);
         let is_replaced = piece.age != asked.promised;
         if is_busy || is_replaced {
             // A busy node asks again. Otherwise the request lapses, so that the peer cannot start over at will.
             asked.times = if is_replaced { TIMES_MAX } else { asked.times };
-            self.lists.asked.insert(key, asked);
+            self.asked.insert(key, asked);
             return;
         }
         asked.bytes.extend_from_slice(&piece.bytes);
-        if piece.last || !self.lists.is_newer(issuer, &asked.promised) {
-            return self.pass_list(from, issuer, asked.promised, asked.bytes.into());
+        if piece.last || !self.is_newer(issuer, &asked.promised) {
+            return self.pass_to_host(io, from, issuer, asked.promised, asked.bytes.into());
         }
         let index = piece.index + 1;
-        self.lists
-            .asked
+        self.asked
             .insert(key, Asked { pieces: index, bytes: asked.bytes, ..Asked::new(asked.promised, now) });
-        self.io.send_part(&self.members, from, kind::NEED_PIECE, &NeedPiece { issuer, index });
+        io.send_part(members, from, kind::NEED_PIECE, &NeedPiece { issuer, index });
     }
 
     /// Passes a list to the host, but only if it was requested from this peer.
-    pub(super) fn on_list(&mut self, from: &NodeId, offer: TheList, now: Now) {
-        let asked = self.lists.asked.remove(&(offer.issuer, from.clone()));
+    pub(super) fn on_list(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        from: &NodeId,
+        offer: TheList,
+        now: Now,
+    ) {
+        let asked = self.asked.remove(&(offer.issuer, from.clone()));
         let Some(Asked { promised, .. }) = asked.filter(|asked| asked.is_open(now)) else {
-            self.io.counters.lists_unasked += 1;
+            io.counters.lists_unasked += 1;
             return;
         };
         if offer.list.len() > limits::LIST_LEN_MAX {
-            return self.list_judged(from, ListVerdict::Bad, now);
+            return self.distrust(io, members, from, now);
         }
-        self.pass_list(from, offer.issuer, promised, offer.list);
+        self.pass_to_host(io, from, offer.issuer, promised, offer.list);
     }
 
-    fn pass_list(&mut self, from: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
+    fn pass_to_host(&self, io: &mut Io, from: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
         // Another peer may have sent it meanwhile.
-        if self.lists.is_newer(issuer, &age) {
+        if self.is_newer(issuer, &age) {
             let list = List { issuer, age, bytes, is_alias: false };
-            self.io.outputs.push_back(Output::List { from: from.clone(), list });
+            io.outputs.push_back(Output::List { from: from.clone(), list });
         } else {
-            self.io.counters.lists_known += 1;
+            io.counters.lists_known += 1;
         }
     }
 
-    pub(super) fn sweep_lists(&mut self, now: Now) {
-        let lists = &mut self.lists;
-        lists.asked.retain(|_, asked| asked.is_open(now));
-        lists.distrusted.retain(|_, at| now.time.since(*at) < DISTRUST);
-        lists.served.retain(|_, (.., at)| now.time.since(*at) < SERVE_EVERY);
+    fn is_newer(&self, issuer: u64, age: &Bytes) -> bool {
+        self.held.get(&issuer).is_none_or(|held| held.age < *age)
     }
 
-    #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn lists(&self) -> Vec<List> {
-        self.lists.held.values().cloned().collect()
+    /// Counts an invalid list, and stops asking its sender.
+    fn distrust(&mut self, io: &mut Io, members: &Members, sender: &NodeId, now: Now) {
+        io.counters.lists_bad += 1;
+        if members.get(sender).is_some() {
+            self.distrusted.insert(sender.clone(), now.time);
+        }
+    }
+
+    pub(super) fn sweep(&mut self, now: Now) {
+        self.asked.retain(|_, asked| asked.is_open(now));
+        self.distrusted.retain(|_, at| now.time.since(*at) < DISTRUST);
+        self.served.retain(|_, (.., at)| now.time.since(*at) < SERVE_EVERY);
     }
 
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(super) fn lists_waiting(&self) -> usize {
-        self.lists.asked.len() + self.lists.distrusted.len()
+    pub(super) fn waiting_for(&self) -> usize {
+        self.asked.len() + self.distrusted.len()
     }
 }

@@ -10,9 +10,10 @@ use bytes::Bytes;
 use crate::{
     NodeId, StateType,
     proto::{
-        Now, Protocol,
+        Now, Protocol, ProtocolConfig,
         membership::table::{chains::chain_hash, claims::is_future},
-        store::{Vector, ranges::Ranges},
+        records::expiry_guesses::ExpiryGuesses,
+        store::{Effect, Store, Vector, ranges::Ranges},
     },
     wire::{
         codec::{self, Malformed, Packet},
@@ -48,6 +49,68 @@ pub(crate) struct Refused {
     dots: BTreeMap<(StateType, NodeId, u64), Ranges>,
     /// A slice was unreadable. Later coverage may include its records, which would then count as deleted.
     is_incomplete: bool,
+}
+
+impl Refused {
+    /// Merges a batch, and notes the dots that stay unknown. Returns `None` if the type is not replicated here.
+    fn restore_records(
+        &mut self,
+        store: &mut Store,
+        guesses: &mut ExpiryGuesses,
+        config: &ProtocolConfig,
+        mut batch: RecordBatch,
+        written_ms: u64,
+        now: Now,
+    ) -> Option<Vec<Effect>> {
+        let of = store.kept_type(&batch.state_type)?;
+        let mut left: Vec<u64> = Vec::new();
+        if config.signed.covers(of.as_str()) {
+            // Peers would refuse records from before the type required signatures.
+            batch.records.retain(|record| {
+                let fits = !record.proof.is_empty() || batch.source == config.node_id; // signed when sent
+                left.extend((!fits).then_some(record.seq));
+                fits
+            });
+        }
+        left.extend(guesses.deduct_downtime(&of, &mut batch, written_ms, now));
+        let mut effects = Vec::new();
+        left.extend(store.merge(&batch, now, &mut effects).refused);
+        if !left.is_empty() {
+            let unknown = self.dots.entry((of, batch.source, batch.epoch)).or_default();
+            for seq in left {
+                unknown.insert(seq);
+            }
+        }
+        Some(effects)
+    }
+
+    /// Restores a version vector, without the dots of refused records.
+    fn restore_covers(&self, store: &mut Store, covers: &Covers, spent: &SpentDates, now: Now) {
+        // No peer may have the records of a wrong epoch. Those that they superseded would count as deleted.
+        let wrong = self.dots.keys().filter(|(.., epoch)| is_future(*epoch, now.wall_ms));
+        let wrong: BTreeSet<_> = wrong.map(|(of, ..)| of).collect();
+        for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
+            let Some((of, known)) = store.kept_dots(dots).filter(|(of, _)| !wrong.contains(of)) else {
+                continue;
+            };
+            let place = (of, dots.source.clone(), dots.epoch);
+            let known = self.dots.get(&place).map_or(known.clone(), |refused| known.minus(refused));
+            let (of, source, epoch) = place;
+            store.cover(&of, &Vector::from([((source.clone(), epoch), known)]), now);
+            store.raise_floor(&of, &source, epoch, *floor);
+        }
+        store.take_spent(&covers.vectors, spent, now);
+    }
+}
+
+/// The version vector of a type, with its floors.
+fn coverage(store: &Store, of: &StateType) -> Covers {
+    let mut covers = Covers::default();
+    for ((source, epoch), ranges) in store.vector(of) {
+        covers.floors.push(store.floor(of, &source, epoch));
+        covers.vectors.push(Dots { state_type: of.into(), source, epoch, ranges: ranges.to_wire() });
+    }
+    covers
 }
 
 impl Protocol {
@@ -92,33 +155,33 @@ impl Protocol {
             until.insert_range(1, batch.records.last().map_or(1, |record| record.seq));
             let known = self.store.ranges(of, &batch.source, batch.epoch).intersection(&until);
             written.dots.entry((batch.source.clone(), batch.epoch)).or_default().union(&known);
-            self.add_chains_but(None, batch, &mut written.chains, &mut packet);
+            self.signatures.chains.add_all(
+                &self.config,
+                &self.members,
+                batch,
+                &mut written.chains,
+                &mut packet,
+            );
             packet.push(kind::RECORDS, batch);
         }
         if more {
             return Slice::Some(packet.into_bytes());
         }
         // Taken under the same lock as the last records, so that the vector covers only what was written.
-        let covers = self.coverage(of);
-        self.add_spent(of, &covers.vectors, &mut packet);
+        let covers = coverage(&self.store, of);
+        self.store.add_spent(of, &covers.vectors, &mut packet);
         packet.push(kind::COVERS, &covers);
         Slice::Last(packet.into_bytes())
     }
 
-    fn coverage(&self, of: &StateType) -> Covers {
-        let mut covers = Covers::default();
-        for ((source, epoch), ranges) in self.store.vector(of) {
-            covers.floors.push(self.store.floor(of, &source, epoch));
-            covers.vectors.push(Dots { state_type: of.into(), source, epoch, ranges: ranges.to_wire() });
-        }
-        covers
-    }
-
     /// Encodes the slice that follows those of all types.
     pub(crate) fn closing_slice(&self, now: Now) -> Bytes {
-        let mut packet = Packet::new();
-        self.add_lapsed(&mut packet);
-        packet.push(kind::RETIRED, &self.own_retired(now));
+        let (mut packet, mut chains) = (Packet::new(), BTreeSet::new());
+        for batch in self.restored.guesses.lapsed(&self.store) {
+            self.signatures.chains.add_all(&self.config, &self.members, &batch, &mut chains, &mut packet);
+            packet.push(kind::LAPSED, &batch);
+        }
+        packet.push(kind::RETIRED, &self.restored.file.retired(&self.io, &self.store, &self.sync_state, now));
         packet.into_bytes()
     }
 
@@ -138,7 +201,7 @@ impl Protocol {
         self.enter(now);
         // Running exchanges rely on version vectors that this makes stale.
         self.drop_exchanges();
-        self.note_restored(written_ms);
+        self.restored.file.note_restored(written_ms);
         self.sync_state.note_change(now.time);
         let restored = self.restore_parts(slice, written_ms, refused, now);
         refused.is_incomplete |= restored.is_err();
@@ -158,62 +221,30 @@ impl Protocol {
                 kind::CHAIN => {
                     let Chain { node_id, chain } = codec::decode(&body)?;
                     if self.crypto.has_issued(&node_id, &chain) {
-                        self.keep_signer(&(node_id, chain_hash(&chain)), chain);
+                        let place = (node_id, chain_hash(&chain));
+                        self.signatures.chains.keep(&self.store, &self.members, &place, chain);
                     }
                 }
                 kind::SPENT => spent = codec::decode(&body)?,
-                kind::RECORDS => {
-                    self.restore_records(codec::decode_records(&body)?, written_ms, refused, now);
+                kind::RECORDS | kind::LAPSED => {
+                    // The time to live of a lapsed record is the wall time of its expiry.
+                    let written_ms = if kind == kind::LAPSED { 0 } else { written_ms };
+                    let (store, guesses) = (&mut self.store, &mut self.restored.guesses);
+                    let batch = codec::decode_records(&body)?;
+                    if let Some(effects) =
+                        refused.restore_records(store, guesses, &self.config, batch, written_ms, now)
+                    {
+                        self.perform_effects(effects);
+                    }
                 }
-                kind::LAPSED => self.restore_records(codec::decode_records(&body)?, 0, refused, now),
                 kind::COVERS | kind::RETIRED if refused.is_incomplete => {}
-                kind::COVERS => self.restore_covers(&codec::decode(&body)?, &spent, refused, now),
-                kind::RETIRED => self.restore_retired(&codec::decode(&body)?, now),
+                kind::COVERS => refused.restore_covers(&mut self.store, &codec::decode(&body)?, &spent, now),
+                kind::RETIRED => self.restored.file.restore(&mut self.store, &codec::decode(&body)?, now),
                 _ if kind >= codec::OPTIONAL_FROM => {}
                 _ => return Err(Malformed("a part that does not belong in a snapshot")),
             }
         }
         Ok(())
-    }
-
-    fn restore_records(&mut self, mut batch: RecordBatch, written_ms: u64, refused: &mut Refused, now: Now) {
-        let Some(of) = self.kept_type(&batch.state_type) else { return };
-        let mut left: Vec<u64> = Vec::new();
-        if self.config.signed.covers(of.as_str()) {
-            // Peers would refuse records from before the type required signatures.
-            batch.records.retain(|record| {
-                let fits = !record.proof.is_empty() || batch.source == self.me; // signed when sent
-                left.extend((!fits).then_some(record.seq));
-                fits
-            });
-        }
-        left.extend(self.restored.guesses.deduct_downtime(&of, &mut batch, written_ms, now));
-        let mut effects = Vec::new();
-        left.extend(self.store.merge(&batch, now, &mut effects).refused);
-        if !left.is_empty() {
-            let unknown = refused.dots.entry((of, batch.source, batch.epoch)).or_default();
-            for seq in left {
-                unknown.insert(seq);
-            }
-        }
-        self.perform_effects(effects);
-    }
-
-    fn restore_covers(&mut self, covers: &Covers, spent: &SpentDates, refused: &Refused, now: Now) {
-        // No peer may have the records of a wrong epoch. Those that they superseded would count as deleted.
-        let wrong = refused.dots.keys().filter(|(.., epoch)| is_future(*epoch, now.wall_ms));
-        let wrong: BTreeSet<_> = wrong.map(|(of, ..)| of).collect();
-        for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
-            let Some((of, known)) = self.kept_dots(dots).filter(|(of, _)| !wrong.contains(of)) else {
-                continue;
-            };
-            let place = (of, dots.source.clone(), dots.epoch);
-            let known = refused.dots.get(&place).map_or(known.clone(), |refused| known.minus(refused));
-            let (of, source, epoch) = place;
-            self.store.cover(&of, &Vector::from([((source.clone(), epoch), known)]), now);
-            self.store.raise_floor(&of, &source, epoch, *floor);
-        }
-        self.take_spent(&covers.vectors, spent, now);
     }
 }
 

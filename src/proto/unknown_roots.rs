@@ -8,8 +8,9 @@ use bytes::Bytes;
 use crate::{
     NodeId, StateType,
     proto::{
-        Now, Protocol, Time,
-        membership::table::chains::chain_hash,
+        CoreCrypto, Now, Protocol, ProtocolConfig, Time,
+        io::Io,
+        membership::table::{chains::chain_hash, claims::signed_message},
         store::{EntryKey, ranges::Ranges},
     },
     wire::message::{ClaimBody, RecordBatch, SignedClaim, Wants},
@@ -40,8 +41,41 @@ struct Refused {
 }
 
 impl UnknownRoots {
+    /// Remembers and counts a claim if it is correctly signed under an untrusted root. Returns whether it is.
+    pub(super) fn note_claim(
+        &mut self,
+        io: &mut Io,
+        crypto: &dyn CoreCrypto,
+        config: &ProtocolConfig,
+        (body, signed): (&ClaimBody, &SignedClaim),
+        chain: &Bytes,
+        now: Now,
+    ) -> bool {
+        let message = signed_message(&config.cluster, &signed.body);
+        let is_unknown = chain_hash(chain) == signed.chain_hash
+            && crypto.is_of_unknown_root(&body.node_id, chain)
+            && crypto.is_by(chain, &message, &signed.signature);
+        if is_unknown && self.note_chain((body.node_id.clone(), signed.chain_hash), now.time) {
+            io.counters.claims_unknown += 1;
+        }
+        is_unknown
+    }
+
+    /// Remembers a refused record, and counts it the first time.
+    pub(super) fn refuse_record(
+        &mut self,
+        io: &mut Io,
+        from: &NodeId,
+        batch: &RecordBatch,
+        seq: u64,
+        now: Now,
+    ) {
+        let place = (StateType::from(&batch.state_type), batch.source.clone(), batch.epoch);
+        io.counters.records_unknown += u64::from(self.note_record(from, place, seq, now.time));
+    }
+
     /// Notes a chain and returns whether it is new.
-    fn meet(&mut self, place: (NodeId, u64), now: Time) -> bool {
+    pub(super) fn note_chain(&mut self, place: (NodeId, u64), now: Time) -> bool {
         if self.chains.len() >= REMEMBERED_MAX && !self.chains.contains_key(&place) {
             return true;
         }
@@ -55,7 +89,7 @@ impl UnknownRoots {
     }
 
     /// Notes a refused record and returns whether it is new.
-    fn meet_record(&mut self, peer: &NodeId, place: EntryKey, seq: u64, now: Time) -> bool {
+    fn note_record(&mut self, peer: &NodeId, place: EntryKey, seq: u64, now: Time) -> bool {
         let sent = (peer.clone(), place.clone());
         if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sent) {
             let fresh = || Refused { dots: Ranges::default(), since: now, stays: None };
@@ -97,43 +131,6 @@ impl UnknownRoots {
 }
 
 impl Protocol {
-    /// Whether a claim is correctly signed under an untrusted root. Counts it if so.
-    pub(super) fn is_claim_of_unknown_root(
-        &mut self,
-        body: &ClaimBody,
-        signed: &SignedClaim,
-        chain: &Bytes,
-        now: Now,
-    ) -> bool {
-        let message = super::membership::table::claims::signed_message(&self.config.cluster, &signed.body);
-        let is_unknown = chain_hash(chain) == signed.chain_hash
-            && self.crypto.is_of_unknown_root(&body.node_id, chain)
-            && self.crypto.is_by(chain, &message, &signed.signature);
-        if is_unknown && self.unknown.meet((body.node_id.clone(), signed.chain_hash), now.time) {
-            self.io.counters.claims_unknown += 1;
-        }
-        is_unknown
-    }
-
-    /// Whether a writer's chain leads to an untrusted root. Remembers it if so.
-    pub(super) fn is_signer_of_unknown_root(
-        &mut self,
-        place: &(NodeId, u64),
-        chain: &[u8],
-        now: Now,
-    ) -> bool {
-        let is_unknown = self.crypto.is_of_unknown_root(&place.0, chain);
-        if is_unknown {
-            self.unknown.meet(place.clone(), now.time);
-        }
-        is_unknown
-    }
-
-    pub(super) fn refuse_unknown_record(&mut self, from: &NodeId, batch: &RecordBatch, seq: u64, now: Now) {
-        let place = (StateType::from(&batch.state_type), batch.source.clone(), batch.epoch);
-        self.io.counters.records_unknown += u64::from(self.unknown.meet_record(from, place, seq, now.time));
-    }
-
     /// Forgets members that signed their leave under a removed root: new nodes cannot verify those claims, so member
     /// tables would differ. Dead members stay, since they may be alive behind a partition.
     pub(super) fn on_roots_changed(&mut self, now: Now) {
@@ -148,6 +145,17 @@ impl Protocol {
             self.remove_member(&id, now);
         }
     }
+
+    // FORWARD
+    pub(in crate::proto) fn is_claim_of_unknown_root(
+        &mut self,
+        body: &ClaimBody,
+        signed: &SignedClaim,
+        chain: &Bytes,
+        now: Now,
+    ) -> bool {
+        self.unknown.note_claim(&mut self.io, &*self.crypto, &self.config, (body, signed), chain, now)
+    }
 }
 
 #[cfg(test)]
@@ -159,8 +167,8 @@ mod tests {
     fn refused_records_are_suppressed_only_for_their_sender_and_for_a_time() {
         let mut unknown = UnknownRoots::default();
         let place = (StateType::shared("routes"), id("a"), 7);
-        assert!(unknown.meet_record(&id("m"), place.clone(), 1, Time::ZERO), "it counts");
-        assert!(!unknown.meet_record(&id("b"), place.clone(), 1, Time::ZERO), "once");
+        assert!(unknown.note_record(&id("m"), place.clone(), 1, Time::ZERO), "it counts");
+        assert!(!unknown.note_record(&id("b"), place.clone(), 1, Time::ZERO), "once");
         let spared = |unknown: &UnknownRoots, peer: &str| unknown.spared_by(&id(peer)).count();
         assert_eq!(spared(&unknown, "m"), 0, "it has not sent its hash yet");
         let dots = Dots { state_type: (&place.0).into(), source: id("a"), epoch: 7, ranges: vec![(1, 1)] };

@@ -20,20 +20,26 @@ pub(crate) enum Sample {
     Exchange { took: Duration, sent: usize, received: usize },
 }
 
-impl Protocol {
-    pub(in crate::proto) fn measured(&mut self, sample: Sample) {
-        if self.samples.len() < WAITING_MAX {
-            self.samples.push(sample);
-        }
+impl Sample {
+    /// The propagation delay of a batch; `None` if it is empty.
+    pub(in crate::proto) fn spread_of<K, B>(batch: &RecordBatch<WireRecord<K, B>>, now: Now) -> Option<Self> {
+        let newest = batch.records.iter().map(|record| record.timestamp_ms).max()?;
+        // Clock skew can make the delay negative.
+        Some(Self::Spread(Duration::from_millis(now.wall_ms.saturating_sub(newest))))
     }
 
-    /// Samples a batch's propagation delay, except during the initial sync, whose records are old.
-    pub(in crate::proto) fn measure_spread<K, B>(&mut self, batch: &RecordBatch<WireRecord<K, B>>, now: Now) {
-        let newest = batch.records.iter().map(|record| record.timestamp_ms).max();
-        if let Some(newest) = newest.filter(|_| self.sync_state.is_synced()) {
-            // Clock skew can make the delay negative.
-            self.measured(Sample::Spread(Duration::from_millis(now.wall_ms.saturating_sub(newest))));
+    /// Adds the sample to those that wait for the driver, unless there are too many.
+    pub(in crate::proto) fn keep_in(self, waiting: &mut Vec<Self>) {
+        if waiting.len() < WAITING_MAX {
+            waiting.push(self);
         }
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn measured(&mut self, sample: Sample) {
+        sample.keep_in(&mut self.samples)
     }
 
     pub(crate) fn take_samples(&mut self) -> Vec<Sample> {

@@ -5,20 +5,18 @@
 //! wall clock when it is set. A record that seems to have expired is left out and its dot stays unknown, since a
 //! tombstone would spread as a fact.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol, Time,
-        store::{EntryKey, Vector, ranges::Ranges},
+        store::{Effect, EntryKey, Store, Vector, ranges::Ranges},
+        sync_state::SyncState,
     },
     wire::{
-        codec::{self, Packet},
-        message::{Proof, RecordBatch, WireRecord, kind},
+        codec,
+        message::{Proof, RecordBatch, WireRecord},
     },
 };
 
@@ -97,6 +95,31 @@ impl ExpiryGuesses {
             !records.is_empty()
         });
     }
+
+    /// The records that were left out. A state file keeps them: the node may restart again before its clock is set.
+    pub(in crate::proto) fn lapsed(&self, store: &Store) -> impl Iterator<Item = RecordBatch> {
+        let batches = self.saved.iter().map(|(place, saved)| {
+            let lapsed = saved.values().filter(|own| !store.holds(&place.0, &place.1, place.2, own.seq));
+            batch_of(place, lapsed.cloned().collect())
+        });
+        batches.filter(|batch| !batch.records.is_empty())
+    }
+
+    /// Gives stored records their corrected times to live, and forgets an entry that has no guess left.
+    fn retime(
+        &mut self,
+        store: &mut Store,
+        place: &EntryKey,
+        records: Vec<WireRecord>,
+        now: Now,
+    ) -> Vec<Effect> {
+        if self.saved.get(place).is_some_and(BTreeMap::is_empty) {
+            self.saved.remove(place);
+        }
+        let mut effects = Vec::new();
+        store.retime(&batch_of(place, records), now, &mut effects);
+        effects
+    }
 }
 
 impl Protocol {
@@ -113,20 +136,8 @@ impl Protocol {
             saved.remove(&theirs.seq).map(|own| with_ttl(own, ttl_ms, now))
         });
         let answered = answered.collect();
-        self.retime(place, answered, now);
-    }
-
-    /// Adds the records that were left out to a state file: the node may restart again before its clock is set.
-    pub(in crate::proto) fn add_lapsed(&self, packet: &mut Packet) {
-        let mut chains = BTreeSet::new();
-        for (place, saved) in &self.restored.guesses.saved {
-            let lapsed = saved.values().filter(|own| !self.store.holds(&place.0, &place.1, place.2, own.seq));
-            let batch = batch_of(place, lapsed.cloned().collect());
-            if !batch.records.is_empty() {
-                self.add_chains_but(None, &batch, &mut chains, packet);
-                packet.push(kind::LAPSED, &batch);
-            }
-        }
+        let effects = self.restored.guesses.retime(&mut self.store, place, answered, now);
+        self.perform_effects(effects);
     }
 
     /// Guesses again, because the wall clock has been set.
@@ -138,8 +149,10 @@ impl Protocol {
                 Some(WireRecord { ttl_ms: Some(ttl_ms), ..own })
             });
             let living: Vec<_> = living.collect();
-            self.merge_saved(&place, living.clone(), now);
-            self.retime(&place, living, now);
+            let effects = merge_saved(&mut self.store, &mut self.sync_state, &place, living.clone(), now);
+            self.perform_effects(effects);
+            let effects = self.restored.guesses.retime(&mut self.store, &place, living, now);
+            self.perform_effects(effects);
         }
     }
 
@@ -152,27 +165,26 @@ impl Protocol {
             // As tombstones, so that no reader sees them for a moment.
             let kept_ms = Some(u64::try_from(FINAL_AFTER.as_millis()).unwrap_or(u64::MAX));
             let ended = |own| WireRecord { deleted: true, ttl_ms: kept_ms, ..own };
-            self.merge_saved(&place, saved.into_values().map(ended).collect(), now);
+            let ended = saved.into_values().map(ended).collect();
+            let effects = merge_saved(&mut self.store, &mut self.sync_state, &place, ended, now);
+            self.perform_effects(effects);
         }
     }
+}
 
-    /// Stores those of the records whose dots are unknown.
-    fn merge_saved(&mut self, place: &EntryKey, records: Vec<WireRecord>, now: Now) {
-        let mut effects = Vec::new();
-        if self.store.merge(&batch_of(place, records), now, &mut effects).new_dots {
-            self.sync_state.note_change(now.time);
-        }
-        self.perform_effects(effects);
+/// Stores the saved records whose dots are unknown.
+fn merge_saved(
+    store: &mut Store,
+    sync: &mut SyncState,
+    place: &EntryKey,
+    records: Vec<WireRecord>,
+    now: Now,
+) -> Vec<Effect> {
+    let mut effects = Vec::new();
+    if store.merge(&batch_of(place, records), now, &mut effects).new_dots {
+        sync.note_change(now.time);
     }
-
-    fn retime(&mut self, place: &EntryKey, records: Vec<WireRecord>, now: Now) {
-        if self.restored.guesses.saved.get(place).is_some_and(BTreeMap::is_empty) {
-            self.restored.guesses.saved.remove(place);
-        }
-        let mut effects = Vec::new();
-        self.store.retime(&batch_of(place, records), now, &mut effects);
-        self.perform_effects(effects);
-    }
+    effects
 }
 
 fn batch_of((of, source, epoch): &EntryKey, records: Vec<WireRecord>) -> RecordBatch {

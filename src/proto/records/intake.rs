@@ -5,12 +5,10 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol,
-        store::{lamport, ranges::Ranges},
+        membership::table::members::Members,
+        store::{Store, lamport},
     },
-    wire::{
-        limits,
-        message::{Dots, RecordBatch, TypeName, WireRecord},
-    },
+    wire::message::{RecordBatch, WireRecord},
 };
 
 /// The margin above the version bound before a version is a violation. A node whose clock is ahead accepts versions
@@ -42,15 +40,16 @@ impl Protocol {
         now: Now,
     ) -> Vec<u64> {
         if batch.source == *from && batch.records.iter().any(|record| is_far_ahead(record.version, now)) {
-            self.on_violation(from, "a version that no clock of the cluster can have come to");
+            self.io.on_violation(from, "a version that no clock of the cluster can have come to");
         }
-        if self.is_beyond_claim(&batch.source, batch.epoch) {
+        if self.members.is_beyond_claim(&batch.source, batch.epoch) {
             self.io.counters.records_refused += batch.records.len() as u64;
             self.sync_early(from, now); // the records may have overtaken the claim
             return batch.records.iter().map(|record| record.seq).collect();
         }
         if self.store.is_crowded() {
-            self.reserve_entry(&StateType::from(&batch.state_type), &batch.source, batch.epoch);
+            let of = StateType::from(&batch.state_type);
+            reserve_entry(&mut self.store, &self.members, &of, &batch.source, batch.epoch);
         }
         self.before_merge(from, batch);
         let mut effects = Vec::new();
@@ -63,13 +62,17 @@ impl Protocol {
         self.io.counters.records_known += outcome.known;
         self.io.counters.records_refused += outcome.refused.len() as u64;
         if outcome.new_dots
-            && let Some(state_type) = self.kept_type(&batch.state_type)
+            && let Some(state_type) = self.store.kept_type(&batch.state_type)
         {
             self.on_new_dots(&state_type, &batch.source, batch.epoch, now);
         }
         #[cfg(feature = "metrics")]
-        if outcome.accepted > 0 {
-            self.measure_spread(batch, now);
+        // The records of the initial sync are old, and would distort the histogram.
+        if outcome.accepted > 0
+            && self.sync_state.is_synced()
+            && let Some(sample) = crate::proto::Sample::spread_of(batch, now)
+        {
+            sample.keep_in(&mut self.samples);
         }
         self.perform_effects(effects);
         if outcome.rewritten {
@@ -82,28 +85,47 @@ impl Protocol {
         outcome.refused
     }
 
+    // FORWARD
+    pub(in crate::proto) fn is_beyond_claim(&self, source: &NodeId, epoch: u64) -> bool {
+        self.members.is_beyond_claim(source, epoch)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn reserve_entry(&mut self, of: &StateType, source: &NodeId, epoch: u64) {
+        crate::proto::records::intake::reserve_entry(&mut self.store, &self.members, of, source, epoch)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn kept_type(&self, name: &crate::wire::message::TypeName) -> Option<StateType> {
+        self.store.kept_type(name)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn kept_dots(
+        &self,
+        dots: &crate::wire::message::Dots,
+    ) -> Option<(StateType, crate::proto::store::ranges::Ranges)> {
+        self.store.kept_dots(dots)
+    }
+}
+
+impl Members {
     /// Whether `epoch` is later than a live peer's signed claim. A record forged under it would hide the peer's writes.
     pub(in crate::proto) fn is_beyond_claim(&self, source: &NodeId, epoch: u64) -> bool {
-        let member = self.members.get(source).filter(|member| member.is_live() && *source != self.me);
-        member.is_some_and(|member| epoch > member.body.epoch)
+        let is_beyond = self.get(source).is_some_and(|member| member.is_live() && epoch > member.body.epoch);
+        is_beyond && *source != self.me().body.node_id
     }
+}
 
-    /// Reserves a vector entry for a member's current epoch, however many entries an attacker has invented.
-    pub(in crate::proto) fn reserve_entry(&mut self, of: &StateType, source: &NodeId, epoch: u64) {
-        if self.members.get(source).is_some_and(|member| member.body.epoch == epoch) {
-            self.store.reserve_entry(of, source, epoch);
-        }
-    }
-
-    /// Decodes a type name; `None` if it is invalid or the type is not replicated here.
-    pub(in crate::proto) fn kept_type(&self, name: &TypeName) -> Option<StateType> {
-        let state_type = StateType::from(name);
-        let fits = (1..=limits::TYPE_LEN_MAX).contains(&name.name.len());
-        (fits && !self.config.disabled.contains(&state_type)).then_some(state_type)
-    }
-
-    /// Decodes a version vector entry; `None` if it is invalid or its type is not replicated here.
-    pub(in crate::proto) fn kept_dots(&self, dots: &Dots) -> Option<(StateType, Ranges)> {
-        self.kept_type(&dots.state_type).zip(Ranges::from_wire(&dots.ranges))
+/// Reserves a vector entry for a member's current epoch, however many entries an attacker has invented.
+pub(in crate::proto) fn reserve_entry(
+    store: &mut Store,
+    members: &Members,
+    of: &StateType,
+    source: &NodeId,
+    epoch: u64,
+) {
+    if members.get(source).is_some_and(|member| member.body.epoch == epoch) {
+        store.reserve_entry(of, source, epoch);
     }
 }

@@ -1,27 +1,31 @@
 //! Connects the store, which knows no peers, to the rest of the protocol.
 //!
-//! - `registers`: local writes and reads, and which records of dead members stay visible.
+//! - `writes`: local writes. `registers`: reads, reports of changes, and which records of dead members stay visible.
 //! - `intake`: records from peers.
 //! - `retirement`: when ended epochs are forgotten.
-//! - `signatures`: signing and verifying records. `slow_key`: records that wait for their signatures.
+//! - `signing`: signing local records. `slow_key`: records that wait for their signatures.
+//! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this takes.
 //! - `renewal`: new signatures after a writer's certificate has changed.
 //! - `old_writes`: stored records that may have been deleted, and removals before the initial sync.
 //! - `old_file`: state files that are older than the cluster's memory. `expiry_guesses`: times to live after a restart.
 
 pub(super) mod expiry_guesses;
-mod intake;
+pub(super) mod intake;
 pub(super) mod old_file;
 pub(super) mod old_writes;
 pub(super) mod registers;
 pub(super) mod renewal;
 pub(super) mod retirement;
 pub(super) mod signatures;
+mod signing;
 mod slow_key;
+mod writer_chains;
+mod writes;
 
 /// The state that an earlier run or the program has stored, as far as peers have yet to judge it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Restored {
-    writes: old_writes::OldWrites,
-    file: old_file::OldFile,
+    pub(super) writes: old_writes::OldWrites,
+    pub(super) file: old_file::OldFile,
     pub(super) guesses: expiry_guesses::ExpiryGuesses,
 }

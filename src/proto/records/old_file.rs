@@ -8,11 +8,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use super::retirement::Retirement;
 use crate::{
     NodeId, StateChange, StateType,
     proto::{
         AHEAD_MAX_MS, Now, Output, Protocol,
-        store::{Vector, ranges::Ranges},
+        io::Io,
+        store::{Store, Vector, ranges::Ranges},
+        sync_state::SyncState,
     },
     wire::{
         codec::Packet,
@@ -37,84 +40,106 @@ pub(in crate::proto) struct PeerMemory {
     is_unchecked: bool,
 }
 
-impl Protocol {
+impl PeerMemory {
+    pub(in crate::proto) fn read(store: &Store, retired: &Retired) -> Self {
+        let types = retired.types.iter().take(limits::TYPES_MAX);
+        let types = types.filter_map(|(name, times)| store.kept_type(name).zip(Ranges::from_wire(times)));
+        Self { types: types.collect(), is_unchecked: retired.is_unchecked }
+    }
+
+    pub(in crate::proto) fn is_unchecked(&self) -> bool {
+        self.is_unchecked
+    }
+}
+
+impl OldFile {
     /// Notes that records are restored from a file of that date.
     pub(in crate::proto) fn note_restored(&mut self, written_ms: u64) {
-        self.restored.file.written_ms = Some(written_ms);
-        self.restored.file.as_of_ms.get_or_insert((written_ms, written_ms));
+        self.written_ms = Some(written_ms);
+        self.as_of_ms.get_or_insert((written_ms, written_ms));
     }
 
     /// Restores the memory of the run that wrote the state file.
-    pub(in crate::proto) fn restore_retired(&mut self, retired: &Retired, now: Now) {
-        self.restored.file.as_of_ms = Some(retired.as_of_ms);
-        self.store.witness_calendar(retired.as_of_ms.1, now);
-        for (of, times) in self.read_retired(retired).types {
-            self.store.adopt_retired(&of, &times, now);
+    pub(in crate::proto) fn restore(&mut self, store: &mut Store, retired: &Retired, now: Now) {
+        self.as_of_ms = Some(retired.as_of_ms);
+        store.witness_calendar(retired.as_of_ms.1, now);
+        for (of, times) in PeerMemory::read(store, retired).types {
+            store.adopt_retired(&of, &times, now);
         }
     }
 
-    pub(in crate::proto) fn own_retired(&self, now: Now) -> Retired {
-        let now_ms = self.store.calendar_ms(now);
-        let (first, last) = self.restored.file.as_of_ms.unwrap_or((now_ms, now_ms));
+    /// The entries that this node has retired, and the date of its state.
+    pub(in crate::proto) fn retired(&self, io: &Io, store: &Store, sync: &SyncState, now: Now) -> Retired {
+        let now_ms = store.calendar_ms(now);
+        let (first, last) = self.as_of_ms.unwrap_or((now_ms, now_ms));
         // Relays have brought records since the last exchange, and an exchange brings them before the node is synced.
-        let has_later = self.sync_state.is_synced() || self.io.counters.records_accepted > 0;
+        let has_later = sync.is_synced() || io.counters.records_accepted > 0;
         Retired {
-            types: self.store.retired().iter().map(|(of, times)| (of.into(), times.to_wire())).collect(),
+            types: store.retired().iter().map(|(of, times)| (of.into(), times.to_wire())).collect(),
             as_of_ms: (first, if has_later { now_ms } else { last }),
-            is_unchecked: self.unchecked_since(now).is_some(),
+            is_unchecked: self.unchecked_since(store, sync, now).is_some(),
         }
     }
 
-    pub(in crate::proto) fn add_retired(&self, packet: &mut Packet, now: Now) {
-        if self.has_past() {
-            packet.push(kind::RETIRED, &self.own_retired(now));
+    pub(in crate::proto) fn add_retired(
+        &self,
+        io: &Io,
+        store: &Store,
+        sync: &SyncState,
+        packet: &mut Packet,
+        now: Now,
+    ) {
+        if self.has_past(sync) {
+            packet.push(kind::RETIRED, &self.retired(io, store, sync, now));
         }
-    }
-
-    pub(in crate::proto) fn read_retired(&self, retired: &Retired) -> PeerMemory {
-        let types = retired.types.iter().take(limits::TYPES_MAX);
-        let types = types.filter_map(|(name, times)| self.kept_type(name).zip(Ranges::from_wire(times)));
-        PeerMemory { types: types.collect(), is_unchecked: retired.is_unchecked }
     }
 
     /// Adds the date of a peer's old file to that of this node's, since its records need the same check.
-    pub(in crate::proto) fn share_date(&mut self, retired: &Retired) {
-        let is_shared = retired.is_unchecked && !self.sync_state.is_synced();
-        if let Some((_, last)) = self.restored.file.as_of_ms.as_mut().filter(|_| is_shared) {
+    pub(in crate::proto) fn share_date(&mut self, sync: &SyncState, retired: &Retired) {
+        let is_shared = retired.is_unchecked && !sync.is_synced();
+        if let Some((_, last)) = self.as_of_ms.as_mut().filter(|_| is_shared) {
             *last = retired.as_of_ms.1.max(*last);
         }
     }
 
     /// Whether this node knows the cluster's state of some time.
-    pub(in crate::proto) fn has_past(&self) -> bool {
-        self.sync_state.is_synced() || self.restored.file.written_ms.is_some()
+    pub(in crate::proto) fn has_past(&self, sync: &SyncState) -> bool {
+        sync.is_synced() || self.written_ms.is_some()
+    }
+
+    /// Whether a peer that announced no past must get no records.
+    pub(in crate::proto) fn withholds_records(&self, store: &Store, sync: &SyncState, now: Now) -> bool {
+        self.unchecked_since(store, sync, now).is_some()
     }
 
     /// The date of the restored state, until the node is synced, and if entries can have been retired since.
-    fn unchecked_since(&self, now: Now) -> Option<(u64, u64)> {
-        let (as_of_ms, written_ms) = self
-            .restored
-            .file
-            .as_of_ms
-            .zip(self.restored.file.written_ms)
-            .filter(|_| !self.sync_state.is_synced())?;
+    fn unchecked_since(&self, store: &Store, sync: &SyncState, now: Now) -> Option<(u64, u64)> {
+        let (as_of_ms, written_ms) = self.as_of_ms.zip(self.written_ms).filter(|_| !sync.is_synced())?;
         // A date in the future came from a wrong clock, so the file may have any age.
         let is_future = as_of_ms.0 > now.wall_ms.saturating_add(AHEAD_MAX_MS);
         let as_of_ms = (if is_future { 0 } else { as_of_ms.0 }, as_of_ms.1);
         // The calendar may have been ahead of the wall clock, and only a peer can tell by how much it is now.
-        let age_ms = self
-            .store
-            .calendar_ms(now)
-            .saturating_sub(as_of_ms.0)
-            .max(now.wall_ms.saturating_sub(written_ms));
-        (Duration::from_millis(age_ms) > self.store.retirement_wait() / 2).then_some(as_of_ms)
+        let age_ms =
+            store.calendar_ms(now).saturating_sub(as_of_ms.0).max(now.wall_ms.saturating_sub(written_ms));
+        (Duration::from_millis(age_ms) > store.retirement_wait() / 2).then_some(as_of_ms)
     }
 
-    /// Whether a peer that announced no past must get no records.
-    pub(in crate::proto) fn withholds_records(&self, now: Now) -> bool {
-        self.unchecked_since(now).is_some()
+    /// Notes a complete exchange with a synced peer. Until this node is synced, further peers check the same file.
+    pub(in crate::proto) fn note_up_to_date(
+        &mut self,
+        retirement: &mut Retirement,
+        store: &Store,
+        sync: &SyncState,
+        now: Now,
+    ) {
+        if sync.is_synced() && retirement.believe_clock(store, now) {
+            let now_ms = store.calendar_ms(now);
+            self.as_of_ms = Some((now_ms, now_ms));
+        }
     }
+}
 
+impl Protocol {
     /// Drops the restored entries that a peer has retired, given its vector.
     pub(in crate::proto) fn drop_retired(
         &mut self,
@@ -123,7 +148,8 @@ impl Protocol {
         theirs: &Vector,
         now: Now,
     ) {
-        let Some(((from, to), times)) = self.unchecked_since(now).zip(memory.types.get(of)) else { return };
+        let unchecked = self.restored.file.unchecked_since(&self.store, &self.sync_state, now);
+        let Some(((from, to), times)) = unchecked.zip(memory.types.get(of)) else { return };
         let Some((first, _)) = times.iter().find(|(lo, hi)| *lo <= to && from <= *hi) else { return };
         let members = &self.members;
         let runs = |source: &NodeId, epoch| {
@@ -157,17 +183,33 @@ impl Protocol {
         }
     }
 
-    /// Notes a complete exchange with a synced peer. Until this node is synced, further peers check the same file.
-    pub(in crate::proto) fn note_up_to_date(&mut self, now: Now) {
-        if self.sync_state.is_synced() && self.believe_clock(now) {
-            let now_ms = self.store.calendar_ms(now);
-            self.restored.file.as_of_ms = Some((now_ms, now_ms));
-        }
+    // FORWARD
+    pub(in crate::proto) fn add_retired(&self, packet: &mut Packet, now: Now) {
+        self.restored.file.add_retired(&self.io, &self.store, &self.sync_state, packet, now)
     }
-}
 
-impl PeerMemory {
-    pub(in crate::proto) fn is_unchecked(&self) -> bool {
-        self.is_unchecked
+    // FORWARD
+    pub(in crate::proto) fn read_retired(&self, retired: &Retired) -> PeerMemory {
+        crate::proto::records::old_file::PeerMemory::read(&self.store, retired)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn share_date(&mut self, retired: &Retired) {
+        self.restored.file.share_date(&self.sync_state, retired)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn has_past(&self) -> bool {
+        self.restored.file.has_past(&self.sync_state)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn withholds_records(&self, now: Now) -> bool {
+        self.restored.file.withholds_records(&self.store, &self.sync_state, now)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn note_up_to_date(&mut self, now: Now) {
+        self.restored.file.note_up_to_date(&mut self.retirement, &self.store, &self.sync_state, now)
     }
 }

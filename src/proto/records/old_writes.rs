@@ -10,7 +10,15 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     StateType, SyncableState, Value,
-    proto::{Now, Output, Protocol, store::lamport, time::wall_ms, timers::Timer},
+    proto::{
+        Now, Output, Protocol,
+        io::Io,
+        membership::table::members::Members,
+        store::{Store, lamport},
+        sync_state::SyncState,
+        time::wall_ms,
+        timers::Timer,
+    },
     wire::{
         codec::Packet,
         message::{Collected, kind},
@@ -19,8 +27,9 @@ use crate::{
 
 /// Types are hashed into this many buckets, which bounds what is remembered of types that are gone.
 const BUCKETS: u16 = 4_096;
-/// Deferred writes performed at a time, and the pause in which other work runs.
+/// Deferred writes performed at a time, which bounds how long the core is blocked.
 const PAGE_LEN: usize = 4_096;
+/// The pause between two pages, in which other work runs.
 const PAUSE: Duration = Duration::from_millis(1);
 /// The most deferred writes at which a removal is still added. A node without peers may never be synced.
 const REMOVALS_MAX: usize = 65_536;
@@ -35,10 +44,43 @@ pub(crate) struct OldWrites {
     collected: BTreeMap<u16, u64>,
 }
 
+/// Local writes.
 impl OldWrites {
-    fn note(&mut self, bucket: u16, epoch: u64) {
-        let oldest = self.collected.entry(bucket % BUCKETS).or_insert(epoch);
-        *oldest = epoch.min(*oldest);
+    /// Takes the records out of a batch that are deleted, or may be. Returns how many were deferred.
+    pub(super) fn screen(
+        &mut self,
+        io: &mut Io,
+        store: &Store,
+        members: &Members,
+        sync: &SyncState,
+        states: &mut Vec<SyncableState>,
+        now: Now,
+    ) -> usize {
+        let limit_ms = store.tombstones_reach_ms(now);
+        // Only its owner deletes a per-node record.
+        let is_old = |record: &mut SyncableState| {
+            is_before(record, limit_ms, now) && !record.deleted && !record.state_type.is_per_node()
+        };
+        let old: Vec<_> = states.extract_if(.., is_old).collect();
+        if old.is_empty() {
+            return 0;
+        }
+        self.note_collected(store, members);
+        let mut deferred = 0;
+        for record in old {
+            if !sync.is_synced() || sync.is_purging(&record.state_type) {
+                deferred += usize::from(self.defer(record));
+            } else if store.place_of(&record.state_type, &record.key, &record.source_node).is_none()
+                && self.has_forgotten(members, &record.state_type, limit_ms)
+            {
+                io.counters.records_bygone += 1;
+                io.outputs.push_back(Output::Apply(record.gone()));
+            } else {
+                states.push(record);
+            }
+        }
+        self.plan_deferred(io, sync, now);
+        deferred
     }
 
     /// Returns `false` if an equal or later version is deferred already.
@@ -50,6 +92,51 @@ impl OldWrites {
         }
         wins
     }
+
+    fn plan_deferred(&self, io: &mut Io, sync: &SyncState, now: Now) {
+        if sync.is_synced() && !self.deferred.is_empty() {
+            io.timers.set_by(Timer::Deferred, now.time + PAUSE);
+        }
+    }
+}
+
+/// The types with forgotten deletions. This knowledge outlasts the version vector entries and the types themselves.
+impl OldWrites {
+    /// An epoch after `limit_ms` can only have lost the short-lived tombstones of expired records.
+    fn has_forgotten(&self, members: &Members, of: &StateType, limit_ms: u64) -> bool {
+        self.collected.get(&bucket(members, of)).is_some_and(|epoch| *epoch <= limit_ms)
+    }
+
+    pub(in crate::proto) fn note_collected(&mut self, store: &Store, members: &Members) {
+        for of in store.types().iter().filter(|of| !of.is_per_node()) {
+            if let Some(epoch) = store.oldest_collected(of) {
+                self.note(bucket(members, of), epoch);
+            }
+        }
+    }
+
+    pub(in crate::proto) fn add_collected(&self, packet: &mut Packet) {
+        if !self.collected.is_empty() {
+            let buckets = self.collected.iter().map(|(bucket, epoch)| (*bucket, *epoch));
+            packet.push(kind::COLLECTED, &Collected { buckets: buckets.collect() });
+        }
+    }
+
+    pub(in crate::proto) fn on_collected(&mut self, collected: &Collected) {
+        for (bucket, epoch) in collected.buckets.iter().take(BUCKETS.into()) {
+            self.note(*bucket, *epoch);
+        }
+    }
+
+    fn note(&mut self, bucket: u16, epoch: u64) {
+        let oldest = self.collected.entry(bucket % BUCKETS).or_insert(epoch);
+        *oldest = epoch.min(*oldest);
+    }
+}
+
+fn bucket(members: &Members, of: &StateType) -> u16 {
+    let [low, high, ..] = members.hash_of(of.as_str().as_bytes()).to_le_bytes();
+    u16::from_le_bytes([low, high]) % BUCKETS
 }
 
 /// Whether a record was written before `limit_ms`. The version decides if it tells a time, because programs often store
@@ -63,35 +150,7 @@ fn is_before(record: &SyncableState, limit_ms: u64, now: Now) -> bool {
     }
 }
 
-/// Local writes.
 impl Protocol {
-    /// Takes the records out of a batch that are deleted, or may be. Returns how many were deferred.
-    pub(super) fn screen_old(&mut self, states: &mut Vec<SyncableState>, now: Now) -> usize {
-        let limit_ms = self.tombstones_reach_ms(now);
-        // Only its owner deletes a per-node record.
-        let is_old = |record: &mut SyncableState| {
-            is_before(record, limit_ms, now) && !record.deleted && !record.state_type.is_per_node()
-        };
-        let old: Vec<_> = states.extract_if(.., is_old).collect();
-        if old.is_empty() {
-            return 0;
-        }
-        self.note_collected();
-        let mut deferred = 0;
-        for record in old {
-            if !self.sync_state.is_synced() || self.sync_state.is_purging(&record.state_type) {
-                deferred += usize::from(self.restored.writes.defer(record));
-            } else if self.place_of(&record).is_none() && self.has_forgotten(&record.state_type, limit_ms) {
-                self.io.counters.records_bygone += 1;
-                self.io.outputs.push_back(Output::Apply(record.gone()));
-            } else {
-                states.push(record);
-            }
-        }
-        self.plan_deferred(now);
-        deferred
-    }
-
     /// Like `remove`; before the initial sync it also removes an older record that the sync brings.
     pub(crate) fn remove_or_defer(&mut self, of: &StateType, key: &str, now: Now) -> Option<SyncableState> {
         let deferred = self.restored.writes.deferred.remove(&(of.clone(), key.into()));
@@ -116,7 +175,7 @@ impl Protocol {
         let page = std::iter::from_fn(|| self.restored.writes.deferred.pop_first()).take(PAGE_LEN);
         let mut page: Vec<_> = page.map(|(_, record)| record).collect();
         page.retain(|record| {
-            !self.config.disabled.contains(&record.state_type) && (!record.deleted || self.is_live(record))
+            self.store.is_kept(&record.state_type) && (!record.deleted || self.is_live(record))
         });
         for of_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
             if self.check_many(of_type, now).is_err() {
@@ -128,51 +187,21 @@ impl Protocol {
         // The provider has received the removed records from peers meanwhile.
         page.retain(|record| record.deleted && !self.is_live(record));
         self.io.outputs.extend(page.into_iter().map(Output::Apply));
-        self.plan_deferred(now);
+        self.restored.writes.plan_deferred(&mut self.io, &self.sync_state, now);
     }
 
-    fn plan_deferred(&mut self, now: Now) {
-        if self.sync_state.is_synced() && !self.restored.writes.deferred.is_empty() {
-            self.io.timers.set_by(Timer::Deferred, now.time + PAUSE);
-        }
-    }
-
-    /// The wall-clock time since which every deletion still has its tombstone.
-    fn tombstones_reach_ms(&self, now: Now) -> u64 {
-        now.wall_ms.saturating_sub(u64::try_from(self.config.tombstone_ttl.as_millis()).unwrap_or(u64::MAX))
-    }
-}
-
-/// The types with forgotten deletions. This knowledge outlasts the version vector entries and the types themselves.
-impl Protocol {
-    /// An epoch after `limit_ms` can only have lost the short-lived tombstones of expired records.
-    fn has_forgotten(&self, of: &StateType, limit_ms: u64) -> bool {
-        self.restored.writes.collected.get(&self.bucket(of)).is_some_and(|epoch| *epoch <= limit_ms)
-    }
-
-    fn bucket(&self, of: &StateType) -> u16 {
-        let [low, high, ..] = self.members.hash_of(of.as_str().as_bytes()).to_le_bytes();
-        u16::from_le_bytes([low, high]) % BUCKETS
-    }
-
+    // FORWARD
     pub(in crate::proto) fn note_collected(&mut self) {
-        for of in self.store.types().iter().filter(|of| !of.is_per_node()) {
-            if let Some(epoch) = self.store.oldest_collected(of) {
-                self.restored.writes.note(self.bucket(of), epoch);
-            }
-        }
+        self.restored.writes.note_collected(&self.store, &self.members)
     }
 
+    // FORWARD
     pub(in crate::proto) fn add_collected(&self, packet: &mut Packet) {
-        if !self.restored.writes.collected.is_empty() {
-            let buckets = self.restored.writes.collected.iter().map(|(bucket, epoch)| (*bucket, *epoch));
-            packet.push(kind::COLLECTED, &Collected { buckets: buckets.collect() });
-        }
+        self.restored.writes.add_collected(packet)
     }
 
+    // FORWARD
     pub(in crate::proto) fn on_collected(&mut self, collected: &Collected) {
-        for (bucket, epoch) in collected.buckets.iter().take(BUCKETS.into()) {
-            self.restored.writes.note(*bucket, *epoch);
-        }
+        self.restored.writes.on_collected(collected)
     }
 }

@@ -7,19 +7,20 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
+use super::signing::{RecordKey, attach_proof, signer_of};
 use crate::{
-    Error, StateType,
+    Error, NodeId, StateType,
     proto::{
-        Now, Protocol, Time,
-        store::{SendLane, ranges::Ranges},
+        Now, Protocol, ProtocolConfig, Time,
+        store::{SendLane, Store, ranges::Ranges},
     },
     wire::{
-        codec::{self, Packet},
+        codec::Packet,
         message::{Proof, RecordBatch, WireRecord, kind},
     },
 };
 
-/// Queued bytes above which writes of signed types fail with `Error::Overloaded`.
+/// Queued bytes above which writes of signed types fail with `Error::Overloaded`. It bounds the queue's memory.
 const QUEUED_MAX: usize = 16 * 1024 * 1024;
 /// An entry's approximate size without key and value.
 const ENTRY_OVERHEAD: usize = 128;
@@ -59,6 +60,21 @@ impl Entry {
         ENTRY_OVERHEAD + self.record.key.len() + self.record.value.len()
     }
 
+    /// A batch of this record alone, with its remaining time to live.
+    fn to_batch(&self, source: &NodeId, now: Now) -> RecordBatch {
+        let left = |ttl| Duration::from_millis(ttl).saturating_sub(now.time.since(self.read));
+        // Nodes of wire version 1 take a signed tombstone with a time for forged.
+        let ttl_ms = self.record.ttl_ms.filter(|_| !self.record.deleted);
+        let ttl_ms = ttl_ms.map(|ttl| u64::try_from(left(ttl).as_millis()).unwrap_or(ttl));
+        RecordBatch {
+            state_type: (&self.of).into(),
+            source: source.clone(),
+            epoch: self.epoch,
+            records: vec![WireRecord { ttl_ms, ..self.record.clone() }],
+            carried: self.carried.to_wire(),
+        }
+    }
+
     /// Combines two writes of one key into the later.
     fn merge(self, other: Self) -> Self {
         let (mut later, earlier) = if self.dot() >= other.dot() { (self, other) } else { (other, self) };
@@ -89,6 +105,65 @@ pub(super) struct SigningQueue {
 impl SigningQueue {
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Refuses a write of a signed type while too much waits for the key. Urgent ones are never refused.
+    pub(super) fn check_backlog(
+        &self,
+        config: &ProtocolConfig,
+        of: &StateType,
+        urgent: bool,
+    ) -> Result<(), Error> {
+        let waiting = self.bytes;
+        if waiting > QUEUED_MAX
+            && config.signed.covers(of.as_str())
+            && SendLane::of(of, urgent) != SendLane::Urgent
+        {
+            return Err(Error::Overloaded { waiting, limit: QUEUED_MAX });
+        }
+        Ok(())
+    }
+
+    /// Queues the records of a local batch that the current certificate has not signed, and removes those without any
+    /// signature. Returns whether the batch is still whole.
+    pub(super) fn add(
+        &mut self,
+        key: &RecordKey<'_>,
+        batch: &mut RecordBatch,
+        urgent: bool,
+        now: Now,
+    ) -> bool {
+        let (of, epoch, len) = (StateType::from(&batch.state_type), batch.epoch, batch.records.len());
+        for record in &batch.records {
+            if signer_of(record) == Some(key.chain_hash()) {
+                continue;
+            }
+            let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
+            let (of, record) = (of.clone(), record.clone());
+            self.push(Entry { of, epoch, record, read: now.time, carried, urgent });
+        }
+        batch.records.retain(|record| !record.proof.is_empty());
+        batch.records.len() == len
+    }
+
+    /// Takes the next entry that is still this node's record under its key, and returns the message to sign.
+    fn begin_signing(
+        &mut self,
+        key: &RecordKey<'_>,
+        store: &Store,
+        me: &NodeId,
+        now: Now,
+    ) -> Option<Vec<u8>> {
+        loop {
+            let (rank, entry) = self.pop()?;
+            // Skipped if a peer's record has won meanwhile, or this node has raised its epoch.
+            if store.register_epoch(&entry.of, &entry.record.key, me) == Some(entry.epoch) {
+                let batch = entry.to_batch(me, now);
+                let (proof, message) = key.draft_proof(&batch, &batch.records[0], now);
+                self.signing = Some((rank, entry, proof));
+                return Some(message);
+            }
+        }
     }
 
     /// Puts the entry that is being signed back in its place.
@@ -147,80 +222,32 @@ impl Protocol {
         self.signatures.queue.oldest()
     }
 
-    /// Refuses a write of a signed type while too much waits for the key. Urgent ones are never refused.
-    pub(super) fn refuse_key_overload(&self, of: &StateType, urgent: bool) -> Result<(), Error> {
-        let waiting = self.signatures.queue.bytes;
-        if waiting > QUEUED_MAX
-            && self.config.signed.covers(of.as_str())
-            && SendLane::of(of, urgent) != SendLane::Urgent
-        {
-            return Err(Error::Overloaded { waiting, limit: QUEUED_MAX });
-        }
-        Ok(())
-    }
-
-    /// Queues the records of a local batch that the current certificate has not signed, and removes those without any
-    /// signature. Returns whether the batch is still whole.
-    pub(super) fn queue_for_key(&mut self, batch: &mut RecordBatch, urgent: bool, now: Now) -> bool {
-        let (of, epoch, len) = (StateType::from(&batch.state_type), batch.epoch, batch.records.len());
-        let chain_hash = self.current_chain_hash();
-        for record in &batch.records {
-            if codec::decode::<Proof>(&record.proof).is_ok_and(|proof| proof.chain_hash == chain_hash) {
-                continue;
-            }
-            let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
-            let (of, record) = (of.clone(), record.clone());
-            self.signatures.queue.push(Entry { of, epoch, record, read: now.time, carried, urgent });
-        }
-        batch.records.retain(|record| !record.proof.is_empty());
-        batch.records.len() == len
-    }
-
     /// Takes the next record for the host to sign, one at a time. The host answers with `record_signed`.
     pub(crate) fn record_to_sign(&mut self, now: Now) -> Option<Vec<u8>> {
-        let queue = &self.signatures.queue;
-        if queue.entries.is_empty() || queue.signing.is_some() || self.key_rests_until(now).is_some() {
+        let queue = &mut self.signatures.queue;
+        if queue.entries.is_empty() || queue.signing.is_some() {
             return None;
         }
-        loop {
-            let (rank, entry) = self.signatures.queue.pop()?;
-            // Skipped if a peer's record has won meanwhile, or this node has raised its epoch.
-            if self.store.register_epoch(&entry.of, &entry.record.key, &self.me) == Some(entry.epoch) {
-                let batch = self.batch_of(&entry, now);
-                let (proof, message) = self.draft_proof(&batch, &batch.records[0], now);
-                self.signatures.queue.signing = Some((rank, entry, proof));
-                return Some(message);
-            }
+        let key = RecordKey::new(&*self.crypto, &self.config, &self.members, &self.io);
+        if self.signatures.backoff.until(&key, now).is_some() {
+            return None;
         }
+        queue.begin_signing(&key, &self.store, &self.me, now)
     }
 
     /// Takes the signature for `record_to_sign`; `None` if the key failed.
     pub(crate) fn record_signed(&mut self, signature: Option<Bytes>, now: Now) {
         self.enter(now);
         let Some(signature) = signature else {
-            self.rest_key(now);
+            self.signatures.backoff.on_failure(&mut self.io, now);
             return self.signatures.queue.take_back();
         };
         let Some((_, entry, proof)) = self.signatures.queue.signing.take() else { return };
-        let mut batch = self.batch_of(&entry, now);
-        self.attach_proof(&mut batch, 0, &Proof { signature, ..proof });
+        let mut batch = entry.to_batch(&self.me, now);
+        attach_proof(&mut self.io, &mut self.store, &mut batch, 0, &Proof { signature, ..proof });
         self.io.counters.records_spread += 1;
         self.on_new_dots(&entry.of, &batch.source, entry.epoch, now);
         self.spread(Packet::of(kind::RECORDS, &batch), entry.urgent, now);
         self.end_leave_if_spread();
-    }
-
-    fn batch_of(&self, entry: &Entry, now: Now) -> RecordBatch {
-        let left = |ttl| Duration::from_millis(ttl).saturating_sub(now.time.since(entry.read));
-        // Nodes of wire version 1 take a signed tombstone with a time for forged.
-        let ttl_ms = entry.record.ttl_ms.filter(|_| !entry.record.deleted);
-        let ttl_ms = ttl_ms.map(|ttl| u64::try_from(left(ttl).as_millis()).unwrap_or(ttl));
-        RecordBatch {
-            state_type: (&entry.of).into(),
-            source: self.me.clone(),
-            epoch: entry.epoch,
-            records: vec![WireRecord { ttl_ms, ..entry.record.clone() }],
-            carried: entry.carried.to_wire(),
-        }
     }
 }

@@ -3,7 +3,7 @@
 //! Each write has a *dot*: source, epoch and sequence number. A type's version vector is the set of known dots.
 //!
 //! - This file: reading. `merge`: the records of peers.
-//! - `own`: local writes, versioned by `lamport` and queued in `outbox`.
+//! - `own`: local writes, versioned by `lamport` and queued in `outbox`. `write_limits`: which are refused.
 //! - `delta`: the records that a peer lacks. `tombstones`: expiry and garbage collection.
 //! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of them.
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by dot) and `ranges`.
@@ -28,6 +28,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod tombstones;
+mod write_limits;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -55,7 +56,10 @@ use self::{
 use crate::{
     NodeId, StateChange, StateType, SyncableState,
     proto::Now,
-    wire::{limits, message::Signed},
+    wire::{
+        limits,
+        message::{Dots, Signed, TypeName},
+    },
 };
 
 /// The most vector entries per type. Beyond that, only epochs backed by a member's signed claim are added.
@@ -330,12 +334,29 @@ impl Store {
     }
 }
 
-/// Reconfiguration.
+/// Settings.
 impl Store {
     /// Applies new limits. Existing tombstones keep their deadlines.
     pub(crate) fn reconfigure(&mut self, tombstone_ttl: Duration, max_batch_size: usize) {
         self.config.tombstone_ttl = tombstone_ttl;
         self.config.max_batch_size = max_batch_size;
+    }
+
+    /// Whether a type is replicated here.
+    pub(crate) fn is_kept(&self, state_type: &StateType) -> bool {
+        self.config.disabled.is_empty() || !self.config.disabled.contains(state_type)
+    }
+
+    /// Decodes a type name; `None` if it is invalid or the type is not replicated here.
+    pub(crate) fn kept_type(&self, name: &TypeName) -> Option<StateType> {
+        let state_type = StateType::from(name);
+        let fits = (1..=limits::TYPE_LEN_MAX).contains(&name.name.len());
+        (fits && self.is_kept(&state_type)).then_some(state_type)
+    }
+
+    /// Decodes a version vector entry; `None` if it is invalid or its type is not replicated here.
+    pub(crate) fn kept_dots(&self, dots: &Dots) -> Option<(StateType, Ranges)> {
+        self.kept_type(&dots.state_type).zip(Ranges::from_wire(&dots.ranges))
     }
 
     /// Enables or disables a type. This epoch's own records and dots stay, so that numbering can continue.

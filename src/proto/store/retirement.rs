@@ -14,7 +14,15 @@ use std::{
 };
 
 use super::{ENTRIES_MAX, Fate, RecordTable, Store, ranges::Ranges, retired::add_times, table::EntrySummary};
-use crate::{NodeId, StateType, SyncableState, proto::Now, wire::limits};
+use crate::{
+    NodeId, StateType, SyncableState,
+    proto::Now,
+    wire::{
+        codec::Packet,
+        limits,
+        message::{Dots, SpentDates, kind},
+    },
+};
 
 /// The shortest wait. A node that goes away must be missed well before it ends.
 const WAIT_MIN: Duration = Duration::from_secs(30);
@@ -158,6 +166,25 @@ impl Store {
         let latest = self.round(now).begun_ms;
         if let Some(table) = self.tables.get_mut(of) {
             table.raise_spent(source, epoch, wall_ms.min(latest));
+        }
+    }
+
+    /// Adds the dates of the spent entries among `vectors`, whose coverage must follow.
+    pub(crate) fn add_spent(&self, of: &StateType, vectors: &[Dots], packet: &mut Packet) {
+        let dates = vectors.iter().map(|dots| self.spent_ms(of, &dots.source, dots.epoch));
+        let wall_ms: Vec<_> = dates.collect();
+        if wall_ms.iter().any(Option::is_some) {
+            packet.push(kind::SPENT, &SpentDates { wall_ms });
+        }
+    }
+
+    /// Dates the spent entries among `vectors`, once they are covered.
+    pub(crate) fn take_spent(&mut self, vectors: &[Dots], dates: &SpentDates, now: Now) {
+        for (dots, wall_ms) in vectors.iter().zip(&dates.wall_ms) {
+            if let Some(wall_ms) = wall_ms {
+                let of = StateType::from(&dots.state_type);
+                self.raise_spent(&of, (&dots.source, dots.epoch), *wall_ms, now);
+            }
         }
     }
 

@@ -50,6 +50,11 @@ impl Store {
         }
     }
 
+    /// The wall time since which every deletion still has its tombstone.
+    pub(crate) fn tombstones_reach_ms(&self, now: Now) -> u64 {
+        now.wall_ms.saturating_sub(u64::try_from(self.config.tombstone_ttl.as_millis()).unwrap_or(u64::MAX))
+    }
+
     /// The shortest time for which a tombstone is kept.
     pub(crate) fn kept_after_its_end(&self) -> Duration {
         KEPT_AFTER_ITS_END.min(self.config.tombstone_ttl)

@@ -1,0 +1,200 @@
+//! Signs local records when they are sent, so that values that are overwritten before then cost no signature.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::{
+    StateType,
+    proto::{
+        CoreCrypto, Now, Protocol, ProtocolConfig, Time,
+        io::Io,
+        membership::table::{chains::chain_hash, members::Members},
+        store::Store,
+        timers::Timer,
+    },
+    wire::{
+        codec,
+        message::{Lease, Proof, RecordBatch, WireRecord},
+    },
+};
+
+/// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key more.
+const RETRY: Duration = Duration::from_secs(1);
+
+impl Protocol {
+    /// Signs the local records that the current certificate has not signed, in a batch for a single peer.
+    ///
+    /// Returns `false` if records were removed because the key is slow or fails. They are spread once they are signed.
+    pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch, now: Now) -> bool {
+        if !is_to_sign(&self.config, batch) {
+            return true;
+        }
+        let Self { io, store, config, signatures, renewal, .. } = self;
+        let key = RecordKey::new(&*self.crypto, config, &self.members, io);
+        if self.crypto.is_slow() {
+            return signatures.queue.add(&key, batch, false, now);
+        }
+        key.resend_outdated(io, store, batch, now);
+        let signed = key.sign_all(io, store, &mut signatures.backoff, batch, now);
+        signed.inspect_err(|retry| renewal.restart(io, store, config, *retry)).is_ok()
+    }
+
+    /// Signs a batch from the outbox, and returns whether to spread it now.
+    pub(in crate::proto) fn sign_unspread(
+        &mut self,
+        batch: &mut RecordBatch,
+        urgent: bool,
+        now: Now,
+    ) -> bool {
+        if !is_to_sign(&self.config, batch) {
+            return true;
+        }
+        let Self { io, store, config, signatures, renewal, .. } = self;
+        let key = RecordKey::new(&*self.crypto, config, &self.members, io);
+        if self.crypto.is_slow() {
+            signatures.queue.add(&key, batch, urgent, now);
+            return !batch.records.is_empty();
+        }
+        let signed = key.sign_all(io, store, &mut signatures.backoff, batch, now);
+        signed.inspect_err(|retry| renewal.restart(io, store, config, *retry)).is_ok()
+    }
+}
+
+fn is_to_sign(config: &ProtocolConfig, batch: &RecordBatch) -> bool {
+    batch.source == config.node_id && config.signed.covers(&batch.state_type.name)
+}
+
+/// This node's key, with the certificate that its signatures name.
+pub(super) struct RecordKey<'a> {
+    crypto: &'a dyn CoreCrypto,
+    cluster: &'a str,
+    /// The hash of the chain in this node's claim.
+    claimed: u64,
+    /// The hash of the chain in force, which is ahead of the claim's while that waits for its signature.
+    current: u64,
+}
+
+impl<'a> RecordKey<'a> {
+    pub(super) fn new(
+        crypto: &'a dyn CoreCrypto,
+        config: &'a ProtocolConfig,
+        members: &Members,
+        io: &Io,
+    ) -> Self {
+        let claimed = members.me().signed.chain_hash;
+        let current = io.timers.at(&Timer::Sign).map_or(claimed, |_| chain_hash(&crypto.chain()));
+        Self { crypto, cluster: &config.cluster, claimed, current }
+    }
+
+    pub(super) fn chain_hash(&self) -> u64 {
+        self.current
+    }
+
+    /// Signs the records that the claimed certificate has not signed. If the key fails or must wait, removes those
+    /// without any signature, and returns when to try again.
+    fn sign_all(
+        &self,
+        io: &mut Io,
+        store: &mut Store,
+        backoff: &mut KeyBackoff,
+        batch: &mut RecordBatch,
+        now: Now,
+    ) -> Result<(), Time> {
+        let signed = (0..batch.records.len()).try_for_each(|at| {
+            if signer_of(&batch.records[at]) == Some(self.claimed) {
+                return Ok(());
+            }
+            backoff.until(self, now).map_or(Ok(()), Err)?;
+            let (proof, message) = self.draft_proof(batch, &batch.records[at], now);
+            let signature = self.crypto.sign(&message).ok_or_else(|| backoff.on_failure(io, now))?;
+            attach_proof(io, store, batch, at, &Proof { signature, ..proof });
+            Ok(())
+        });
+        signed.inspect_err(|_| batch.records.retain(|record| !record.proof.is_empty()))
+    }
+
+    /// Queues the records in a batch for one peer that are about to be signed again. `resend_page` would skip them
+    /// afterwards, and no other peer would get them.
+    fn resend_outdated(&self, io: &mut Io, store: &mut Store, batch: &RecordBatch, now: Now) {
+        let of = StateType::from(&batch.state_type);
+        for record in &batch.records {
+            if signer_of(record).is_some_and(|signer| signer != self.current) {
+                store.resend(&of, &record.key);
+                io.timers.set_by(Timer::Flush, now.time);
+            }
+        }
+    }
+
+    /// A record's proof without its signature, and the message to sign.
+    pub(super) fn draft_proof(&self, batch: &RecordBatch, record: &WireRecord, now: Now) -> (Proof, Vec<u8>) {
+        let value = self.crypto.digest(&record.value);
+        let lease = codec::decode::<Proof>(&record.proof).ok().and_then(|proof| proof.lease).or_else(|| {
+            let ends_ms = now.wall_ms.saturating_add(record.ttl_ms.filter(|_| !record.deleted)?);
+            Some(Lease { ends_ms, value: value.clone() })
+        });
+        let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
+        let proof = Proof { chain_hash: self.claimed, lease, signature: Bytes::new() };
+        let message = signed_message(self.cluster, batch, record, &proof, &value);
+        (proof, message)
+    }
+}
+
+/// The end of the wait after the key has failed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct KeyBackoff(Option<Time>);
+
+impl KeyBackoff {
+    /// Counts a failure of the key, and returns when to try again.
+    pub(super) fn on_failure(&mut self, io: &mut Io, now: Now) -> Time {
+        io.counters.sign_failures += 1;
+        *self.0.insert(now.time + RETRY)
+    }
+
+    /// The time before which no record is signed: the key has failed, or the claim that announces it is unsigned.
+    pub(super) fn until(&self, key: &RecordKey<'_>, now: Now) -> Option<Time> {
+        if key.current != key.claimed {
+            return Some(now.time + RETRY);
+        }
+        self.0.filter(|until| now.time < *until)
+    }
+}
+
+/// The hash of the chain that a record's proof names; `None` without a readable proof.
+pub(super) fn signer_of(record: &WireRecord) -> Option<u64> {
+    codec::decode::<Proof>(&record.proof).ok().map(|proof| proof.chain_hash)
+}
+
+/// Sets a record's proof, in the batch and in the store.
+pub(super) fn attach_proof(
+    io: &mut Io,
+    store: &mut Store,
+    batch: &mut RecordBatch,
+    at: usize,
+    proof: &Proof,
+) {
+    let record = &mut batch.records[at];
+    record.proof = codec::encode(proof).into();
+    let dot = (&batch.source, batch.epoch, record.seq);
+    store.set_proof(&StateType::from(&batch.state_type), &record.key, dot, &record.proof);
+    io.counters.records_signed += 1;
+}
+
+/// The bytes that a record's signature covers. Includes the expiry time, but not the remaining time to live.
+pub(super) fn signed_message(
+    cluster: &str,
+    batch: &RecordBatch,
+    record: &WireRecord,
+    proof: &Proof,
+    value: &[u8],
+) -> Vec<u8> {
+    let ends_ms = proof.lease.as_ref().map(|lease| lease.ends_ms);
+    // An expired record was signed while it was live.
+    let deleted = record.deleted && proof.lease.is_none();
+    let body = codec::encode(&(
+        (&batch.state_type, &batch.source, batch.epoch, record.seq, &record.key),
+        (record.version, record.timestamp_ms, deleted, ends_ms, proof.chain_hash),
+        serde_bytes::Bytes::new(value),
+    ));
+    [b"phalanx record v1\0", cluster.as_bytes(), b"\0", &body].concat()
+}

@@ -1,0 +1,191 @@
+//! The certificate chains of records' writers: cached, requested when missing, and sent ahead of the records.
+//!
+//! They are separate from the member table's chains, because records outlive the claims and members that use those.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use super::signing::signer_of;
+use crate::{
+    NodeId,
+    proto::{
+        CoreCrypto, Now, ProtocolConfig, Time, io::Io, membership::table::members::Members, store::Store,
+    },
+    wire::{
+        codec::Packet,
+        message::{Chain, NeedChain, RecordBatch, kind},
+    },
+};
+
+/// The minimum interval between requests for one chain, or each of its records would cause one.
+const REQUEST_EVERY: Duration = Duration::from_millis(500);
+/// The most requests in flight, since a peer can name chains at will.
+const REQUESTS_MAX: usize = 1_024;
+/// An unanswered request is forgotten after this long, and frees its place.
+const REQUEST_KEPT: Duration = Duration::from_secs(60);
+
+/// Names a chain: its node and its hash.
+type ChainKey = (NodeId, u64);
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::proto) struct WriterChains {
+    /// Each chain, and whether it was verified against the current roots.
+    chains: BTreeMap<ChainKey, (Bytes, bool)>,
+    /// When each missing chain was last requested.
+    requested: BTreeMap<ChainKey, Time>,
+}
+
+/// The cache.
+impl WriterChains {
+    pub(super) fn contains(&self, place: &ChainKey) -> bool {
+        self.chains.contains_key(place)
+    }
+
+    /// A chain from here or from the member table, verified or not.
+    pub(super) fn get(&self, members: &Members, place: &ChainKey) -> Option<Bytes> {
+        self.chains.get(place).map(|(chain, _)| chain.clone()).or_else(|| members.chain(place.1))
+    }
+
+    /// Returns a chain if it is known and a trusted root has issued it, and remembers that verdict.
+    pub(super) fn verify(
+        &mut self,
+        crypto: &dyn CoreCrypto,
+        store: &Store,
+        members: &Members,
+        place: &ChainKey,
+    ) -> Option<Bytes> {
+        if let Some((chain, true)) = self.chains.get(place) {
+            return Some(chain.clone());
+        }
+        let chain = self.get(members, place).filter(|chain| crypto.has_issued(&place.0, chain))?;
+        self.keep(store, members, place, chain.clone());
+        Some(chain)
+    }
+
+    /// Keeps a verified chain. Once there are many, drops those that no claim and no record uses.
+    pub(in crate::proto) fn keep(
+        &mut self,
+        store: &Store,
+        members: &Members,
+        place: &ChainKey,
+        chain: Bytes,
+    ) {
+        self.chains.insert(place.clone(), (chain, true));
+        if self.chains.len() > 2 * members.len() + 64 {
+            self.chains.retain(|kept, _| {
+                let claimed = members.get(&kept.0).map(|member| member.signed.chain_hash);
+                kept == place || claimed == Some(kept.1) || store.has_signer(&kept.0, kept.1)
+            });
+        }
+    }
+
+    /// Has each chain verified again before its next use, because the roots may have changed.
+    pub(super) fn forget_verdicts(&mut self) {
+        self.chains.values_mut().for_each(|(_, is_verified)| *is_verified = false);
+    }
+}
+
+/// Requests for missing chains.
+impl WriterChains {
+    pub(super) fn request(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        peer: &NodeId,
+        place: ChainKey,
+        now: Now,
+    ) {
+        let waits = self.requested.get(&place).is_some_and(|asked| now.time.since(*asked) < REQUEST_EVERY);
+        if !waits && self.requested.len() < REQUESTS_MAX {
+            self.requested.insert(place.clone(), now.time);
+            io.send_part(
+                members,
+                peer,
+                kind::NEED_CHAIN,
+                &NeedChain { node_id: place.0, chain_hash: place.1 },
+            );
+        }
+    }
+
+    /// Ends the request for a chain, and returns whether there was one.
+    pub(super) fn end_request(&mut self, place: &ChainKey) -> bool {
+        self.requested.remove(place).is_some()
+    }
+
+    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
+    pub(super) fn requests(&self) -> usize {
+        self.requested.len()
+    }
+
+    pub(super) fn sweep(&mut self, now: Time) {
+        self.requested.retain(|_, asked| now.since(*asked) < REQUEST_KEPT);
+    }
+}
+
+/// Chains for peers and for the state file.
+impl WriterChains {
+    pub(in crate::proto) fn on_need_chain(
+        &self,
+        io: &mut Io,
+        members: &Members,
+        from: &NodeId,
+        need: NeedChain,
+    ) {
+        let place = (need.node_id, need.chain_hash);
+        if let Some(chain) = self.get(members, &place) {
+            io.send_part(members, from, kind::CHAIN, &Chain { node_id: place.0, chain });
+        }
+    }
+
+    /// Adds the chains that signed a push-pull batch, except the writer's current one, which went with its claim.
+    pub(in crate::proto) fn add_unclaimed(
+        &self,
+        config: &ProtocolConfig,
+        members: &Members,
+        batch: &RecordBatch,
+        sent: &mut BTreeSet<ChainKey>,
+        packet: &mut Packet,
+    ) {
+        if config.signed.covers(&batch.state_type.name) {
+            let claimed = members.get(&batch.source).map(|member| member.signed.chain_hash);
+            self.add_except(claimed, members, batch, sent, packet);
+        }
+    }
+
+    /// Adds the chains that signed a batch of the state file.
+    pub(in crate::proto) fn add_all(
+        &self,
+        config: &ProtocolConfig,
+        members: &Members,
+        batch: &RecordBatch,
+        sent: &mut BTreeSet<ChainKey>,
+        packet: &mut Packet,
+    ) {
+        if config.signed.covers(&batch.state_type.name) {
+            self.add_except(None, members, batch, sent, packet);
+        }
+    }
+
+    fn add_except(
+        &self,
+        known: Option<u64>,
+        members: &Members,
+        batch: &RecordBatch,
+        sent: &mut BTreeSet<ChainKey>,
+        packet: &mut Packet,
+    ) {
+        for signer in batch.records.iter().filter_map(signer_of).filter(|signer| known != Some(*signer)) {
+            let place = (batch.source.clone(), signer);
+            if !sent.contains(&place)
+                && let Some(chain) = self.get(members, &place)
+            {
+                packet.push(kind::CHAIN, &Chain { node_id: batch.source.clone(), chain });
+                sent.insert(place);
+            }
+        }
+    }
+}

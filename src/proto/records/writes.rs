@@ -1,0 +1,166 @@
+//! Local writes and removals: each is checked, stored, reported to readers and queued to be spread.
+
+use crate::{
+    Error, Options, StateType, SyncableState, Value,
+    proto::{
+        Now, Protocol,
+        store::{
+            SendLane,
+            lamport::{self, Lamport},
+        },
+        time::wall_ms,
+    },
+};
+
+impl Protocol {
+    pub(crate) fn broadcast(
+        &mut self,
+        state_type: &StateType,
+        key: &str,
+        value: Value,
+        options: Options,
+        now: Now,
+    ) -> Result<SyncableState, Error> {
+        self.replace(state_type, &[], (key, value), options, now)
+    }
+
+    /// Writes a record and removes the keys in `old`, in one batch, so that peers see both changes together.
+    pub(crate) fn replace(
+        &mut self,
+        state_type: &StateType,
+        old: &[String],
+        (key, value): (&str, Value),
+        options: Options,
+        now: Now,
+    ) -> Result<SyncableState, Error> {
+        self.enter(now);
+        self.store.check_backlog(SendLane::of(state_type, options.urgent))?;
+        self.signatures.queue.check_backlog(&self.config, state_type, options.urgent)?;
+        self.store.check_types([state_type])?;
+        let mut effects = Vec::new();
+        let bytes = value.into_bytes();
+        let record = self.store.put(state_type, key, bytes, options.ttl, options.urgent, now, &mut effects);
+        for old in old {
+            self.store.remove(state_type, old, now, &mut effects);
+        }
+        self.note_own_write(state_type, now);
+        self.perform_effects(effects);
+        self.flush_soon(now);
+        Ok(record)
+    }
+
+    /// Writes a record with a chosen version. Returns `None` if the stored record or tombstone has that or a later one.
+    pub(crate) fn write_at(
+        &mut self,
+        (state_type, key): (&StateType, &str),
+        (version, value): (u64, Value),
+        options: Options,
+        now: Now,
+    ) -> Result<Option<SyncableState>, Error> {
+        self.enter(now);
+        self.signatures.queue.check_backlog(&self.config, state_type, options.urgent)?;
+        self.store.check_types([state_type])?;
+        let mut effects = Vec::new();
+        let written =
+            self.store.put_at((state_type, key), (version, value.into_bytes()), options, now, &mut effects);
+        if written.is_some() {
+            self.note_own_write(state_type, now);
+            self.perform_effects(effects);
+            self.flush_soon(now);
+        }
+        Ok(written)
+    }
+
+    /// A new version above one that `record` holds in its value, which may have come from a wrong clock.
+    pub(crate) fn version_above(&self, version: u64, record: Option<&SyncableState>, now: Now) -> u64 {
+        let timestamp_ms = record.map_or(0, |record| wall_ms(record.timestamp));
+        lamport::above(self.store.next_version(now), (version, timestamp_ms), now.wall_ms)
+    }
+
+    /// The record or the tombstone under a key.
+    pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
+        self.store.last_write(state_type, key)
+    }
+
+    /// Writes records with their own versions. All are validated before the first is written.
+    pub(crate) fn broadcast_many(&mut self, states: Vec<SyncableState>, now: Now) -> Result<usize, Error> {
+        self.check_many(&states, now)?;
+        self.refuse_many(&states)?;
+        Ok(self.take_many(states, now))
+    }
+
+    /// Writes validated records regardless of the backlog. Returns how many won.
+    pub(crate) fn take_many(&mut self, mut states: Vec<SyncableState>, now: Now) -> usize {
+        self.enter(now);
+        let mut effects = Vec::new();
+        self.store.prefetch(&states);
+        let Self { restored, io, store, members, sync_state, .. } = self;
+        let mut accepted = restored.writes.screen(io, store, members, sync_state, &mut states, now);
+        let mut noted = None;
+        for record in states {
+            let state_type = record.state_type.clone();
+            if self.store.put_as(record, now, &mut effects) {
+                accepted += 1;
+                if noted.as_ref() != Some(&state_type) {
+                    self.note_own_write(&state_type, now);
+                    noted = Some(state_type);
+                }
+            }
+        }
+        self.perform_effects(effects);
+        self.flush_soon(now);
+        accepted
+    }
+
+    /// Refuses a batch if the backlog is too large.
+    pub(crate) fn refuse_many(&self, states: &[SyncableState]) -> Result<(), Error> {
+        states.iter().try_for_each(|record| {
+            self.signatures.queue.check_backlog(&self.config, &record.state_type, false)
+        })?;
+        let lanes = states.iter().map(|record| SendLane::of(&record.state_type, false));
+        self.store.check_backlog(lanes.max().unwrap_or(SendLane::Urgent))
+    }
+
+    /// Validates records for `take_many`.
+    pub(crate) fn check_many(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
+        self.store.check_writes(states, now)
+    }
+
+    pub(crate) fn remove(&mut self, state_type: &StateType, key: &str, now: Now) -> Option<SyncableState> {
+        self.enter(now);
+        let mut effects = Vec::new();
+        let removed = self.store.remove(state_type, key, now, &mut effects);
+        if removed.is_some() {
+            self.note_own_write(state_type, now);
+            self.perform_effects(effects);
+            self.flush_soon(now);
+        }
+        removed
+    }
+
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub(crate) fn next_version(&mut self, now: Now) -> u64 {
+        self.enter(now);
+        self.store.next_version(now)
+    }
+
+    /// The outbox numbers of the latest write and of the oldest unsent one.
+    pub(crate) fn written_and_waiting(&self) -> (u64, u64) {
+        self.store.written_and_waiting()
+    }
+
+    #[cfg(any(test, feature = "metrics"))]
+    pub(crate) fn unspread_bytes(&self) -> usize {
+        self.store.unspread_bytes()
+    }
+
+    pub(in crate::proto) fn note_own_write(&mut self, state_type: &StateType, now: Now) {
+        let epoch = self.members.me().body.epoch;
+        self.on_new_dots(state_type, &self.me.clone(), epoch, now);
+    }
+
+    /// Replaces the version clock. Call before any record is written or received.
+    pub(crate) fn set_clock(&mut self, clock: Lamport) {
+        self.store.set_clock(clock);
+    }
+}

@@ -1,0 +1,67 @@
+//! Refuses local writes that peers would refuse, or that would let the outbox grow without bound.
+
+use std::collections::BTreeSet;
+
+use super::{SendLane, Store, lamport};
+use crate::{Error, StateType, SyncableState, proto::Now, wire::limits};
+
+/// Unsent bytes above which writes fail with `Error::Overloaded`. It bounds the backlog of a fast writer.
+const UNSPREAD_MAX: usize = 16 * 1024 * 1024;
+
+impl Store {
+    /// Validates records that bring their own source and version.
+    pub(crate) fn check_writes(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
+        let bound = lamport::bound(now.wall_ms);
+        for (index, record) in states.iter().enumerate() {
+            if record.source_node != self.config.me {
+                let (key, source_node) = (record.key.clone(), record.source_node.clone());
+                return Err(Error::ForeignSource {
+                    index,
+                    key,
+                    source_node,
+                    node_id: self.config.me.clone(),
+                });
+            }
+            if record.version > bound {
+                return Err(Error::VersionTooHigh { version: record.version, bound });
+            }
+            if !record.deleted {
+                limits::check_value(record.value.as_bytes())?;
+            }
+        }
+        self.check_types(states.iter().map(|record| &record.state_type))
+    }
+
+    /// Refuses types beyond the limit, as peers would.
+    pub(crate) fn check_types<'a>(
+        &self,
+        types: impl IntoIterator<Item = &'a StateType>,
+    ) -> Result<(), Error> {
+        let (mut new, mut last) = (BTreeSet::new(), None);
+        for state_type in types {
+            // Most records of a long batch share one type.
+            if last.replace(state_type) == Some(state_type) || self.has_type(state_type) {
+                continue;
+            }
+            new.insert(state_type);
+            if self.types_len() + new.len() > limits::TYPES_MAX {
+                let (state_type, limit) = (state_type.to_string(), limits::TYPES_MAX);
+                return Err(Error::TooManyTypes { state_type, limit });
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses a write while too much is unsent. Urgent records are never refused, and bulk leaves some room to the rest.
+    pub(crate) fn check_backlog(&self, lane: SendLane) -> Result<(), Error> {
+        let limit = match lane {
+            SendLane::Urgent => return Ok(()),
+            SendLane::State => UNSPREAD_MAX,
+            SendLane::Bulk => UNSPREAD_MAX / 4 * 3,
+        };
+        match self.unspread_bytes() {
+            waiting if waiting > limit => Err(Error::Overloaded { waiting, limit }),
+            _ => Ok(()),
+        }
+    }
+}
