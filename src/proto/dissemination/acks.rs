@@ -5,7 +5,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId,
-    proto::{Now, Protocol, membership::table::members, timers::Timer},
+    proto::{
+        Now, Protocol,
+        io::Io,
+        membership::table::members::{self, Members},
+        timers::Timer,
+    },
     wire::{
         codec::Packet,
         message::{Span, Took, kind},
@@ -20,7 +25,7 @@ pub(super) const ACK_DELAY_MAX: Duration = Duration::from_millis(3);
 const DELAYED_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct HandoffAcks {
+pub(in crate::proto) struct HandoffAcks {
     /// The hand-offs of the current message.
     current: Vec<u64>,
     /// The current message allows a delay.
@@ -40,43 +45,57 @@ impl HandoffAcks {
         self.current.push(handoff);
         self.is_pressing |= is_pressing;
     }
-}
 
-impl Protocol {
-    /// Allows a hand-off's receiver, or the leaves below it, to delay the ack. Returns whether the receiver will.
-    pub(super) fn offer_late_ack(&mut self, packet: &mut Packet, to: &NodeId, span: &Span) -> bool {
-        if !self.members.get(to).is_some_and(|member| member.linked && member.speaks_v2()) {
-            return false;
-        }
-        packet.push_raw(kind::ACK_LATER, &[]);
-        members::only_within(self.members.ring(), span) == Some(to)
-    }
-
-    pub(in crate::proto) fn allow_late_ack(&mut self) {
-        self.spreader.acks.may_wait = true;
+    pub(in crate::proto) fn allow_delay(&mut self) {
+        self.may_wait = true;
     }
 
     /// Acknowledges the hand-offs of the message that has just been handled, now or within `ACK_DELAY`.
-    pub(in crate::proto) fn acknowledge(&mut self, to: &NodeId, now: Now) {
-        let acks = &mut self.spreader.acks;
+    pub(in crate::proto) fn acknowledge(&mut self, io: &mut Io, members: &Members, to: &NodeId, now: Now) {
         let (may_wait, is_pressing) =
-            (std::mem::take(&mut acks.may_wait), std::mem::take(&mut acks.is_pressing));
-        if acks.current.is_empty() {
+            (std::mem::take(&mut self.may_wait), std::mem::take(&mut self.is_pressing));
+        if self.current.is_empty() {
             return;
         }
-        let mut handoffs = acks.delayed.remove(to).unwrap_or_default();
-        handoffs.append(&mut acks.current);
+        let mut handoffs = self.delayed.remove(to).unwrap_or_default();
+        handoffs.append(&mut self.current);
         if may_wait && !is_pressing && handoffs.len() < DELAYED_MAX {
-            acks.delayed.insert(to.clone(), handoffs);
-            self.io.timers.set_by(Timer::Acks, now.time + ACK_DELAY);
+            self.delayed.insert(to.clone(), handoffs);
+            io.timers.set_by(Timer::Acks, now.time + ACK_DELAY);
         } else {
-            self.io.send_part(&self.members, to, kind::TOOK, &Took { handoffs });
+            io.send_part(members, to, kind::TOOK, &Took { handoffs });
         }
     }
 
-    pub(in crate::proto) fn send_delayed_acks(&mut self) {
-        while let Some((to, handoffs)) = self.spreader.acks.delayed.pop_first() {
-            self.io.send_part(&self.members, &to, kind::TOOK, &Took { handoffs });
+    pub(in crate::proto) fn send_delayed(&mut self, io: &mut Io, members: &Members) {
+        while let Some((to, handoffs)) = self.delayed.pop_first() {
+            io.send_part(members, &to, kind::TOOK, &Took { handoffs });
         }
+    }
+}
+
+/// Allows a hand-off's receiver, or the leaves below it, to delay the ack. Returns whether the receiver will.
+pub(super) fn offer_late_ack(members: &mut Members, packet: &mut Packet, to: &NodeId, span: &Span) -> bool {
+    if !members.get(to).is_some_and(|member| member.linked && member.speaks_v2()) {
+        return false;
+    }
+    packet.push_raw(kind::ACK_LATER, &[]);
+    members::only_within(members.ring(), span) == Some(to)
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn allow_late_ack(&mut self) {
+        self.spreader.acks.allow_delay()
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn acknowledge(&mut self, to: &NodeId, now: Now) {
+        self.spreader.acks.acknowledge(&mut self.io, &self.members, to, now)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn send_delayed_acks(&mut self) {
+        self.spreader.acks.send_delayed(&mut self.io, &self.members)
     }
 }

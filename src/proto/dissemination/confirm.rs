@@ -9,15 +9,21 @@ use std::{
     time::Duration,
 };
 
+use super::forwarded_polls::neighbour_to_ask;
 use crate::{
     Holders, NodeId, NodeStatus, StateType,
-    proto::{Now, Output, Protocol, Time, membership::table::members::RingPlace, timers::Timer},
+    proto::{
+        Now, Output, Protocol, Time,
+        io::Io,
+        membership::table::members::{Member, Members, RingPlace},
+        timers::Timer,
+    },
     wire::message::{AskHeld, AskHeldOf, Held, HeldBy, kind},
 };
 
 /// Gives the relays time to deliver before the first poll.
 const FIRST_ASK: Duration = Duration::from_millis(4);
-/// The longest interval between polls.
+/// The longest interval between polls, which bounds how late a delivery is noticed.
 const ASK_MAX: Duration = Duration::from_millis(500);
 /// From this poll on, which comes after a second, a silent member may be out of reach.
 const LATE_POLL: u32 = 8;
@@ -47,7 +53,35 @@ struct Confirm {
 impl Confirm {
     /// Whether a node recently reported the record missing. An older report may be stale.
     fn is_lacking(&self, node: &NodeId) -> bool {
-        self.lacking.get(node).is_some_and(|question| question + 1 >= self.asked)
+        self.lacking.get(node).is_some_and(|poll| poll + 1 >= self.asked)
+    }
+
+    /// The members that may be alive, replicate the type and have not confirmed.
+    fn unconfirmed<'a>(
+        &self,
+        members: &'a Members,
+        is_doubted: impl Fn(&Member) -> bool,
+    ) -> impl Iterator<Item = &'a NodeId> {
+        let others = members.others().filter(move |(id, member)| {
+            (member.is_live() || is_doubted(member))
+                && !member.notes().disabled.contains(&self.of)
+                && !self.reached.contains(*id)
+        });
+        others.map(|(id, _)| id)
+    }
+
+    fn plan_poll(&self, io: &mut Io, now: Now) {
+        io.timers.set(Timer::Confirm(self.ask.ticket), (now.time + self.wait).min(self.ends));
+    }
+}
+
+impl Confirms {
+    fn ask_through(&mut self, io: &mut Io, members: &Members, helper: NodeId, target: NodeId, ask: &AskHeld) {
+        let request = AskHeldOf { target, ask: ask.clone() };
+        io.send_part(members, &helper, kind::ASK_HELD_OF, &request);
+        if let Some(confirm) = self.0.get_mut(&ask.ticket) {
+            confirm.forwarded.insert((request.target, helper));
+        }
     }
 }
 
@@ -78,7 +112,7 @@ impl Protocol {
             ends: now.time + limit,
             wait: FIRST_ASK,
         };
-        self.io.timers.set(Timer::Confirm(ticket), (now.time + FIRST_ASK).min(confirm.ends));
+        confirm.plan_poll(&mut self.io, now);
         self.confirms.0.insert(ticket, confirm);
         self.hold_connections(now);
         if self.confirms.0.len() > CONFIRMS_MAX {
@@ -97,10 +131,11 @@ impl Protocol {
         }
         confirm.asked += 1;
         confirm.wait = (confirm.wait * 2).min(ASK_MAX);
-        let next = (now.time + confirm.wait).min(confirm.ends);
+        confirm.plan_poll(&mut self.io, now);
         let (ask, poll) = (confirm.ask.clone(), confirm.asked);
-        self.io.timers.set(Timer::Confirm(ticket), next);
-        for node in self.unconfirmed(ticket).cloned().collect::<Vec<_>>() {
+        let unconfirmed =
+            self.confirms.0[&ticket].unconfirmed(&self.members, |member| self.is_doubted(member));
+        for node in unconfirmed.cloned().collect::<Vec<_>>() {
             if !self.is_meshed()
                 && self.members.get(&node).is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
             {
@@ -108,7 +143,7 @@ impl Protocol {
             }
             self.io.send_part(&self.members, &node, kind::ASK_HELD, &ask);
             if let Some(helper) = self.helper_to_ask(&node, poll) {
-                self.ask_through(helper, node, &ask);
+                self.confirms.ask_through(&mut self.io, &self.members, helper, node, &ask);
             } else if poll == LATE_POLL && self.is_kept(&node) {
                 self.probe_silent(&node, now); // finds a helper if one is needed
             }
@@ -128,56 +163,32 @@ impl Protocol {
             self.members.put_ring(ring);
         }
         match helpers.len() {
-            0 if poll >= LATE_POLL => self.neighbour_to_ask(id),
+            0 if poll >= LATE_POLL => neighbour_to_ask(&mut self.io, &self.members, id),
             0 => None,
             count => Some(helpers.swap_remove((poll as usize - 1) % count)),
         }
     }
 
-    fn ask_through(&mut self, helper: NodeId, target: NodeId, ask: &AskHeld) {
-        self.io.send_part(
-            &self.members,
-            &helper,
-            kind::ASK_HELD_OF,
-            &AskHeldOf { target: target.clone(), ask: ask.clone() },
-        );
-        if let Some(confirm) = self.confirms.0.get_mut(&ask.ticket) {
-            confirm.forwarded.insert((target, helper));
-        }
-    }
-
-    /// The members that may be alive, replicate the type and have not confirmed.
-    fn unconfirmed(&self, ticket: u64) -> impl Iterator<Item = &NodeId> {
-        self.confirms.0.get(&ticket).into_iter().flat_map(|confirm| {
-            let others = self.members.others().filter(|(id, m)| {
-                (m.is_live() || self.is_doubted(m))
-                    && !m.notes().disabled.contains(&confirm.of)
-                    && !confirm.reached.contains(*id)
-            });
-            others.map(|(id, _)| id)
-        })
-    }
-
     fn end_confirm_if_all(&mut self, ticket: u64) {
-        let has_all = self.sync_state.knows_members() && self.unconfirmed(ticket).next().is_none();
-        if has_all && self.confirms.0.contains_key(&ticket) {
+        let has_all =
+            |confirm: &Confirm| confirm.unconfirmed(&self.members, |m| self.is_doubted(m)).next().is_none();
+        if self.sync_state.knows_members() && self.confirms.0.get(&ticket).is_some_and(has_all) {
             self.end_confirm(ticket);
         }
     }
 
     fn end_confirm(&mut self, ticket: u64) {
-        let missing: BTreeSet<_> = self.unconfirmed(ticket).cloned().collect();
         self.io.timers.clear(&Timer::Confirm(ticket));
-        if let Some(mut confirm) = self.confirms.0.remove(&ticket) {
-            let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
-                missing.into_iter().partition(|node| confirm.is_lacking(node));
-            if !self.sync_state.knows_members() {
-                silent.extend(confirm.reached.take(&self.me)); // its own copy may be the only one
-            }
-            let holders =
-                Holders { confirmed: confirm.reached, lacking, silent, second_hand: confirm.second_hand };
-            self.io.outputs.push_back(Output::Confirmed { ticket, holders });
+        let Some(mut confirm) = self.confirms.0.remove(&ticket) else { return };
+        let missing = confirm.unconfirmed(&self.members, |member| self.is_doubted(member)).cloned();
+        let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
+            missing.partition(|node| confirm.is_lacking(node));
+        if !self.sync_state.knows_members() {
+            silent.extend(confirm.reached.take(&self.me)); // its own copy may be the only one
         }
+        let holders =
+            Holders { confirmed: confirm.reached, lacking, silent, second_hand: confirm.second_hand };
+        self.io.outputs.push_back(Output::Confirmed { ticket, holders });
     }
 
     pub(in crate::proto) fn on_ask_held(&mut self, from: &NodeId, ask: &AskHeld) {
@@ -189,29 +200,27 @@ impl Protocol {
         self.io.send_part(&self.members, from, answer, &Held { ticket: ask.ticket });
     }
 
-    pub(in crate::proto) fn on_held(&mut self, from: &NodeId, held: Held) {
-        if let Some(confirm) = self.confirms.0.get_mut(&held.ticket) {
+    /// Takes a member's own answer to a poll.
+    pub(in crate::proto) fn on_poll_answer(&mut self, from: &NodeId, Held { ticket }: Held, holds: bool) {
+        let Some(confirm) = self.confirms.0.get_mut(&ticket) else {
+            let answer = HeldBy { ticket, node_id: from.clone(), holds };
+            return self.spreader.polls.pass_back(&mut self.io, &self.members, from, answer);
+        };
+        if holds {
             confirm.reached.insert(from.clone());
             confirm.second_hand.remove(from);
-            self.end_confirm_if_all(held.ticket);
+            self.end_confirm_if_all(ticket);
         } else {
-            self.answer_forwarded(from, from, held.ticket, true);
-        }
-    }
-
-    pub(in crate::proto) fn on_lacked(&mut self, from: &NodeId, lacked: Held) {
-        if let Some(confirm) = self.confirms.0.get_mut(&lacked.ticket) {
             confirm.lacking.insert(from.clone(), confirm.asked);
-        } else {
-            self.answer_forwarded(from, from, lacked.ticket, false);
         }
     }
 
+    /// Takes an answer that a helper has passed on.
     pub(in crate::proto) fn on_held_by(&mut self, from: &NodeId, answer: HeldBy) {
-        let HeldBy { ticket, node_id, holds } = answer;
-        let Some(confirm) = self.confirms.0.get_mut(&ticket) else {
-            return self.answer_forwarded(from, &node_id, ticket, holds);
+        let Some(confirm) = self.confirms.0.get_mut(&answer.ticket) else {
+            return self.spreader.polls.pass_back(&mut self.io, &self.members, from, answer);
         };
+        let HeldBy { ticket, node_id, holds } = answer;
         if !confirm.forwarded.contains(&(node_id.clone(), from.clone())) {
             self.io.counters.answers_ignored += 1;
         } else if !holds {
@@ -225,5 +234,15 @@ impl Protocol {
     #[cfg(any(test, feature = "fuzzing"))]
     pub(in crate::proto) fn running_confirms(&self) -> impl DoubleEndedIterator<Item = &u64> {
         self.confirms.0.keys()
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn on_held(&mut self, from: &NodeId, held: Held) {
+        self.on_poll_answer(from, held, true)
+    }
+
+    // FORWARD
+    pub(in crate::proto) fn on_lacked(&mut self, from: &NodeId, lacked: Held) {
+        self.on_poll_answer(from, lacked, false)
     }
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId,
-    proto::{Now, Protocol, Time},
+    proto::{Now, Protocol, Time, io::Io, membership::table::members::Members},
     wire::message::{AskHeld, AskHeldOf, HeldBy, kind},
 };
 
@@ -14,6 +14,7 @@ use crate::{
 const FIRST_TICKET: u64 = 1 << 63;
 /// The most unanswered polls; the oldest is dropped, and its sender polls again.
 const POLLS_MAX: usize = 4_096;
+/// Ten of the asker's longest intervals between polls, so it has asked again by then.
 const POLL_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The unanswered polls, by this node's ticket.
@@ -38,6 +39,36 @@ impl ForwardedPolls {
     pub(super) fn sweep(&mut self, now: Time) {
         self.open.retain(|_, poll| now.since(poll.sent) < POLL_AGE_MAX);
     }
+
+    /// Remembers a poll, and returns this node's ticket for it.
+    fn insert(&mut self, io: &mut Io, poll: ForwardedPoll) -> u64 {
+        self.count += 1;
+        let ticket = FIRST_TICKET + self.count;
+        self.open.insert(ticket, poll);
+        if self.open.len() > POLLS_MAX {
+            self.open.pop_first();
+            io.counters.helps_refused += 1;
+        }
+        ticket
+    }
+
+    /// Passes an answer back if it belongs to a forwarded poll.
+    pub(super) fn pass_back(&mut self, io: &mut Io, members: &Members, from: &NodeId, answer: HeldBy) {
+        let is_awaited = |poll: &ForwardedPoll| poll.next_hop == *from && poll.target == answer.node_id;
+        if self.open.get(&answer.ticket).is_some_and(is_awaited)
+            && let Some(ForwardedPoll { asker, ticket, .. }) = self.open.remove(&answer.ticket)
+        {
+            io.send_part(members, &asker, kind::HELD_BY, &HeldBy { ticket, ..answer });
+        }
+    }
+}
+
+/// A connected member of the remote zone of an unconnected member, which may be behind NAT. That neighbour forwards
+/// only to the member itself, so a poll cannot loop.
+pub(super) fn neighbour_to_ask(io: &mut Io, members: &Members, id: &NodeId) -> Option<NodeId> {
+    let member = members.get(id).filter(|m| !m.is_direct() && m.body.zone != members.me().body.zone)?;
+    let neighbours = members.ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
+    io.rng.choice(neighbours)
 }
 
 impl Protocol {
@@ -47,59 +78,23 @@ impl Protocol {
             self.io.counters.helps_refused += 1;
             return;
         }
-        let next_hop = self.neighbour_to_ask(&target).unwrap_or_else(|| target.clone());
-        let polls = &mut self.spreader.polls;
-        polls.count += 1;
-        let (asker, ticket) = (from.clone(), FIRST_TICKET + polls.count);
+        let next_hop =
+            neighbour_to_ask(&mut self.io, &self.members, &target).unwrap_or_else(|| target.clone());
         let poll = ForwardedPoll {
-            asker,
+            asker: from.clone(),
             ticket: ask.ticket,
             target: target.clone(),
             next_hop: next_hop.clone(),
             sent: now.time,
         };
-        polls.open.insert(ticket, poll);
-        if polls.open.len() > POLLS_MAX {
-            polls.open.pop_first();
-            self.io.counters.helps_refused += 1;
-        }
-        let ask = AskHeld { ticket, ..ask };
+        let ask = AskHeld { ticket: self.spreader.polls.insert(&mut self.io, poll), ..ask };
         if next_hop != target {
-            return self.io.send_part(
-                &self.members,
-                &next_hop,
-                kind::ASK_HELD_OF,
-                &AskHeldOf { target, ask },
-            );
+            let request = AskHeldOf { target, ask };
+            return self.io.send_part(&self.members, &next_hop, kind::ASK_HELD_OF, &request);
         }
         if !self.members.is_linked(&target) {
             self.dial(&target);
         }
         self.io.send_part(&self.members, &target, kind::ASK_HELD, &ask);
-    }
-
-    /// A connected member of the remote zone of an unconnected member, which may be behind NAT. That neighbour forwards
-    /// only to the member itself, so a poll cannot loop.
-    pub(super) fn neighbour_to_ask(&mut self, id: &NodeId) -> Option<NodeId> {
-        let member = self.members.get(id).filter(|m| !m.is_direct() && m.body.zone != *self.my_zone())?;
-        let neighbours =
-            self.members.ids_where(|other| other.body.zone == member.body.zone && other.can_relay());
-        self.io.rng.choice(neighbours)
-    }
-
-    /// Passes `target`'s answer back if it belongs to a forwarded poll.
-    pub(super) fn answer_forwarded(&mut self, from: &NodeId, target: &NodeId, ticket: u64, holds: bool) {
-        let open = &mut self.spreader.polls.open;
-        if open.get(&ticket).is_none_or(|poll| poll.next_hop != *from || poll.target != *target) {
-            return;
-        }
-        if let Some(ForwardedPoll { asker, ticket, target, .. }) = open.remove(&ticket) {
-            self.io.send_part(
-                &self.members,
-                &asker,
-                kind::HELD_BY,
-                &HeldBy { ticket, node_id: target, holds },
-            );
-        }
     }
 }

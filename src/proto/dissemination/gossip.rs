@@ -10,7 +10,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol, Time,
-        store::{EntryKey, ranges::Ranges},
+        store::{EntryKey, Store, ranges::Ranges},
         timers::Timer,
     },
     wire::{
@@ -24,9 +24,9 @@ use crate::{
 const NEWS_AGE: Duration = Duration::from_millis(30);
 /// The most ranges per entry. A digest is a hint and need not be complete.
 const RANGES_MAX: usize = 8;
-/// The longest reply to a pull, in bytes.
+/// The longest reply to a pull, in bytes. It bounds what one small request can cause; push-pull brings the rest.
 const REPLY_LEN: usize = 64 * 1024;
-/// The share of ticks whose partners are drawn from all zones.
+/// The share of ticks whose partners are drawn from all zones. It trades traffic between zones against slower repair.
 const CROSS_ZONE_PERCENT: u8 = 2;
 
 #[derive(Clone, Debug, Default)]
@@ -45,43 +45,24 @@ impl Gossip {
     pub(crate) fn waiting_for(&self) -> usize {
         self.news.len()
     }
-}
 
-impl Protocol {
     /// Queues a changed version vector entry for gossip.
-    pub(in crate::proto) fn queue_news(
-        &mut self,
-        state_type: &StateType,
-        source: &NodeId,
-        epoch: u64,
-        now: Now,
-    ) {
-        self.gossip.news.entry((state_type.clone(), source.clone(), epoch)).or_insert(now.time);
+    pub(crate) fn queue(&mut self, of: &StateType, source: &NodeId, epoch: u64, now: Now) {
+        self.news.entry((of.clone(), source.clone(), epoch)).or_insert(now.time);
     }
 
-    pub(in crate::proto) fn gossip(&mut self, now: Now) {
-        self.io.timers.set(Timer::Gossip, now.time + self.config.gossip_interval);
-        if self.is_leaving() {
-            return;
-        }
-        self.repeat_lists(now);
-        if self.gossip.news.is_empty() {
-            return;
-        }
-        let peers = self.gossip_partners();
-        if peers.is_empty() {
-            return;
-        }
+    /// Takes the entries that are due and fit in a datagram.
+    fn take_digest(&mut self, store: &Store, now: Now) -> DotList {
         let mut list = DotList { dots: Vec::new() };
         let mut size = 0;
         let mut sent = Vec::new();
         // Oldest first, so that busy sources cannot starve the others.
-        let aged = self.gossip.news.iter().filter(|(_, since)| now.time.since(**since) >= NEWS_AGE);
+        let aged = self.news.iter().filter(|(_, since)| now.time.since(**since) >= NEWS_AGE);
         let mut aged: Vec<_> = aged.map(|(key, since)| (*since, key)).collect();
         aged.sort_unstable();
         for (_, key) in aged {
             let (state_type, source, epoch) = key;
-            let ranges = self.store.ranges(state_type, source, *epoch).last(RANGES_MAX);
+            let ranges = store.ranges(state_type, source, *epoch).last(RANGES_MAX);
             size += 40 + state_type.as_str().len() + source.as_str().len() + 18 * ranges.len();
             if size > limits::DATAGRAM_LEN_MAX && !list.dots.is_empty() {
                 break; // the rest on the next tick
@@ -95,21 +76,47 @@ impl Protocol {
             });
         }
         for key in sent {
-            self.gossip.news.remove(&key);
+            self.news.remove(&key);
         }
+        list
+    }
+}
+
+impl Protocol {
+    // FORWARD
+    pub(in crate::proto) fn queue_news(
+        &mut self,
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+        now: Now,
+    ) {
+        self.gossip.queue(state_type, source, epoch, now)
+    }
+
+    pub(in crate::proto) fn gossip(&mut self, now: Now) {
+        self.io.timers.set(Timer::Gossip, now.time + self.config.gossip_interval);
+        if self.is_leaving() {
+            return;
+        }
+        self.repeat_lists(now);
+        if self.gossip.news.is_empty() {
+            return;
+        }
+        let own = self.part_of(&self.my_zone().clone());
+        let cross = own.is_empty() || self.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
+        let part = if cross { 0..self.members.ring().len() } else { own };
+        let peers = self.some_alive_within(part, self.config.gossip_fanout, &BTreeSet::new());
+        if peers.is_empty() {
+            return;
+        }
+        let list = self.gossip.take_digest(&self.store, now);
         if !list.dots.is_empty() {
             self.io.counters.gossip_sent += peers.len() as u64;
             for peer in peers {
                 self.io.send_part(&self.members, &peer, kind::NEWS, &list);
             }
         }
-    }
-
-    fn gossip_partners(&mut self) -> Vec<NodeId> {
-        let own = self.part_of(&self.my_zone().clone());
-        let cross = own.is_empty() || self.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
-        let part = if cross { 0..self.members.ring().len() } else { own };
-        self.some_alive_within(part, self.config.gossip_fanout, &BTreeSet::new())
     }
 
     /// Pulls the records that a peer's digest shows to be missing.

@@ -1,47 +1,211 @@
 //! Takes the acks of hand-offs, and passes a range that is not acknowledged in time to another relay.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
-use super::{Batch, Handoff, SPANS_RETRIED, acks::ACK_DELAY_MAX};
+use super::{Batch, Handoff, SPANS_RETRIED, Spreader, acks::ACK_DELAY_MAX, relays::choose_relay};
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Now, Protocol,
+        Now, Protocol, Time,
         inbox::Part,
+        io::Io,
         membership::{
             detection::closed_port::PortCue,
-            table::members::{self, Member},
+            table::members::{self, Member, Members},
         },
         timers::Timer,
     },
-    wire::{codec::Packet, message::Took},
+    wire::{
+        codec::Packet,
+        message::{Span, Took},
+    },
 };
 
-/// The shortest wait for an acknowledgement.
+/// The shortest wait for an acknowledgement. It trades needless copies against slow repair on a fast path.
 const WAIT_MIN: Duration = Duration::from_millis(2);
-/// The wait on a path that was not measured yet.
+/// The wait on a path that was not measured yet. It is the same trade, for an unknown round trip.
 const WAIT_UNKNOWN: Duration = Duration::from_millis(50);
-/// The extra wait per amount of payload.
-const WAIT_PER: (usize, Duration) = (16 * 1024, Duration::from_millis(1));
+/// The extra wait per `WAIT_UNIT_LEN` of payload, which allows for a link of about 130 Mbit/s.
+const WAIT_PER_UNIT: Duration = Duration::from_millis(1);
+const WAIT_UNIT_LEN: usize = 16 * 1024;
 /// While the dials of a mass start are spread out, this part of their span is added to the wait.
 const CONNECTING_PART: u32 = 8;
 /// A longer payload has a large value, since a bulk batch is full at half of this.
 const LARGE: usize = 2 * super::BULK_LEN;
-/// Attempts per range before it is left to gossip.
+/// Attempts per range before it is left to gossip; this bounds the copies to an unreachable range.
 const TRIES_MAX: usize = 5;
 /// Timed-out hand-offs remembered, so that a late ack still yields a round-trip sample.
 const LATE_MAX: usize = 1_024;
 /// The most acks in a message; more than any message has parts.
 const TOOK_MAX: usize = 1_024;
+/// The retry budget earned per hand-off, capped at `REPEATS_SAVED` retries. Higher loss means overload, which retries
+/// would worsen; gossip and push-pull deliver the rest.
+const REPEATS_PER_MILLE: u32 = 500;
+const REPEATS_SAVED: u32 = 200;
+/// An ack that takes longer says nothing about the path.
+const LATE_KEPT: Duration = Duration::from_secs(30);
+
+/// The budget for retries, and the hand-offs that have timed out.
+#[derive(Clone, Debug)]
+pub(super) struct Retries {
+    /// In thousandths of a retry.
+    budget: u32,
+    /// The send times of timed-out hand-offs, and whether each went on a stream.
+    late: BTreeMap<(u64, NodeId), (Time, bool)>,
+}
+
+impl Default for Retries {
+    fn default() -> Self {
+        Self { budget: REPEATS_SAVED * 1_000, late: BTreeMap::new() }
+    }
+}
+
+impl Retries {
+    /// Adds a hand-off's share to the budget. A repetition earns none, or one node's retries would pay for the next's.
+    pub(super) fn earn(&mut self, batch: &Batch) {
+        if batch.repetitions == 0 {
+            self.budget = (self.budget + REPEATS_PER_MILLE).min(REPEATS_SAVED * 1_000);
+        }
+    }
+
+    pub(super) fn sweep(&mut self, now: Time) {
+        self.late.retain(|_, (sent, _)| now.since(*sent) < LATE_KEPT);
+    }
+
+    /// Takes a retry from the budget, and returns whether there was one.
+    fn spend(&mut self) -> bool {
+        let left = self.budget.checked_sub(1_000);
+        self.budget = left.unwrap_or(self.budget);
+        left.is_some()
+    }
+
+    fn note_timeout(&mut self, number: u64, handoff: &Handoff) {
+        self.late.insert((number, handoff.to.clone()), (handoff.sent, handoff.batch.needs_stream()));
+        if self.late.len() > LATE_MAX {
+            self.late.pop_first(); // the oldest has the lowest number
+        }
+    }
+
+    /// Forgets a timed-out hand-off whose ack has come after all, and returns its round trip if that is a valid sample.
+    fn on_late_ack(
+        &mut self,
+        from: &NodeId,
+        number: u64,
+        ping_timeout: Duration,
+        now: Time,
+    ) -> Option<Duration> {
+        let (sent, is_streamed) = self.late.remove(&(number, from.clone()))?;
+        // A stream delivers even after an outage, whose length says nothing about the path (Karn's rule).
+        Some(now.since(sent)).filter(|took| !is_streamed || *took < ping_timeout)
+    }
+}
+
+/// The terms of the wait for an ack that are the same for all paths.
+#[derive(Clone, Copy)]
+pub(in crate::proto) struct AckTimeouts {
+    /// Caps the term for the path.
+    path_max: Duration,
+    /// The allowance for an overload or a mass start.
+    busy: Duration,
+}
+
+impl AckTimeouts {
+    /// `2·srtt + 4·rttvar` of the path, at least 2 ms, at most half a gossip tick; more for bulk and under overload.
+    pub(super) fn of(self, members: &Members, to: &NodeId, len: usize) -> Duration {
+        let path = members.get(to).filter(|member| member.linked).and_then(Member::rtt);
+        let wait = path.map_or(WAIT_UNKNOWN, |rtt| rtt.smooth * 2 + rtt.var * 4).max(WAIT_MIN);
+        let bulk = WAIT_PER_UNIT * u32::try_from(len / WAIT_UNIT_LEN).unwrap_or(u32::MAX);
+        wait.min(self.path_max).max(WAIT_MIN) + bulk + self.busy
+    }
+}
+
+impl Spreader {
+    /// Drops the entries of a member that was removed from the table.
+    pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
+        self.retries.late.retain(|(_, relay), _| relay != member);
+    }
+
+    /// Since when timed-out batches may have been waiting in the stream to a peer, as in an outage.
+    pub(in crate::proto) fn backlog_since(&self, peer: &NodeId) -> Option<Time> {
+        let streamed =
+            self.retries.late.iter().filter(|((_, relay), (_, is_streamed))| *is_streamed && relay == peer);
+        streamed.map(|(_, (sent, _))| *sent).min()
+    }
+
+    /// Restarts the ack timeouts of hand-offs that were queued for a connection that is now established.
+    pub(in crate::proto) fn expect_acks_from(
+        &mut self,
+        timeouts: AckTimeouts,
+        io: &mut Io,
+        members: &Members,
+        peer: &NodeId,
+        now: Now,
+    ) {
+        for (number, handoff) in self.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer) {
+            handoff.sent = now.time;
+            let wait = timeouts.of(members, peer, handoff.batch.payload.len());
+            io.timers.set_by(Timer::Handoff(*number), now.time + wait);
+        }
+    }
+
+    /// Times out the hand-offs to a disconnected peer at once.
+    pub(in crate::proto) fn hurry_handoffs_to(&self, io: &mut Io, peer: &NodeId, now: Now) {
+        for (number, _) in self.handoffs.iter().filter(|(_, handoff)| handoff.to == *peer) {
+            io.timers.set(Timer::Handoff(*number), now.time);
+        }
+    }
+
+    /// Ends an acknowledged hand-off, and returns it. Only a relay that was asked can acknowledge.
+    fn end_handoff(&mut self, io: &mut Io, from: &NodeId, number: u64) -> Option<Handoff> {
+        self.handoffs.get(&number).filter(|handoff| handoff.to == *from || handoff.tried.contains(from))?;
+        io.timers.clear(&Timer::Handoff(number));
+        self.handoffs.remove(&number)
+    }
+
+    /// Notes that a hand-off has timed out, and returns whether it gets a retry.
+    fn time_out(&mut self, number: u64, handoff: &mut Handoff) -> bool {
+        self.batcher.release(&handoff.batch);
+        self.retries.note_timeout(number, handoff);
+        handoff.tried.push(handoff.to.clone());
+        handoff.tried.len() < TRIES_MAX && handoff.batch.repetitions < SPANS_RETRIED && self.retries.spend()
+    }
+}
+
+impl Handoff {
+    pub(super) fn last_attempt_at(&self, relay: &NodeId) -> Option<usize> {
+        self.tried.iter().rposition(|other| other == relay)
+    }
+
+    /// The round trip that an ack of the first attempt shows.
+    fn round_trip(&self, members: &Members, now: Time) -> Duration {
+        let took = now.since(self.sent);
+        if !self.acks_late {
+            return took;
+        }
+        // The actual delay is unknown, so only the time beyond the longest one counts as queueing.
+        let least = members.get(&self.to).and_then(Member::rtt).map_or(took, |rtt| rtt.least);
+        took.saturating_sub(ACK_DELAY_MAX).max(least.min(took))
+    }
+
+    /// Whether this hand-off went on a stream to a relay that has been silent since. QUIC retransmits it, and a copy
+    /// would only queue behind it.
+    fn is_still_in_stream(&self, members: &Members) -> bool {
+        let relay = members.get(&self.to).filter(|_| self.batch.needs_stream());
+        relay.is_some_and(|relay| relay.linked && relay.heard.is_none_or(|heard| heard <= self.sent))
+    }
+
+    /// Cycles through relays already tried: the last may be dead, while the first only lost a packet.
+    fn tried_longest_ago(&self, members: &Members) -> Option<NodeId> {
+        let is_alive =
+            |id: &&NodeId| members.get(id).is_some_and(|member| member.status == NodeStatus::Alive);
+        self.tried.iter().filter(is_alive).min_by_key(|id| self.last_attempt_at(id)).cloned()
+    }
+}
 
 impl Protocol {
-    /// `2·srtt + 4·rttvar` of the path, at least 2 ms, at most half a gossip tick; more for bulk and under overload.
-    pub(super) fn ack_wait(&self, to: &NodeId, len: usize) -> Duration {
-        let path = self.members.get(to).filter(|member| member.linked).and_then(Member::rtt);
-        let wait = path.map_or(WAIT_UNKNOWN, |rtt| rtt.smooth * 2 + rtt.var * 4).max(WAIT_MIN);
-        let bulk = WAIT_PER.1 * u32::try_from(len / WAIT_PER.0).unwrap_or(u32::MAX);
+    pub(in crate::proto) fn ack_timeouts(&self) -> AckTimeouts {
         let busy = self.overload_delay().max(self.connecting_spread() / CONNECTING_PART);
-        wait.min(self.config.gossip_interval / 2).max(WAIT_MIN) + bulk + busy
+        AckTimeouts { path_max: self.config.gossip_interval / 2, busy }
     }
 
     pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took, now: Now) {
@@ -50,41 +214,27 @@ impl Protocol {
             return;
         }
         for number in &took.handoffs {
-            self.measure_late(from, *number, now);
-            let Some(handoff) = self.spreader.handoffs.get(number) else { continue };
-            if handoff.to != *from && !handoff.tried.contains(from) {
-                continue; // only a relay that was asked can acknowledge
+            if let Some(took) =
+                self.spreader.retries.on_late_ack(from, *number, self.config.ping_timeout, now.time)
+            {
+                self.note_ack_time(from, took);
             }
-            if handoff.tried.is_empty() {
-                let mut sample = now.time.since(handoff.sent);
-                if handoff.acks_late {
-                    // The actual delay is unknown, so only the time beyond the longest one counts as queueing.
-                    let least = self.members.get(from).and_then(Member::rtt).map_or(sample, |rtt| rtt.least);
-                    sample = sample.saturating_sub(ACK_DELAY_MAX).max(least.min(sample));
-                }
-                self.note_ack_time(from, sample);
+            if let Some(handoff) = self.spreader.end_handoff(&mut self.io, from, *number)
+                && handoff.tried.is_empty()
+            {
+                let took = handoff.round_trip(&self.members, now.time);
+                self.note_ack_time(from, took);
             }
-            self.io.timers.clear(&Timer::Handoff(*number));
-            self.spreader.handoffs.remove(number);
         }
-        self.go_on(now);
+        self.resume_spreading(now);
     }
 
     /// Continues a flush or a leave after a hand-off has ended or timed out.
-    fn go_on(&mut self, now: Now) {
-        if self.store.has_unspread() || !self.spreader.waiting.is_empty() {
+    fn resume_spreading(&mut self, now: Now) {
+        if self.store.has_unspread() || self.spreader.batcher.has_updates() {
             self.plan_flush(now);
         }
         self.end_leave_if_spread();
-    }
-
-    fn measure_late(&mut self, from: &NodeId, number: u64, now: Now) {
-        let Some((sent, is_streamed)) = self.spreader.late.remove(&(number, from.clone())) else { return };
-        let took = now.time.since(sent);
-        // A stream delivers even after an outage, whose length says nothing about the path (Karn's rule).
-        if !is_streamed || took < self.config.ping_timeout {
-            self.note_ack_time(from, took);
-        }
     }
 
     /// Passes a timed-out hand-off to another relay and probes the silent one.
@@ -94,33 +244,22 @@ impl Protocol {
         let is_busy = late > handoff.wait / 2 || self.overload_delay() > handoff.wait;
         if is_busy && !std::mem::replace(&mut handoff.excused, true) {
             // The ack may be waiting unread.
-            self.io
-                .timers
-                .set(Timer::Handoff(number), now.time + late.max(handoff.wait).max(self.overload_delay()));
+            let extension = late.max(handoff.wait).max(self.overload_delay());
+            self.io.timers.set(Timer::Handoff(number), now.time + extension);
             self.spreader.handoffs.insert(number, handoff);
             return;
         }
         if self.is_left_to_push_pull(&handoff.batch, now) {
-            return self.go_on(now);
+            return self.resume_spreading(now);
         }
         let silent = handoff.to.clone();
         self.io.counters.handoffs_lost += 1;
         self.demote_helper(&silent);
         self.check_port(&silent, PortCue::MissedHandoff, now);
-        // Free the bulk window, so that a silent relay does not hold up the others.
-        self.spreader.bulk.retain(|batch| !std::ptr::eq(batch.as_ptr(), Arc::as_ptr(&handoff.batch)));
-        handoff.tried.push(silent.clone());
-        self.spreader.late.insert((number, silent.clone()), (handoff.sent, handoff.batch.needs_stream()));
-        if self.spreader.late.len() > LATE_MAX {
-            self.spreader.late.pop_first(); // the oldest has the lowest number
-        }
-        if handoff.tried.len() >= TRIES_MAX
-            || handoff.batch.repetitions >= SPANS_RETRIED
-            || !self.spreader.may_repeat()
-        {
+        if !self.spreader.time_out(number, &mut handoff) {
             self.io.counters.handoffs_given_up += 1;
             self.probe_silent(&silent, now);
-            self.go_on(now);
+            self.resume_spreading(now);
             return;
         }
         // A large value may take many seconds on a slow link, which further copies would divide. If the relay has
@@ -130,7 +269,7 @@ impl Protocol {
             self.replace_relay(&mut handoff, &silent, now);
         }
         if !self.members.is_live(&handoff.to) {
-            self.go_on(now);
+            self.resume_spreading(now);
             return; // it died meanwhile, and nobody else is in the range
         }
         // Back off only from the third attempt. One loss does not mean a slow path, and an earlier back-off dominates
@@ -139,16 +278,16 @@ impl Protocol {
         handoff.wait = if times > 1 {
             handoff.wait * 2
         } else {
-            self.ack_wait(&handoff.to, handoff.batch.payload.len())
+            self.ack_timeouts().of(&self.members, &handoff.to, handoff.batch.payload.len())
         };
-        if times == 0 || !is_in_transit && !self.is_still_in_stream(&handoff) {
-            self.send_handoff(Packet::new(), number, &Arc::clone(&handoff.batch), &handoff.to, &handoff.span);
+        if times == 0 || !is_in_transit && !handoff.is_still_in_stream(&self.members) {
+            self.send_handoff(Packet::new(), number, &handoff.batch, &handoff.to, &handoff.span);
         }
         handoff.sent = now.time;
         self.io.timers.set(Timer::Handoff(number), now.time + handoff.wait);
         self.spreader.handoffs.insert(number, handoff);
         self.probe_silent(&silent, now);
-        self.go_on(now); // the bulk window has room, and no ack may come to notice it
+        self.resume_spreading(now); // the bulk window has room, and no ack may come to notice it
     }
 
     fn replace_relay(&mut self, handoff: &mut Handoff, silent: &NodeId, now: Now) {
@@ -157,12 +296,12 @@ impl Protocol {
         let inside: Vec<_> = members::within(&ring, span).iter().collect();
         let mut except = handoff.tried.clone();
         except.push(handoff.batch.origin.clone());
-        if let Some(other) = self.choose_relay(&inside, &except, now) {
+        let untried = choose_relay(&mut self.io, &self.members, &inside, &except, now);
+        if let Some(other) = untried.or_else(|| handoff.tried_longest_ago(&self.members)) {
             handoff.to = other;
-        } else if let Some(first) = self.tried_longest_ago(&handoff.tried) {
-            handoff.to = first;
         }
-        if let Some(helper) = self.next_helper(&ring, handoff) {
+        let helpers_into = |span: &Span| self.helpers_into(members::within(&ring, span));
+        if let Some(helper) = handoff.next_helper(&self.members, helpers_into) {
             handoff.to = helper;
         }
         self.avoid_dial(&ring, &handoff.span, &except, &mut handoff.to, handoff.may_detour, now);
@@ -189,22 +328,6 @@ impl Protocol {
                 .is_ok_and(|parts| parts.len() > 1 && parts.iter().all(is_join))
     }
 
-    /// Whether a hand-off went on a stream to a relay that has been silent since. QUIC retransmits it, and a copy would
-    /// only queue behind it.
-    fn is_still_in_stream(&self, handoff: &Handoff) -> bool {
-        let relay = self.members.get(&handoff.to).filter(|_| handoff.batch.needs_stream());
-        relay.is_some_and(|relay| relay.linked && relay.heard.is_none_or(|heard| heard <= handoff.sent))
-    }
-
-    /// Cycles through relays already tried: the last may be dead, while the first only lost a packet.
-    fn tried_longest_ago(&self, tried: &[NodeId]) -> Option<NodeId> {
-        let last = |id: &NodeId| tried.iter().rposition(|other| other == id);
-        let alive = tried
-            .iter()
-            .filter(|id| self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive));
-        alive.min_by_key(|id| last(id)).cloned()
-    }
-
     pub(super) fn probe_silent(&mut self, id: &NodeId, now: Now) {
         let heard =
             self.members.get(id).is_some_and(|m| m.is_heard_within(self.config.ping_interval, now.time));
@@ -213,23 +336,13 @@ impl Protocol {
         }
     }
 
-    /// Restarts the ack timeouts of hand-offs that were queued for a connection that is now established.
+    // FORWARD
     pub(in crate::proto) fn expect_handoffs_from(&mut self, peer: &NodeId, now: Now) {
-        let mut waiting = Vec::new();
-        for (number, handoff) in self.spreader.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer)
-        {
-            handoff.sent = now.time;
-            waiting.push((*number, handoff.batch.payload.len()));
-        }
-        for (number, len) in waiting {
-            self.io.timers.set_by(Timer::Handoff(number), now.time + self.ack_wait(peer, len));
-        }
+        self.spreader.expect_acks_from(self.ack_timeouts(), &mut self.io, &self.members, peer, now)
     }
 
-    /// Times out the hand-offs to a disconnected peer at once.
+    // FORWARD
     pub(in crate::proto) fn hurry_handoffs_to(&mut self, peer: &NodeId, now: Now) {
-        for (number, _) in self.spreader.handoffs.iter().filter(|(_, handoff)| handoff.to == *peer) {
-            self.io.timers.set(Timer::Handoff(*number), now.time);
-        }
+        self.spreader.hurry_handoffs_to(&mut self.io, peer, now)
     }
 }

@@ -1,0 +1,183 @@
+//! The origin's side: collects membership updates and this node's writes into batches, and paces them.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use super::{BATCH_LEN, BULK_FROM, BULK_LEN, Batch, Spreader};
+use crate::{
+    proto::{
+        Now, Protocol, Time,
+        store::{SendLane, Store},
+        timers::Timer,
+    },
+    wire::{codec::Packet, message::kind, packed},
+};
+
+/// Consecutive updates are batched for this long: the most that batching adds to the latency of a write.
+const BATCH_TIME: Duration = Duration::from_millis(1);
+/// The most bulk bytes in flight; slightly less than a connection buffers, so that it drops nothing.
+const BULK_AHEAD: usize = 6 * BULK_LEN;
+/// The most batches per flush, which bounds how long it blocks the core; the rest follows after `BATCH_TIME`.
+const FLUSH_MAX: usize = 32;
+/// Roughly the most records signed per flush, which blocks the core for about 7 ms.
+const SIGNED_MAX: u64 = 256;
+/// Above this many unacknowledged hand-offs, new writes wait in the outbox, which keeps only a key's latest value.
+const PENDING_MAX: usize = 4_096;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Batcher {
+    /// Encoded membership updates for the next batch.
+    waiting: VecDeque<Bytes>,
+    urgent: bool,
+    number: u64,
+    /// Local bulk batches, in flight until all their hand-offs end or one times out.
+    bulk: Vec<Weak<Batch>>,
+    flushed: Option<Time>,
+    flushed_urgent: Option<Time>,
+}
+
+impl Batcher {
+    pub(super) fn has_updates(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Takes a batch out of the bulk window, so that a silent relay does not hold up the others.
+    pub(super) fn release(&mut self, batch: &Arc<Batch>) {
+        self.bulk.retain(|other| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(batch)));
+    }
+
+    /// Whether there is something to send, and room for it beside `pending` unacknowledged hand-offs.
+    fn may_flush(&self, store: &Store, pending: usize) -> bool {
+        // Membership and urgent updates do not wait for acks of ordinary ones.
+        if self.has_updates() || store.next_lane() == Some(SendLane::Urgent) {
+            return pending <= PENDING_MAX * 2;
+        }
+        store.has_unspread() && pending <= PENDING_MAX && !self.is_bulk_window_full()
+    }
+
+    /// Whether urgent records may go ahead of the flush, which they do at most once per `BATCH_TIME`.
+    fn may_flush_urgent(&self, store: &Store, pending: usize, now: Time) -> bool {
+        store.next_lane() == Some(SendLane::Urgent)
+            && self.flushed_urgent.is_none_or(|flushed| now.since(flushed) >= BATCH_TIME)
+            && pending <= PENDING_MAX * 2
+    }
+
+    fn is_bulk_window_full(&self) -> bool {
+        let ahead = self.bulk.iter().filter_map(Weak::upgrade).map(|batch| batch.payload.len());
+        ahead.sum::<usize>() > BULK_AHEAD - BULK_LEN
+    }
+
+    /// Takes the membership updates that fit in one batch, and returns whether they are urgent.
+    fn take_updates(&mut self, payload: &mut Packet) -> bool {
+        while let Some(part) = self.waiting.front() {
+            if !payload.is_empty() && payload.len() + part.len() > BATCH_LEN {
+                return self.urgent;
+            }
+            payload.push_parts(part);
+            self.waiting.pop_front();
+        }
+        std::mem::take(&mut self.urgent)
+    }
+}
+
+impl Spreader {
+    /// Queues parts for one batch, whatever their size.
+    pub(in crate::proto) fn queue(&mut self, packet: Packet, urgent: bool) {
+        self.batcher.waiting.push_back(packet.into_parts());
+        self.batcher.urgent |= urgent;
+    }
+}
+
+impl Protocol {
+    /// Flushes now, or `BATCH_TIME` after the previous flush if that was recent.
+    pub(in crate::proto) fn plan_flush(&mut self, now: Now) {
+        let Spreader { batcher, handoffs, .. } = &self.spreader;
+        let Some(flushed) = batcher.flushed.filter(|flushed| now.time.since(*flushed) < BATCH_TIME) else {
+            return self.flush(now);
+        };
+        self.io.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
+        if batcher.may_flush_urgent(&self.store, handoffs.len(), now.time)
+            && let Some(batch) = self.next_batch(now)
+        {
+            self.spreader.batcher.flushed_urgent = Some(now.time);
+            self.delegate(&batch, None, None, now);
+        }
+    }
+
+    pub(in crate::proto) fn flush(&mut self, now: Now) {
+        let signed = self.io.counters.records_signed;
+        for _ in 0..FLUSH_MAX {
+            if self.io.counters.records_signed - signed > SIGNED_MAX {
+                break;
+            }
+            if !self.spreader.batcher.may_flush(&self.store, self.spreader.handoffs.len()) {
+                return; // the next ack flushes again
+            }
+            // Peers' records may have superseded all that waited.
+            let Some(batch) = self.next_batch(now) else { continue };
+            self.spreader.batcher.flushed = Some(now.time);
+            self.delegate(&batch, None, None, now);
+        }
+        self.io.timers.set_by(Timer::Flush, now.time + BATCH_TIME);
+    }
+
+    /// Builds the next batch: membership updates first, then as many records as fit.
+    fn next_batch(&mut self, now: Now) -> Option<Arc<Batch>> {
+        let mut payload = Packet::new();
+        let mut urgent = self.spreader.batcher.take_updates(&mut payload);
+        let hurries = self.store.next_lane() == Some(SendLane::Urgent);
+        let is_bulk = !hurries && self.store.unspread_bytes() > BULK_FROM;
+        let limit = match (is_bulk, payload.is_empty()) {
+            (true, true) => BULK_LEN,
+            (true, false) => 0, // keep membership updates in a datagram
+            (false, _) => BATCH_LEN,
+        };
+        let mut has_local_writes = false;
+        while payload.len() < limit * 2 / 3 || payload.is_empty() {
+            // Do not pad an urgent batch with ordinary records.
+            if hurries && self.store.next_lane() != Some(SendLane::Urgent) {
+                break;
+            }
+            let take = if is_bulk { Store::take_backlog } else { Store::take_unspread };
+            let Some((mut batch, first)) = take(&mut self.store, limit.saturating_sub(payload.len()), now)
+            else {
+                break;
+            };
+            if !self.sign_unspread(&mut batch, first, now) {
+                break; // spread once the key has signed it
+            }
+            urgent |= first;
+            has_local_writes = true;
+            self.io.counters.records_spread += batch.records.len() as u64;
+            if !(is_bulk && self.config.versions.1 >= 2 && packed::push(&mut payload, &batch)) {
+                payload.push(kind::RECORDS, &batch);
+            }
+        }
+        if payload.is_empty() {
+            return None;
+        }
+        let batcher = &mut self.spreader.batcher;
+        batcher.number += 1;
+        self.io.counters.batches_spread += 1;
+        let batch = Arc::new(Batch {
+            origin: self.me.clone(),
+            epoch: self.members.me().body.epoch,
+            number: batcher.number,
+            payload: payload.into_parts(),
+            urgent,
+            has_local_writes,
+            allows_late_acks: has_local_writes && !urgent && !is_bulk,
+            repetitions: 0,
+        });
+        batcher.bulk.retain(|batch| batch.strong_count() > 0);
+        if is_bulk {
+            batcher.bulk.push(Arc::downgrade(&batch));
+        }
+        Some(batch)
+    }
+}
