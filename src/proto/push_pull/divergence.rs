@@ -6,13 +6,20 @@ use std::{
     time::Duration,
 };
 
-use super::{Exchange, FRAME_LEN, RANGES_PER_ENTRY, deletions::PURGE_PAUSE, send::TypeDelta};
+use super::{
+    Exchange, FRAME_LEN, PushPull,
+    deletions::{PURGE_PAUSE, has_live_owner},
+    plan::TypeDelta,
+    wants::RANGES_PER_ENTRY,
+};
 use crate::{
     NodeId, StateType,
     proto::{
-        Now, Protocol, Time,
+        Now, Protocol, ProtocolConfig, Time,
+        io::Io,
+        membership::table::members::Members,
         records::signatures::RecordPath,
-        store::{Holdings, Vector},
+        store::{Holdings, Store, Vector},
         timers::Timer,
     },
     wire::{
@@ -43,7 +50,7 @@ type Sighting = (StateType, NodeId, u64, [u64; 2]);
 type Noticed = (StateType, NodeId);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Divergence {
+pub(in crate::proto) struct Divergence {
     noticed: BTreeSet<Noticed>,
     compared: BTreeMap<Noticed, Time>,
     /// When a follow-up exchange with each peer last started.
@@ -51,12 +58,136 @@ pub(super) struct Divergence {
     sightings: BTreeMap<Sighting, Time>,
 }
 
-impl Protocol {
-    /// Forgets old mismatches. Most come from records in flight, and are never seen again.
-    pub(in crate::proto) fn sweep_sightings(&mut self, now: Now) {
-        self.sync.divergence.sightings.retain(|_, first| now.time.since(*first) < SIGHTING_KEPT);
+/// The state of a full comparison in one exchange.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Comparison {
+    /// Types for which this node asked for a full comparison.
+    compares: BTreeSet<StateType>,
+    /// Types with equal digests that are asked for all the same.
+    differing_leases: BTreeSet<StateType>,
+    /// Types in which the peer has yet to apply deletions; `None` until its wants are complete.
+    behind: Option<BTreeSet<StateType>>,
+    /// Resent records that wait for `behind`.
+    resent: Vec<RecordBatch>,
+}
+
+impl Comparison {
+    pub(super) fn has_differing_leases(&self, of: &StateType) -> bool {
+        self.differing_leases.contains(of)
     }
 
+    /// Takes the resent records that arrived before the peer's wants.
+    pub(super) fn take_resent(&mut self) -> Vec<RecordBatch> {
+        std::mem::take(&mut self.resent)
+    }
+}
+
+impl Divergence {
+    /// Forgets old mismatches. Most come from records in flight, and are never seen again.
+    pub(in crate::proto) fn sweep(&mut self, now: Now) {
+        self.sightings.retain(|_, first| now.time.since(*first) < SIGHTING_KEPT);
+    }
+
+    /// Notes a mismatch, and returns whether it has persisted. Under constant writes, whole vectors may never be equal.
+    fn note_sighting(&mut self, sighting: Sighting, now: Time) -> bool {
+        let first = *self.sightings.entry(sighting).or_insert(now);
+        if self.sightings.len() > SIGHTINGS_MAX {
+            self.sightings.clear();
+        }
+        now.since(first) >= STILL
+    }
+
+    /// Returns whether to follow up an exchange that has revealed a divergence, and notes the follow-up.
+    pub(super) fn take_follow_up(&mut self, peer: &NodeId, now: Now) -> bool {
+        let Self { noticed, compared, asked, .. } = self;
+        let mut to_ask = noticed.iter().filter(|(_, whom)| whom == peer);
+        let due = to_ask.any(|key| compared.get(key).is_none_or(|last| now.time.since(*last) >= PAUSE));
+        // Rate-limited, since an exchange can end without a comparison while another peer is being asked.
+        asked.retain(|_, last| now.time.since(*last) < STILL);
+        let follows = due && !asked.contains_key(peer);
+        if follows {
+            asked.insert(peer.clone(), now.time);
+        }
+        follows
+    }
+
+    /// Selects the types to compare in full in this exchange.
+    pub(super) fn begin_to_compare(
+        &mut self,
+        exchange: &mut Exchange,
+        members: &Members,
+        types: &[StateType],
+        now: Time,
+    ) -> Vec<StateType> {
+        let Self { noticed, compared, sightings, .. } = self;
+        let mut due = BTreeSet::new();
+        compared.retain(|_, last| now.since(*last) < PAUSE);
+        for of in types {
+            let key = (of.clone(), exchange.peer.clone());
+            if !compared.contains_key(&key) && noticed.remove(&key) {
+                compared.insert(key, now);
+                due.insert(of.clone());
+            }
+        }
+        // Drop types that agree by now, and peers that are gone.
+        noticed.retain(
+            |(of, whom)| {
+                if *whom == exchange.peer { types.contains(of) } else { members.is_live(whom) }
+            },
+        );
+        sightings.retain(|(of, ..), _| !due.contains(of));
+        exchange.comparison.compares.clone_from(&due);
+        due.into_iter().collect()
+    }
+}
+
+impl PushPull {
+    /// Detects shared types in which only the records that expire differ from the peer's.
+    pub(super) fn on_leases(
+        &mut self,
+        io: &mut Io,
+        store: &Store,
+        stream: StreamId,
+        leases: &LeaseHashes,
+        now: Now,
+    ) {
+        let Some(exchange) = self.exchanges.get_mut(&stream) else { return };
+        let digests: BTreeMap<_, _> = exchange.opened.iter().flat_map(|open| open.types.clone()).collect();
+        for (name, theirs) in leases.types.iter().take(limits::TYPES_MAX) {
+            let of = StateType::from(name);
+            if !of.is_per_node()
+                && digests.get(name) == Some(&store.digest(&of))
+                && store.lease_hash(&of, now.time + STILL).is_some_and(|mine| mine != *theirs)
+            {
+                io.counters.digests_unexplained += 1;
+                self.divergence.noticed.insert((of.clone(), exchange.peer.clone()));
+                exchange.comparison.differing_leases.insert(of);
+            }
+        }
+    }
+}
+
+impl TypeDelta {
+    /// Reports as bygone the superseded registers of this node that the peer still stores.
+    fn add_withdrawn(&self, members: &Members, store: &Store, held: &Holdings, packet: &mut Packet) {
+        let me = &members.me().body;
+        let place = (me.node_id.clone(), me.epoch);
+        let Some(there) = held.dots.get(&place).filter(|_| self.of.is_per_node() && self.is_above_floors())
+        else {
+            return;
+        };
+        let here = store.holdings(&self.of).dots.remove(&place).unwrap_or_default();
+        let mut gone = there.minus(&here).intersection(store.ranges(&self.of, &place.0, place.1));
+        gone.truncate(RANGES_PER_ENTRY);
+        if !gone.is_empty() {
+            let (state_type, (source, epoch)) = ((&self.of).into(), place);
+            let dots = vec![Dots { state_type, source, epoch, ranges: gone.to_wire() }];
+            packet.push(kind::BYGONE, &Bygone { dots });
+        }
+    }
+}
+
+impl Protocol {
     /// Detects source epochs for which the peer has the same dots but different records.
     pub(super) fn detect_divergence(
         &mut self,
@@ -76,7 +207,7 @@ impl Protocol {
         let purging: BTreeSet<_> =
             self.sync_state.purges.iter().map(|((of, ..), _)| of).chain(&behind).cloned().collect();
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.behind = Some(behind);
+            exchange.comparison.behind = Some(behind);
         }
         for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
             let Some(of) = self.kept_type(&dots.state_type) else { continue };
@@ -93,130 +224,15 @@ impl Protocol {
             let known = known.and_then(|theirs| theirs.get(&(source.clone(), epoch)));
             let sighting = (of.clone(), source.clone(), epoch, [mine, *stays]);
             if settled
-                || known == Some(self.store.ranges(&of, source, epoch)) && self.has_stood_still(sighting)
-            {
-                self.notice(peer, of, source, epoch, now);
-            }
-        }
-    }
-
-    /// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its deletion can return like
-    /// any other record, and would otherwise differ unnoticed until its end.
-    pub(super) fn add_leases(&self, packet: &mut Packet, now: Now) {
-        let shared = self.store.types().into_iter().take(limits::TYPES_MAX).filter(|of| !of.is_per_node());
-        let hashes =
-            shared.filter_map(|of| Some(((&of).into(), self.store.lease_hash(&of, now.time + STILL)?)));
-        let types: Vec<_> = hashes.filter(|(_, hash)| *hash != 0).collect();
-        if !types.is_empty() {
-            packet.push(kind::LEASES, &LeaseHashes { types });
-        }
-    }
-
-    /// Detects shared types in which only the records that expire differ from the peer's.
-    pub(super) fn on_leases(&mut self, stream: StreamId, leases: &LeaseHashes, now: Now) {
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
-        let digests: BTreeMap<_, _> = exchange.opened.iter().flat_map(|open| open.types.clone()).collect();
-        for (name, theirs) in leases.types.iter().take(limits::TYPES_MAX) {
-            let of = StateType::from(name);
-            if !of.is_per_node()
-                && digests.get(name) == Some(&self.store.digest(&of))
-                && self.store.lease_hash(&of, now.time + STILL).is_some_and(|mine| mine != *theirs)
+                || known == Some(self.store.ranges(&of, source, epoch))
+                    && self.sync.divergence.note_sighting(sighting, self.io.entered)
             {
                 self.io.counters.digests_unexplained += 1;
-                self.sync.divergence.noticed.insert((of.clone(), exchange.peer.clone()));
-                exchange.differing_leases.insert(of);
+                let whom = if has_live_owner(&self.members, &of, source, epoch) { source } else { peer };
+                self.sync.divergence.noticed.insert((of, whom.clone()));
+                self.begin_early_exchange(whom, now);
             }
         }
-    }
-
-    /// Whether a mismatch has persisted. Under constant writes, whole vectors may never be equal.
-    fn has_stood_still(&mut self, sighting: Sighting) -> bool {
-        let (now, sightings) = (self.io.entered, &mut self.sync.divergence.sightings);
-        let first = *sightings.entry(sighting).or_insert(now);
-        if sightings.len() > SIGHTINGS_MAX {
-            sightings.clear();
-        }
-        now.since(first) >= STILL
-    }
-
-    fn notice(&mut self, peer: &NodeId, of: StateType, source: &NodeId, epoch: u64, now: Now) {
-        self.io.counters.digests_unexplained += 1;
-        let whom = if self.has_live_owner(&of, source, epoch) { source } else { peer };
-        self.sync.divergence.noticed.insert((of, whom.clone()));
-        self.begin_early_exchange(whom, now);
-    }
-
-    /// Starts a follow-up exchange if the one that just ended revealed a divergence.
-    pub(super) fn compare_soon(&mut self, peer: &NodeId, now: Now) {
-        let Divergence { noticed, compared, asked, .. } = &mut self.sync.divergence;
-        let mut to_ask = noticed.iter().filter(|(_, whom)| whom == peer);
-        let due = to_ask.any(|key| compared.get(key).is_none_or(|last| now.time.since(*last) >= PAUSE));
-        // Rate-limited, since an exchange can end without a comparison while another peer is being asked.
-        asked.retain(|_, last| now.time.since(*last) < STILL);
-        if due && !asked.contains_key(peer) {
-            asked.insert(peer.clone(), now.time);
-            self.begin_exchange(peer, now);
-        }
-    }
-
-    /// Whether these are registers of a live peer's current epoch. Only that owner may repair them, or other nodes
-    /// would restore and purge them for each other endlessly.
-    pub(super) fn has_live_owner(&self, of: &StateType, source: &NodeId, epoch: u64) -> bool {
-        let owner = self.members.get(source).filter(|owner| *source != self.me && owner.is_live());
-        of.is_per_node() && owner.is_some_and(|owner| epoch >= owner.body.epoch)
-    }
-
-    /// Selects the types to compare in full in this exchange.
-    pub(super) fn begin_to_compare(&mut self, stream: StreamId, types: &[StateType]) -> Vec<StateType> {
-        let now = self.io.entered;
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Vec::new() };
-        let Divergence { noticed, compared, sightings, .. } = &mut self.sync.divergence;
-        let mut due = BTreeSet::new();
-        compared.retain(|_, last| now.since(*last) < PAUSE);
-        for of in types {
-            let key = (of.clone(), exchange.peer.clone());
-            if !compared.contains_key(&key) && noticed.remove(&key) {
-                compared.insert(key, now);
-                due.insert(of.clone());
-            }
-        }
-        // Drop types that agree by now, and peers that are gone.
-        noticed.retain(
-            |(of, whom)| {
-                if *whom == exchange.peer { types.contains(of) } else { self.members.is_live(whom) }
-            },
-        );
-        sightings.retain(|(of, ..), _| !due.contains(of));
-        exchange.compares.clone_from(&due);
-        due.into_iter().collect()
-    }
-
-    /// Reports as bygone the superseded registers of this node that the peer still stores.
-    fn add_withdrawn(&self, part: &TypeDelta, held: &Holdings, packet: &mut Packet) {
-        let place = (self.me.clone(), self.members.me().body.epoch);
-        let Some(there) = held.dots.get(&place).filter(|_| part.of.is_per_node() && part.is_above_floors())
-        else {
-            return;
-        };
-        let here = self.store.holdings(&part.of).dots.remove(&place).unwrap_or_default();
-        let mut gone = there.minus(&here).intersection(self.store.ranges(&part.of, &place.0, place.1));
-        gone.truncate(RANGES_PER_ENTRY);
-        if !gone.is_empty() {
-            let (state_type, (source, epoch)) = ((&part.of).into(), place);
-            let dots = vec![Dots { state_type, source, epoch, ranges: gone.to_wire() }];
-            packet.push(kind::BYGONE, &Bygone { dots });
-        }
-    }
-
-    /// The wall time before which a record that a peer knows and does not store counts as deleted there.
-    ///
-    /// Among honest nodes it always is, once its tombstone can have been collected. A malicious member can fake that, but
-    /// can also forge the tombstone of an unsigned record. A signed one must not vanish without a signature.
-    fn deleted_if_before(&self, of: &StateType, now: Now) -> Option<u64> {
-        let is_forgeable = !of.is_per_node() && !self.config.signed.covers(of.as_str());
-        let kept_ms = u64::try_from(self.store.kept_after_its_end().as_millis()).unwrap_or(u64::MAX);
-        (is_forgeable && self.store.oldest_collected(of).is_some())
-            .then(|| now.wall_ms.saturating_sub(kept_ms))
     }
 
     /// Adds the next records whose dots the peer knows but does not store, and returns whether there were any. The
@@ -231,10 +247,11 @@ impl Protocol {
         let epoch = self.members.get(peer).map_or(0, |member| member.body.epoch);
         while let Some((held, first)) = part.held.take() {
             if first == 0 {
-                self.add_withdrawn(part, &held, packet);
+                part.add_withdrawn(&self.members, &self.store, &held, packet);
             }
             let theirs = (&part.first, &held, (peer, epoch));
-            let limit_ms = self.deleted_if_before(&part.of, now).filter(|_| part.lists_all_held);
+            let limit_ms =
+                deleted_if_before(&self.config, &self.store, &part.of, now).filter(|_| part.lists_all_held);
             let mut unheld = self.store.unheld(&part.of, theirs, limit_ms, first, FRAME_LEN, now);
             part.held = unheld.next.map(|next| (held, next));
             if !unheld.gone.is_empty()
@@ -263,10 +280,8 @@ impl Protocol {
 
     /// Merges resent records.
     pub(super) fn on_resent(&mut self, peer: &NodeId, stream: StreamId, mut batch: RecordBatch, now: Now) {
-        let Some(Exchange { compares, behind, resent, brought, .. }) = self.sync.exchanges.get_mut(&stream)
-        else {
-            return;
-        };
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let Comparison { compares, behind, resent, .. } = &mut exchange.comparison;
         let of = StateType::from(&batch.state_type);
         if !compares.contains(&of) {
             return;
@@ -274,16 +289,27 @@ impl Protocol {
         // The comparison was decided in an earlier exchange, and the peer may have restored an old file since.
         match behind {
             _ if of.is_per_node() => {}
-            None if *brought <= WAITING_MAX => return resent.push(batch),
+            None if exchange.brought <= WAITING_MAX => return resent.push(batch),
             Some(behind) if !behind.contains(&of) => {}
             _ => return,
         }
-        if batch.source != *peer && self.has_live_owner(&of, &batch.source, batch.epoch) {
+        if batch.source != *peer && has_live_owner(&self.members, &of, &batch.source, batch.epoch) {
             return;
         }
         self.verify_batch(peer, &mut batch, RecordPath::Resent, now);
         if batch.records.iter().any(|record| self.store.is_doubled_by(&of, &batch, record)) {
-            self.on_doubled_dot(peer, &batch, now);
+            // Two records under one dot prove a lie. Both are kept, so that replicas converge.
+            self.io.counters.dots_doubled += 1;
+            if batch.source == self.me && batch.epoch >= self.members.me().body.epoch {
+                self.raise_epoch_for_records(peer, batch.epoch, now);
+            } else if batch.source != self.me && self.config.signed.covers(&batch.state_type.name) {
+                // Without signatures a relay could be the culprit.
+                self.report_equivocation(
+                    &batch.source,
+                    "two different records under one sequence number",
+                    now,
+                );
+            }
         }
         let mut effects = Vec::new();
         self.io.counters.records_healed += self.store.heal(&batch, now, &mut effects);
@@ -291,40 +317,40 @@ impl Protocol {
         self.perform_effects(effects);
     }
 
-    /// Merges the resent records that arrived before the peer's wants.
-    pub(super) fn take_waiting(&mut self, peer: &NodeId, stream: StreamId, now: Now) {
-        let waiting =
-            self.sync.exchanges.get_mut(&stream).map(|exchange| std::mem::take(&mut exchange.resent));
-        for batch in waiting.into_iter().flatten() {
-            self.on_resent(peer, stream, batch, now);
-        }
-    }
-
-    /// Reports two records under one dot, which proves a lie. Both are kept, so that replicas converge.
-    fn on_doubled_dot(&mut self, peer: &NodeId, batch: &RecordBatch, now: Now) {
-        self.io.counters.dots_doubled += 1;
-        if batch.source == self.me {
-            if batch.epoch >= self.members.me().body.epoch {
-                self.raise_epoch_for_records(peer, batch.epoch, now);
-            }
-        } else if self.config.signed.covers(&batch.state_type.name) {
-            // Without signatures a relay could be the culprit.
-            self.report_equivocation(
-                &batch.source.clone(),
-                "two different records under one sequence number",
-                now,
-            );
-        }
-    }
-
     /// Accepts resent records of a type, as if this side had asked for a comparison.
     #[cfg(test)]
     pub(in crate::proto) fn expect_resent(&mut self, stream: StreamId, of: &StateType) {
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.compares.insert(of.clone());
-            exchange.behind.get_or_insert_default();
+            exchange.comparison.compares.insert(of.clone());
+            exchange.comparison.behind.get_or_insert_default();
         }
     }
+
+    // FORWARD
+    pub(in crate::proto) fn sweep_sightings(&mut self, now: Now) {
+        self.sync.divergence.sweep(now)
+    }
+}
+
+/// Adds the hashes of the shared records that expire. One that outlasts the tombstone of its deletion can return like
+/// any other record, and would otherwise differ unnoticed until its end.
+pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
+    let shared = store.types().into_iter().take(limits::TYPES_MAX).filter(|of| !of.is_per_node());
+    let hashes = shared.filter_map(|of| Some(((&of).into(), store.lease_hash(&of, now.time + STILL)?)));
+    let types: Vec<_> = hashes.filter(|(_, hash)| *hash != 0).collect();
+    if !types.is_empty() {
+        packet.push(kind::LEASES, &LeaseHashes { types });
+    }
+}
+
+/// The wall time before which a record that a peer knows and does not store counts as deleted there.
+///
+/// Among honest nodes it always is, once its tombstone can have been collected. A malicious member can fake that, but
+/// can also forge the tombstone of an unsigned record. A signed one must not vanish without a signature.
+fn deleted_if_before(config: &ProtocolConfig, store: &Store, of: &StateType, now: Now) -> Option<u64> {
+    let is_forgeable = !of.is_per_node() && !config.signed.covers(of.as_str());
+    let kept_ms = u64::try_from(store.kept_after_its_end().as_millis()).unwrap_or(u64::MAX);
+    (is_forgeable && store.oldest_collected(of).is_some()).then(|| now.wall_ms.saturating_sub(kept_ms))
 }
 
 #[cfg(test)]

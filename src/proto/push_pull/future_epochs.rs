@@ -7,11 +7,33 @@
 use super::Exchange;
 use crate::{
     NodeId, StateChange, StateType,
-    proto::{Now, Output, Protocol, membership::table::claims::is_future, store::Vector},
+    proto::{
+        Now, Output, Protocol,
+        membership::table::claims::is_future,
+        store::{EntryKey, Store, Vector},
+    },
     wire::StreamId,
 };
 
-impl Exchange {
+/// The wrong epochs that one exchange reveals.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FutureEpochs {
+    /// The peer's wall clock at its opening; `None` if it is of an earlier release.
+    wall_ms: Option<u64>,
+    /// The local entries that the peer lacks, and that both clocks refuse.
+    entries: Vec<EntryKey>,
+}
+
+impl FutureEpochs {
+    /// Notes the wrong epochs that the peer's vector lacks. Those that it has stay, since all clocks may have gone back.
+    pub(super) fn note_lacking(&mut self, store: &Store, of: &StateType, theirs: &Vector, now: Now) {
+        for (source, epoch) in store.entries(of) {
+            if self.do_both_refuse(epoch, now) && !theirs.contains_key(&(source.clone(), epoch)) {
+                self.entries.push((of.clone(), source.clone(), epoch));
+            }
+        }
+    }
+
     fn do_both_refuse(&self, epoch: u64, now: Now) -> bool {
         self.wall_ms.is_some_and(|theirs| is_future(epoch, theirs.max(now.wall_ms)))
     }
@@ -21,31 +43,15 @@ impl Protocol {
     pub(super) fn on_wall_clock(&mut self, peer: &NodeId, stream: StreamId, wall_ms: u64, now: Now) {
         self.compare_clock(peer, wall_ms, now);
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
-        exchange.wall_ms = Some(wall_ms);
-        if exchange.do_both_refuse(self.members.me().body.epoch, now) {
+        exchange.future.wall_ms = Some(wall_ms);
+        if exchange.future.do_both_refuse(self.members.me().body.epoch, now) {
             self.correct_epoch(now);
         }
     }
 
-    /// Notes the wrong epochs that the peer's vector lacks. Those that it has stay, since all clocks may have gone back.
-    pub(super) fn note_future_entries(
-        &mut self,
-        stream: StreamId,
-        of: &StateType,
-        theirs: &Vector,
-        now: Now,
-    ) {
-        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
-        for (source, epoch) in self.store.entries(of) {
-            if exchange.do_both_refuse(epoch, now) && !theirs.contains_key(&(source.clone(), epoch)) {
-                exchange.future.push((of.clone(), source.clone(), epoch));
-            }
-        }
-    }
-
-    /// Dissolves the noted entries of a complete exchange, which has brought the peer's deletions of their keys.
-    pub(super) fn dissolve_future_entries(&mut self, exchange: &Exchange, now: Now) {
-        for (of, source, epoch) in &exchange.future {
+    /// Drops the noted entries of a complete exchange, which has brought the peer's deletions of their keys.
+    pub(super) fn drop_future_entries(&mut self, exchange: &Exchange, now: Now) {
+        for (of, source, epoch) in &exchange.future.entries {
             // Records that this node writes in a wrong epoch would not spread either.
             if self.is_leaving() || is_future(self.members.me().body.epoch, now.wall_ms) {
                 return;

@@ -4,15 +4,16 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{ENTRIES_MAX, Exchange, INBOUND_MAX, RANGES_MAX, REFUSED_MAX, STALLED};
+use super::{Exchange, PushPull, REFUSED_MAX, join_retry, restart_stall_timer};
 use crate::{
     NodeId, StateType,
     proto::{
-        Now, Output, Protocol,
+        Now, Output, Protocol, Time,
         membership::table::{
             claims::{ClaimOrigin, ClaimOutcome},
-            members::MEMBERS_MAX,
+            members::Members,
         },
+        records::old_file::PeerMemory,
         store::{Vector, ranges::Ranges},
         timers::Timer,
     },
@@ -21,7 +22,7 @@ use crate::{
         codec::{self, Malformed},
         limits,
         message::{
-            Covers, ExchangeOpen, ReadRecord, RecordBatch, Retired, SignedClaim, SpentDates, SyncStatus,
+            Bygone, Covers, ExchangeOpen, ReadRecord, RecordBatch, SignedClaim, SpentDates, SyncStatus,
             WallClock, Wants, WireRecord, kind,
         },
         packed,
@@ -40,40 +41,38 @@ impl Protocol {
         match input {
             StreamEvent::Opened => self.accept_exchange(peer, stream, now),
             StreamEvent::Lost => {
-                if self.drop_exchange(stream).is_some() && !self.sync_state.is_synced() {
+                if self.sync.remove(&mut self.io, stream).is_some() && !self.sync_state.is_synced() {
                     // The peer may be at its limit because many nodes started together.
-                    let wait = self.io.jitter(self.join_retry());
+                    let wait = self.io.jitter(join_retry(self.hub()));
                     self.io.timers.set_by(Timer::PushPull, now.time + wait);
                 }
             }
             StreamEvent::Sent => {
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                    exchange.ahead = exchange.ahead.saturating_sub(1);
-                    self.progress(stream, now);
-                    self.send_queued(stream);
-                    self.finish_if_sent(stream);
-                    self.pump(stream, now);
+                    restart_stall_timer(&mut self.io, stream, now);
+                    exchange.on_frame_sent(&mut self.io);
+                    self.send_delta(stream, now);
                 }
             }
             StreamEvent::Sending => {
                 self.sync_state.note_slow_transfer(self.io.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                     exchange.progress.note_sending(now.time);
-                    self.progress(stream, now);
+                    restart_stall_timer(&mut self.io, stream, now);
                 }
             }
             StreamEvent::Receiving(len) => {
                 self.sync_state.note_slow_transfer(self.io.entered);
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.peer == *peer) {
                     exchange.progress.note_part(len, now.time);
-                    self.progress(stream, now);
+                    restart_stall_timer(&mut self.io, stream, now);
                     self.hear(peer, now);
                 }
             }
             StreamEvent::Finished => {
                 // An end before `DONE` is an abort.
                 if self.sync.exchanges.get(&stream).is_some_and(|exchange| !exchange.heard_all) {
-                    self.reset_exchange(stream);
+                    self.sync.reset(&mut self.io, stream);
                 }
             }
             StreamEvent::Frame(frame) => {
@@ -83,7 +82,7 @@ impl Protocol {
                 self.hear(peer, now);
                 if let Err(Malformed(fault)) = self.on_frame(peer, stream, &frame, now) {
                     self.io.counters.malformed += 1;
-                    self.reset_exchange(stream);
+                    self.sync.reset(&mut self.io, stream);
                     let code = CloseCode::PROTOCOL_VIOLATION;
                     self.io.outputs.push_back(Output::Close { peer: peer.clone(), code, reason: fault });
                 }
@@ -98,20 +97,16 @@ impl Protocol {
         let of_peer = inbound.clone().any(|exchange| exchange.peer == *peer);
         let is_welcome =
             !of_peer && (!self.is_leaving() || self.is_last_source()) && self.members.is_live(peer);
-        let is_full = inbound.count() >= INBOUND_MAX;
+        let is_full = inbound.count() >= limits::EXCHANGES_MAX;
         // The peer's vectors would take bandwidth from the initial sync, and this node has little to give yet.
-        let is_busy = !self.sync_state.is_synced() && self.is_link_full();
-        if !is_welcome || is_busy || is_full && !self.end_longest(now) {
+        let is_busy = !self.sync_state.is_synced() && self.sync.is_link_full(self.io.entered);
+        if !is_welcome || is_busy || is_full && !self.sync.end_longest(&mut self.io, now.time) {
             self.io.counters.exchanges_refused += 1;
             self.io.outputs.push_back(Output::Reset { stream });
             return;
         }
-        self.sync.exchanges.insert(stream, Exchange::new(peer.clone(), true, now.time));
-        self.progress(stream, now);
-    }
-
-    pub(super) fn progress(&mut self, stream: StreamId, now: Now) {
-        self.io.timers.set(Timer::Stalled(stream), now.time + STALLED);
+        self.sync.exchanges.insert(stream, Exchange::new(stream, peer.clone(), true, now.time));
+        restart_stall_timer(&mut self.io, stream, now);
     }
 
     fn on_frame(
@@ -122,12 +117,12 @@ impl Protocol {
         now: Now,
     ) -> Result<(), Malformed> {
         let parts = self.parts(frame)?;
-        self.progress(stream, now);
-        let tells_state = |kind| matches!(kind, kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE);
+        restart_stall_timer(&mut self.io, stream, now);
+        let carries_state = |kind| matches!(kind, kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.brought += frame.len();
             exchange.progress.note_frame(frame.len(), now.time);
-            if !exchange.unsynced && parts.iter().any(|(kind, _)| tells_state(*kind)) {
+            if !exchange.unsynced && parts.iter().any(|(kind, _)| carries_state(*kind)) {
                 self.sync_state.note_members_known(); // claims precede state
             }
         }
@@ -150,7 +145,16 @@ impl Protocol {
                     self.on_slice(peer, stream, &batch, || packed::decode(&body), now)?;
                 }
                 kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?, now),
-                kind::BYGONE => self.on_bygone(stream, &codec::decode(&body)?)?,
+                kind::BYGONE => {
+                    for dots in &codec::decode::<Bygone>(&body)?.dots {
+                        if let Some((of, ranges)) = self.kept_dots(dots)
+                            && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
+                        {
+                            let place = (of, dots.source.clone(), dots.epoch);
+                            exchange.bygone.add(&self.store, place, &ranges)?;
+                        }
+                    }
+                }
                 kind::SPENT => spent = codec::decode(&body)?,
                 kind::COVERS => {
                     self.on_covers(peer, stream, codec::decode(&body)?, std::mem::take(&mut spent), now)?;
@@ -158,19 +162,24 @@ impl Protocol {
                 kind::ABSENCE => self.on_absence(codec::decode(&body)?, now),
                 kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
                 kind::COLLECTED => self.on_collected(&codec::decode(&body)?),
-                kind::RETIRED => self.on_retired(stream, &codec::decode(&body)?),
-                kind::LEASES => self.on_leases(stream, &codec::decode(&body)?, now),
+                kind::RETIRED => {
+                    let retired = codec::decode(&body)?;
+                    self.share_date(&retired);
+                    self.sync.note_memory(stream, self.read_retired(&retired));
+                }
+                kind::LEASES => {
+                    self.sync.on_leases(&mut self.io, &self.store, stream, &codec::decode(&body)?, now);
+                }
                 kind::WALL_CLOCK => {
                     self.on_wall_clock(peer, stream, codec::decode::<WallClock>(&body)?.wall_ms, now);
                 }
-                kind::SYNCED => self.on_opener_synced(stream, codec::decode(&body)?),
-                kind::BACKLOG => self.await_backlog(stream),
+                kind::SYNCED => self.sync.on_opener_synced(&mut self.members, stream, codec::decode(&body)?),
+                kind::BACKLOG => {
+                    self.sync.await_backlog(stream, self.sync_state.is_synced(), self.io.entered);
+                }
                 kind::DONE => {
                     self.settle_bygone(peer, stream, now);
-                    self.end_overtaken(stream, now.time);
-                    if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-                        exchange.heard_all = true;
-                    }
+                    self.sync.on_delta_complete(&mut self.io, stream, self.sync_state.is_synced(), now.time);
                     self.end_if_complete(stream, now);
                 }
                 kind if kind >= codec::OPTIONAL_FROM => self.io.counters.parts_skipped += 1,
@@ -191,83 +200,28 @@ impl Protocol {
         let disabled = open.disabled.iter().map(Into::into).collect();
         self.members.note(&peer, |member| (member.notes_mut().disabled, member.unsynced) = (disabled, false));
         exchange.opened = Some(open);
-        self.purge_withdrawn(&peer, now);
+        self.sync_state.purge_withdrawn(&mut self.io, &self.members, &self.store, &peer, now);
         if inbound {
             self.send_open(stream, now);
         }
         Ok(())
     }
 
-    /// Delays the wants, or the delta would repeat the batches that are about to arrive.
-    fn await_backlog(&mut self, stream: StreamId) {
-        let wait = if self.sync_state.is_synced() { BACKLOG_WAIT } else { BACKLOG_WAIT_UNSYNCED };
-        // Only the first counts, so that a peer cannot postpone the wants for ever.
-        if let Some(exchange) = self.sync.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
-            exchange.asks_from = self.io.entered + wait;
-        }
-    }
-
-    /// Whether this side's opening was caught in an outage, so that the delta would repeat the hand-offs queued since.
-    /// The next opening announces them.
-    fn missed_backlog(&self, stream: StreamId, now: Now) -> bool {
-        let exchange = self.sync.exchanges.get(&stream).filter(|it| !it.announced_backlog && !it.unsynced);
-        let since = exchange.and_then(|exchange| self.spreader.backlog_since(&exchange.peer));
-        since.is_some_and(|since| now.time.since(since) > self.config.ping_timeout)
-    }
-
-    fn on_retired(&mut self, stream: StreamId, retired: &Retired) {
-        self.share_date(retired);
-        let memory = self.read_retired(retired);
-        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.memory = Some(memory);
-        }
-    }
-
-    fn on_opener_synced(&mut self, stream: StreamId, SyncStatus { synced }: SyncStatus) {
-        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.unsynced = !synced;
-            self.members.note(&exchange.peer, |member| member.unsynced = !synced);
-        }
-    }
-
     fn on_wants(&mut self, stream: StreamId, wants: Wants, now: Now) -> Result<(), Malformed> {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
-        if exchange.opened.is_none() || exchange.plan.is_some() {
-            return Err(Malformed("wants before the opening or after their end"));
-        }
-        if wants.vectors.len() != wants.stays.len() {
-            return Err(Malformed("vectors without the hashes of what is held"));
-        }
-        self.unknown.note_stays(&exchange.peer, &wants);
         let last = wants.last;
-        let ranges: usize = wants.vectors.iter().chain(&wants.held).map(|dots| dots.ranges.len()).sum();
-        let sums: usize = wants.sums.iter().map(|sums| sums.blocks.len()).sum();
-        let theirs = &mut exchange.theirs;
-        theirs.types.extend(wants.types);
-        exchange.digests += wants.digests.len();
-        theirs.compared.extend(wants.compared);
-        theirs.vectors.extend(wants.vectors);
-        theirs.stays.extend(wants.stays);
-        theirs.held.extend(wants.held);
-        theirs.sums.extend(wants.sums);
-        if let Some(rows) = wants.members {
-            exchange.rows.extend(rows.iter().map(|row| (row.node_id.clone(), row.clone())));
-            theirs.members.get_or_insert_default().extend(rows);
-        }
-        let rows = theirs.members.as_ref().map_or(0, Vec::len);
-        exchange.ranges += ranges + sums;
-        let entries = theirs.vectors.len() + theirs.held.len() + theirs.sums.len();
-        let types = theirs.types.len().max(exchange.digests).max(theirs.compared.len());
-        let vectors = entries > ENTRIES_MAX || exchange.ranges > RANGES_MAX;
-        if types > limits::TYPES_MAX || vectors || rows > MEMBERS_MAX {
-            return Err(Malformed("wants of more types, sources or members than a cluster may have"));
-        }
-        if self.missed_backlog(stream, now) {
-            self.io.counters.exchanges_refused += 1;
-            self.reset_exchange(stream);
+        exchange.add_wants(&mut self.unknown, wants)?;
+        // If this side's opening was caught in an outage, the delta would repeat the hand-offs queued since. The next
+        // opening announces them.
+        if !exchange.announced_backlog
+            && !exchange.unsynced
+            && let Some(since) = self.spreader.backlog_since(&exchange.peer)
+            && now.time.since(since) > self.config.ping_timeout
+        {
+            self.sync.refuse(&mut self.io, stream);
         } else if last {
             self.make_plan(stream, now);
-            self.pump(stream, now);
+            self.send_delta(stream, now);
         }
         Ok(())
     }
@@ -323,11 +277,10 @@ impl Protocol {
             for seq in refused {
                 dots.insert(seq);
             }
-            exchange.refuse(place, &dots);
+            exchange.note_refused(place, &dots);
             if exchange.refusals > REFUSED_MAX {
                 // The rest would be refused too. Accepted records stay.
-                self.io.counters.exchanges_refused += 1;
-                self.reset_exchange(stream);
+                self.sync.refuse(&mut self.io, stream);
             }
         }
         Ok(())
@@ -345,8 +298,9 @@ impl Protocol {
         if covers.vectors.len() != covers.floors.len() || covers.vectors.len() < spent.wall_ms.len() {
             return Err(Malformed("claims of coverage without their floors, or with too many dates"));
         }
-        self.infer_bygone(stream, &covers);
+
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
+        exchange.bygone.infer(&self.store, &covers);
         exchange.is_covered |= !covers.vectors.is_empty();
         if exchange.bygone.concerns(&covers) {
             exchange.bygone.withhold(covers, spent);
@@ -394,6 +348,35 @@ impl Protocol {
         }
         if let Some(epoch) = forged {
             self.raise_epoch_for_records(peer, epoch, now);
+        }
+    }
+}
+
+impl PushPull {
+    /// Delays the wants, or the delta would repeat the batches that are about to arrive.
+    fn await_backlog(&mut self, stream: StreamId, is_synced: bool, now: Time) {
+        let wait = if is_synced { BACKLOG_WAIT } else { BACKLOG_WAIT_UNSYNCED };
+        // Only the first counts, so that a peer cannot postpone the wants for ever.
+        if let Some(exchange) = self.exchanges.get_mut(&stream).filter(|it| it.asks_from == it.begun) {
+            exchange.asks_from = now + wait;
+        }
+    }
+
+    fn note_memory(&mut self, stream: StreamId, memory: PeerMemory) {
+        if let Some(exchange) = self.exchanges.get_mut(&stream) {
+            exchange.memory = Some(memory);
+        }
+    }
+
+    fn on_opener_synced(
+        &mut self,
+        members: &mut Members,
+        stream: StreamId,
+        SyncStatus { synced }: SyncStatus,
+    ) {
+        if let Some(exchange) = self.exchanges.get_mut(&stream) {
+            exchange.unsynced = !synced;
+            members.note(&exchange.peer, |member| member.unsynced = !synced);
         }
     }
 }

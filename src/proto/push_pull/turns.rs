@@ -6,16 +6,17 @@
 
 use std::time::Duration;
 
-use super::Exchange;
+use super::{Exchange, PushPull};
 use crate::{
-    proto::{Now, Protocol, Time, sync_state::QUIET, timers::Timer},
+    proto::{Protocol, Time, io::Io, sync_state::QUIET, timers::Timer},
     wire::StreamId,
 };
 
 /// Bytes per second that a peer must deliver, from `WAIT_FOR_FIRST` to `WAIT_MAX`, or another peer is asked too.
 const WAIT_FOR_RATE: u64 = 256 * 1024;
+/// The time that a peer gets for its first bytes.
 const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
-/// Also the longest pause between trials.
+/// Bounds how long one peer is waited for. Also the longest pause between trials.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The interval for checking that rate.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
@@ -72,107 +73,110 @@ impl Transfer {
 impl Protocol {
     /// Sends the wants of the exchanges whose turn has come.
     pub(in crate::proto) fn ask_next(&mut self) {
-        let now = self.io.entered;
-        self.end_trial(now);
-        while self.sync.exchanges.values().any(Exchange::waits) {
-            let source = self.slow_source(now);
-            // A second stream from the same peer would be no faster.
-            let is_repeated = |exchange: &Exchange| source.is_some_and(|(_, it)| it.peer == exchange.peer);
-            let waiting = self.sync.exchanges.iter().filter(|(_, exchange)| exchange.waits());
-            let first = waiting.map(|(stream, it)| (is_repeated(it), it.asks_from.max(now), *stream)).min();
-            let Some((is_repeated, at, stream)) = first else { return };
-            if at > now {
-                return self.io.timers.set_by(Timer::AskNext, at);
-            }
-            if is_repeated
-                || source.is_some_and(|source| self.rival_of(source).is_some())
-                || self.sync.exchanges.values().any(|exchange| exchange.is_worth_waiting_for(now))
-            {
-                // A silent peer causes no event that would run this again.
-                return self.io.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
-            }
-            for exchange in self.sync.exchanges.values_mut() {
-                exchange.progress.rate_alone = exchange.best_rate(now);
-            }
+        self.sync.end_trial(&mut self.io);
+        while let Some(stream) = self.sync.take_turn(&mut self.io) {
             self.send_wants(stream);
         }
     }
+}
+
+impl PushPull {
+    /// Returns the exchange that may send its wants now. If all must wait, it sets the timer for the next check.
+    fn take_turn(&mut self, io: &mut Io) -> Option<StreamId> {
+        let now = io.entered;
+        let source = self.slow_source(now);
+        // A second stream from the same peer would be no faster.
+        let is_repeated = |exchange: &Exchange| source.is_some_and(|source| source.peer == exchange.peer);
+        let waiting = self.exchanges.values().filter(|exchange| exchange.waits());
+        let first = waiting.map(|it| (is_repeated(it), it.asks_from.max(now), it.stream)).min();
+        let (is_repeated, at, stream) = first?;
+        if at > now {
+            io.timers.set_by(Timer::AskNext, at);
+            return None;
+        }
+        if is_repeated
+            || source.is_some_and(|source| self.rival_of(source).is_some())
+            || self.exchanges.values().any(|exchange| exchange.is_worth_waiting_for(now))
+        {
+            // A silent peer causes no event that would run this again.
+            io.timers.set_by(Timer::AskNext, now + ASK_AGAIN);
+            return None;
+        }
+        for exchange in self.exchanges.values_mut() {
+            exchange.progress.rate_alone = exchange.best_rate(now);
+        }
+        Some(stream)
+    }
 
     /// Whether a trial has shown that a running transfer takes all the bandwidth that there is.
-    pub(super) fn is_link_full(&self) -> bool {
-        self.sync.exchanges.values().any(|exchange| exchange.has_won_trial(self.io.entered))
+    pub(super) fn is_link_full(&self, now: Time) -> bool {
+        self.exchanges.values().any(|exchange| exchange.has_won_trial(now))
     }
 
     /// The exchange that was asked first among those that deliver, if it is slow.
-    fn slow_source(&self, now: Time) -> Option<(StreamId, &Exchange)> {
-        let delivering = self.sync.exchanges.iter().filter(|(_, exchange)| exchange.delivers(now));
-        let (stream, first) = delivering.min_by_key(|(_, exchange)| exchange.asked)?;
-        (first.rate(now) < WAIT_FOR_RATE).then_some((*stream, first))
+    fn slow_source(&self, now: Time) -> Option<&Exchange> {
+        let delivering = self.exchanges.values().filter(|exchange| exchange.delivers(now));
+        delivering.min_by_key(|exchange| exchange.asked).filter(|first| first.rate(now) < WAIT_FOR_RATE)
     }
 
     /// An exchange that is on trial against a slow one.
-    fn rival_of(&self, (stream, source): (StreamId, &Exchange)) -> Option<(StreamId, &Exchange)> {
-        let mut others = self.sync.exchanges.iter().filter(|(other, _)| **other != stream);
-        others.find(|(_, it)| it.asked >= source.asked && !it.heard_all).map(|(other, it)| (*other, it))
+    fn rival_of(&self, source: &Exchange) -> Option<&Exchange> {
+        let mut others = self.exchanges.values().filter(|it| it.stream != source.stream);
+        others.find(|it| it.asked >= source.asked && !it.heard_all)
     }
 
     /// Aborts one of two exchanges that fetch the same records, once the trial is over.
-    fn end_trial(&mut self, now: Time) {
-        if self.sync.exchanges.len() < 2 {
+    fn end_trial(&mut self, io: &mut Io) {
+        let now = io.entered;
+        if self.exchanges.len() < 2 {
             return;
         }
-        let Some((first, source)) = self.slow_source(now) else { return };
-        let Some((second, rival)) = self.rival_of((first, source)) else { return };
+        let Some(source) = self.slow_source(now) else { return };
+        let Some(rival) = self.rival_of(source) else { return };
         if rival.fetched_for(now) < TRIAL {
             return;
         }
         let is_faster = rival.rate(now) > WAIT_FOR_RATE.min(2 * source.best_rate(now));
-        let age = source.fetched_for(now);
+        let (first, second, age) = (source.stream, rival.stream, source.fetched_for(now));
         if rival.delivers(now) && (is_faster || age >= TURN) {
             // An abort must not waste more of a frame than the rival has made up for.
             if rival.progress.received() > source.progress.partial {
-                self.yield_exchange(first);
+                self.refuse(io, first);
             }
             return;
         }
         // Also if the rival has delivered nothing: a full queue may have dropped its first packets.
-        if let Some(source) = self.sync.exchanges.get_mut(&first) {
+        if let Some(source) = self.exchanges.get_mut(&first) {
             source.progress.next_trial = Some(now + WAIT_MAX.min(age * PAUSE_FACTOR));
         }
-        self.yield_exchange(second);
+        self.refuse(io, second);
     }
 
-    /// Aborts the slow exchanges that would hold up the initial sync with records that a complete delta has just brought.
-    pub(super) fn end_overtaken(&mut self, complete: StreamId, now: Time) {
-        let brought = self.sync.exchanges.get(&complete).map_or(0, |exchange| exchange.progress.received());
-        if brought < TRANSFER_MIN || self.sync_state.is_synced() {
+    /// Notes that a peer's delta is complete. Aborts the slow exchanges that would hold up the initial sync with the
+    /// records that it has brought.
+    pub(super) fn on_delta_complete(&mut self, io: &mut Io, stream: StreamId, is_synced: bool, now: Time) {
+        let Some(complete) = self.exchanges.get_mut(&stream) else { return };
+        complete.heard_all = true;
+        let brought = complete.progress.received();
+        if brought < TRANSFER_MIN || is_synced {
             return;
         }
-        let is_overtaken = |(stream, it): &(&StreamId, &Exchange)| {
-            let is_slow = it.asked.is_some() && !it.heard_all && it.rate(now) < WAIT_FOR_RATE;
-            **stream != complete && is_slow && it.progress.partial < brought
-        };
-        while let Some((&stream, _)) = self.sync.exchanges.iter().find(is_overtaken) {
-            self.yield_exchange(stream);
+        let is_slow = |it: &Exchange| it.awaits_delta() && it.rate(now) < WAIT_FOR_RATE;
+        for overtaken in self.streams_where(|it| is_slow(it) && it.progress.partial < brought) {
+            self.refuse(io, overtaken);
         }
     }
 
     /// Aborts the oldest inbound exchange that must yield. One transfer is spared, since a frame may take minutes on a
     /// slow link; the other place still changes hands.
-    pub(super) fn end_longest(&mut self, now: Now) -> bool {
-        let now = now.time;
-        let inbound = self.sync.exchanges.iter().filter(|(_, exchange)| exchange.inbound);
+    pub(super) fn end_longest(&mut self, io: &mut Io, now: Time) -> bool {
+        let inbound = self.exchanges.iter().filter(|(_, exchange)| exchange.inbound);
         let transfers = inbound.clone().filter(|(_, it)| it.transfers(now));
         let spared = transfers.min_by_key(|(_, exchange)| exchange.begun).map(|(stream, _)| stream);
         let long = inbound.filter(|(stream, it)| Some(*stream) != spared && now.since(it.begun) >= YIELDS);
         let Some((&stream, _)) = long.min_by_key(|(_, exchange)| exchange.begun) else { return false };
-        self.yield_exchange(stream);
+        self.refuse(io, stream);
         true
-    }
-
-    fn yield_exchange(&mut self, stream: StreamId) {
-        self.io.counters.exchanges_refused += 1;
-        self.reset_exchange(stream);
     }
 }
 
@@ -183,7 +187,7 @@ impl Exchange {
     }
 
     fn is_worth_waiting_for(&self, now: Time) -> bool {
-        if self.asked.is_none() || self.heard_all {
+        if !self.awaits_delta() {
             return false;
         }
         let elapsed = self.fetched_for(now);
@@ -198,8 +202,7 @@ impl Exchange {
     /// Whether a long delta is arriving. No rate is required, since a divided link is to be recognised too.
     fn delivers(&self, now: Time) -> bool {
         (self.progress.partial > 0 || self.progress.whole >= TRANSFER_MIN)
-            && self.asked.is_some()
-            && !self.heard_all
+            && self.awaits_delta()
             && self.progress.received_at.is_some_and(|at| now.since(at) < QUIET)
     }
 

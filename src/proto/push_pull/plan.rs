@@ -1,0 +1,310 @@
+//! Plans the delta that answers a peer's wants, and builds it in slices: claims, then records, and their coverage last.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::{
+    FRAME_LEN,
+    rows::{claims_for, forgets_for},
+    wants::{cut_into_frames, entries, lists_all_held, to_dots},
+};
+use crate::{
+    NodeId, StateType,
+    proto::{
+        Now, Protocol,
+        store::{BlockSums, Cursor, Holdings, Postponed, Store, Vector, ranges::Ranges, undate_tombstones},
+    },
+    wire::{
+        StreamId,
+        codec::Packet,
+        message::{Bygone, Covers, DotSums, Dots, Forget, RecordBatch, TypeName, WireRecord, kind},
+        packed,
+    },
+};
+
+/// About a hundred signed records, whose verification blocks the core for about 10 ms.
+const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;
+
+/// The unsent part of the delta.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Plan {
+    claims: VecDeque<NodeId>,
+    forgets: Vec<Forget>,
+    types: VecDeque<TypeDelta>,
+    /// Writers' chains already sent, other than with claims.
+    chains: BTreeSet<(NodeId, u64)>,
+}
+
+impl Plan {
+    /// Whether bygone dots of one of these types are being sent.
+    pub(super) fn sends_bygone_of(&self, types: &BTreeSet<StateType>) -> bool {
+        self.types.iter().any(|part| types.contains(&part.of) && !part.is_above_floors())
+    }
+}
+
+/// Progress of one type's delta.
+#[derive(Clone, Debug)]
+pub(super) struct TypeDelta {
+    pub(super) of: StateType,
+    /// The peer's vector including the slices sent; `first` is its vector at the start.
+    theirs: Vector,
+    pub(super) first: Vector,
+    /// The last dot sent per source epoch.
+    sent: BTreeMap<(NodeId, u64), u64>,
+    /// The large records, which `theirs` includes although they are still to be sent.
+    postponed: Postponed,
+    bygone: Slices,
+    /// No record was left out for want of a signature.
+    is_whole: bool,
+    /// For a full comparison: the peer's stored dots and the next slot to compare.
+    pub(super) held: Option<(Holdings, u32)>,
+    /// The peer has not cut its list of stored dots short.
+    pub(super) lists_all_held: bool,
+}
+
+/// Progress in sending bygone dots.
+#[derive(Clone, Debug)]
+enum Slices {
+    /// Not started, and perhaps not needed.
+    None,
+    UpTo(Cursor),
+    All,
+}
+
+impl TypeDelta {
+    fn new(of: StateType, theirs: Vector, held: Option<Holdings>, lists_all_held: bool) -> Self {
+        Self {
+            of,
+            first: theirs.clone(),
+            theirs,
+            sent: BTreeMap::new(),
+            postponed: Postponed::default(),
+            bygone: Slices::None,
+            is_whole: true,
+            held: held.map(|held| (held, 0)),
+            lists_all_held,
+        }
+    }
+
+    /// Adds a slice's records to the peer's vector, and those that it has postponed.
+    fn note_sent<K, B>(&mut self, store: &Store, batches: &[RecordBatch<WireRecord<K, B>>]) {
+        for batch in batches {
+            if let Some((first, last)) = batch.records.first().zip(batch.records.last()) {
+                self.note_passed(store, (batch.source.clone(), batch.epoch), first.seq, last.seq);
+            }
+        }
+        for (entry, seq) in self.postponed.take_new() {
+            self.note_passed(store, entry, seq, seq);
+        }
+    }
+
+    /// Adds dots to the peer's vector, with the superseded dots below them. Unknown dots may yet arrive here.
+    fn note_passed(&mut self, store: &Store, entry: (NodeId, u64), first: u64, last: u64) {
+        let sent = self.sent.entry(entry.clone()).or_default();
+        let known = store.ranges(&self.of, &entry.0, entry.1).within(first.min(*sent + 1), last);
+        *sent = last.max(*sent);
+        self.theirs.entry(entry).or_default().union(&known);
+    }
+
+    /// Whether the peer needs no bygone dots so far.
+    pub(super) fn is_above_floors(&self) -> bool {
+        matches!(self.bygone, Slices::None)
+    }
+
+    /// Adds the next bygone dots if the peer may have missed a collected tombstone. Returns whether it did.
+    fn add_bygone(&mut self, store: &Store, packet: &mut Packet) -> bool {
+        loop {
+            let first = match &self.bygone {
+                Slices::All => return false,
+                Slices::None if !store.is_below_floor(&self.of, &self.first) => return false,
+                Slices::None => None,
+                Slices::UpTo(cursor) => Some(cursor),
+            };
+            let (dots, next) = store.bygone(&self.of, &self.first, first);
+            self.bygone = next.map_or(Slices::All, Slices::UpTo);
+            if !dots.is_empty() {
+                packet.push(kind::BYGONE, &Bygone { dots });
+                return true;
+            }
+        }
+    }
+
+    /// Appends the coverage to the last slice. `add_spent` adds the dates that precede each frame's entries.
+    fn add_covers(
+        &self,
+        store: &Store,
+        last_slice: Packet,
+        add_spent: impl Fn(&[Dots], &mut Packet),
+    ) -> Vec<Packet> {
+        let mut vector = store.vector(&self.of);
+        vector.retain(|key, ranges| self.first.get(key).is_none_or(|had| !ranges.minus(had).is_empty()));
+        let lists = entries((self.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
+        let packets = std::iter::once(last_slice).chain(std::iter::repeat_with(Packet::new));
+        let fill = |(vectors, mut packet): (Vec<Dots>, Packet)| {
+            add_spent(&vectors, &mut packet);
+            let floors = vectors.iter().map(|dots| store.floor(&self.of, &dots.source, dots.epoch));
+            packet.push(kind::COVERS, &Covers { floors: floors.collect(), vectors });
+            packet
+        };
+        cut_into_frames(lists, usize::MAX, to_dots).into_iter().zip(packets).map(fill).collect()
+    }
+}
+
+impl Protocol {
+    /// Plans the delta once the peer's wants are complete.
+    pub(super) fn make_plan(&mut self, stream: StreamId, now: Now) {
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let wants = exchange.theirs.take();
+        let (peer, memory) = (exchange.peer.clone(), exchange.memory.clone());
+        let is_new = exchange.unsynced && memory.is_none();
+        let mut plan = Plan::default();
+        if let Some(rows) = &wants.members {
+            let rows: BTreeMap<_, _> = rows.iter().map(|row| (row.node_id.clone(), row.clone())).collect();
+            exchange.rows.clone_from(&rows);
+            plan.claims = claims_for(&self.members, &rows, now);
+            plan.forgets = forgets_for(&self.members, &rows);
+            let is_gone = |id| self.members.get(id).is_some_and(|member| !member.is_live());
+            if exchange.asked.is_none() && plan.claims.iter().any(is_gone) {
+                // Rows must precede claims, or the peer would take dead members for alive and old leaves for new.
+                exchange.send_rows(&mut self.io, &self.members);
+            }
+            self.consider_rows(&peer, &rows, now);
+            self.probe_unwatched(&peer, |id| rows.contains_key(id), now);
+        }
+        let kept = |dots: &Dots| self.kept_dots(dots);
+        let mut vectors = by_type(&wants.vectors, kept);
+        let mut held = with_sums(by_type(&wants.held, kept), &wants.sums, |name| self.kept_type(name));
+        let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
+        self.detect_divergence(&peer, stream, &wants, &vectors, now);
+        let resent = self.sync.exchanges.get_mut(&stream).map(|exchange| exchange.comparison.take_resent());
+        for batch in resent.into_iter().flatten() {
+            self.on_resent(&peer, stream, batch, now);
+        }
+        let is_served = !is_new || !self.withholds_records(now);
+        let types: BTreeSet<_> = wants.types.iter().filter(|_| is_served).collect();
+        let lists_all_held = lists_all_held(&wants);
+        for name in types {
+            if let Some(of) = self.kept_type(name).filter(|of| !self.sync_state.is_purging(of)) {
+                let theirs = vectors.remove(&of).unwrap_or_default();
+                if let Some(memory) = &memory {
+                    self.drop_retired(&of, memory, &theirs, now);
+                }
+                if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+                    exchange.future.note_lacking(&self.store, &of, &theirs, now);
+                }
+                let held = compared.contains(&of).then(|| held.remove(&of).unwrap_or_default());
+                plan.types.push_back(TypeDelta::new(of, theirs, held, lists_all_held));
+            }
+        }
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+            exchange.plan = Some(plan);
+        }
+    }
+
+    /// The frames of the plan's next slice, empty at its end.
+    pub(super) fn next_frames(&mut self, peer: &NodeId, plan: &mut Plan, now: Now) -> Vec<Packet> {
+        let mut packet = Packet::new();
+        for forget in plan.forgets.drain(..) {
+            packet.push(kind::FORGET, &forget);
+        }
+        while packet.len() < FRAME_LEN
+            && let Some(id) = plan.claims.pop_front()
+        {
+            if let Some(signed) = self.claim_with_chain(&id) {
+                packet.push(kind::CLAIM, &signed);
+            }
+        }
+        if !packet.is_empty() {
+            return vec![packet];
+        }
+        // The types take turns, those with the smallest records first.
+        let mut part = loop {
+            let next = (0..plan.types.len()).min_by_key(|at| plan.types[*at].postponed.next_class());
+            let Some(mut part) = next.and_then(|at| plan.types.remove(at)) else { return Vec::new() };
+            if !self.add_delta(peer, &mut part, &mut plan.chains, &mut packet, now) {
+                break part;
+            }
+            // The next slice starts from the peer's updated vector, so it includes writes made meanwhile.
+            plan.types.push_back(part);
+            if !packet.is_empty() {
+                return vec![packet];
+            }
+        };
+        if !part.is_whole {
+            return vec![packet]; // the coverage would include the records that were left out
+        }
+        if part.add_bygone(&self.store, &mut packet) || self.add_divergent(peer, &mut part, &mut packet, now)
+        {
+            plan.types.push_front(part);
+            return vec![packet];
+        }
+        // The coverage goes with the last slice, so that nothing changes in between.
+        part.add_covers(&self.store, packet, |vectors, packet| self.add_spent(&part.of, vectors, packet))
+    }
+
+    /// Adds the next slice of the delta and returns whether more remains.
+    fn add_delta(
+        &mut self,
+        peer: &NodeId,
+        part: &mut TypeDelta,
+        sent: &mut BTreeSet<(NodeId, u64)>,
+        packet: &mut Packet,
+        now: Now,
+    ) -> bool {
+        if !self.config.signed.covers(part.of.as_str()) {
+            let (batches, more) =
+                self.store.slice_in_place(&part.of, (&part.theirs, &mut part.postponed), FRAME_LEN, now);
+            part.note_sent(&self.store, &batches);
+            for batch in &batches {
+                if self.io.version_with(&self.members, peer) < 2 || !packed::push(packet, batch) {
+                    packet.push_long(kind::RECORDS, batch, if more { FRAME_LEN } else { 0 });
+                }
+            }
+            return more;
+        }
+        let (mut batches, more) =
+            self.store.slice(&part.of, (&part.theirs, &mut part.postponed), SIGNED_FRAME_LEN, now);
+        part.note_sent(&self.store, &batches);
+        if self.io.version_with(&self.members, peer) < 2 {
+            batches.iter_mut().for_each(undate_tombstones);
+        }
+        for batch in &mut batches {
+            part.is_whole &= self.sign_batch(batch, now);
+            self.add_chains(batch, sent, packet);
+            packet.push(kind::RECORDS, batch);
+        }
+        more
+    }
+}
+
+/// Groups vector entries by replicated type.
+fn by_type(
+    list: &[Dots],
+    kept: impl Fn(&Dots) -> Option<(StateType, Ranges)>,
+) -> BTreeMap<StateType, Vector> {
+    let mut vectors: BTreeMap<StateType, Vector> = BTreeMap::new();
+    for dots in list {
+        if let Some((of, ranges)) = kept(dots) {
+            // Parts of an entry that do not ascend are ignored, so their records are resent.
+            let vector = vectors.entry(of).or_default();
+            vector.entry((dots.source.clone(), dots.epoch)).or_default().append(&ranges);
+        }
+    }
+    vectors
+}
+
+/// Joins a peer's stored dots with their block hashes, by replicated type.
+fn with_sums(
+    held: BTreeMap<StateType, Vector>,
+    sums: &[DotSums],
+    kept: impl Fn(&TypeName) -> Option<StateType>,
+) -> BTreeMap<StateType, Holdings> {
+    let mut held: BTreeMap<_, _> =
+        held.into_iter().map(|(of, dots)| (of, Holdings { dots, sums: BlockSums::new() })).collect();
+    for sent in sums {
+        if let Some(of) = kept(&sent.state_type) {
+            let sums = &mut held.entry(of).or_default().sums;
+            sums.entry((sent.source.clone(), sent.epoch)).or_default().extend(sent.blocks.iter().copied());
+        }
+    }
+    held
+}

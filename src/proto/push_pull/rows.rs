@@ -1,0 +1,113 @@
+//! Compares member tables in a push-pull. If their hashes differ, each side sends one row per member.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::Exchange;
+use crate::{
+    NodeId, NodeStatus,
+    proto::{
+        Now, Protocol, Time,
+        io::Io,
+        membership::table::{
+            claims::is_future,
+            members::{Member, Members, rank},
+        },
+    },
+    wire::message::{Accusation, Forget, MemberRow, RowStatus, Wants},
+};
+
+/// Member rows per frame, each up to about 160 bytes.
+const ROWS_PER_FRAME: usize = 4_096;
+/// The most members pinged per exchange because the peer does not consider them alive.
+const PINGS_MAX: usize = 64;
+
+impl Exchange {
+    pub(super) fn send_rows(&mut self, io: &mut Io, members: &Members) {
+        self.sent_rows = true;
+        for rows in rows_of(members, io.entered).chunks(ROWS_PER_FRAME) {
+            self.frame_wants(io, members, &Wants { members: Some(rows.to_vec()), ..Wants::default() });
+        }
+    }
+}
+
+fn rows_of(members: &Members, now: Time) -> Vec<MemberRow> {
+    let age = |since: Time| u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX);
+    let row = |(id, member): (&NodeId, &Member)| MemberRow {
+        node_id: id.clone(),
+        epoch: member.body.epoch,
+        incarnation: member.body.incarnation,
+        claim: members.hash_of(member.signed.body()),
+        standing: member.standing(),
+        since_ms: age(member.since),
+    };
+    members.iter().map(row).collect()
+}
+
+/// The members whose claims a peer with these rows needs.
+pub(super) fn claims_for(
+    members: &Members,
+    rows: &BTreeMap<NodeId, MemberRow>,
+    now: Now,
+) -> VecDeque<NodeId> {
+    let is_needed = |(id, member): &(&NodeId, &Member)| {
+        let Some(row) = rows.get(*id) else { return true };
+        let (ours, theirs) =
+            (rank(&member.body), (row.epoch, row.incarnation, row.standing == RowStatus::Left));
+        // Differing claims under one incarnation are sent both ways.
+        ours > theirs
+            || ours == theirs && row.claim != members.hash_of(member.signed.body())
+            || ours < theirs && is_future(row.epoch, now.wall_ms)
+    };
+    members.iter().filter(is_needed).map(|(id, _)| id.clone()).collect()
+}
+
+/// The departed members that a peer with these rows still lists, and that this node has forgotten.
+pub(super) fn forgets_for(members: &Members, rows: &BTreeMap<NodeId, MemberRow>) -> Vec<Forget> {
+    let departed =
+        rows.values().filter(|row| row.standing.is_gone_unsigned() || row.standing == RowStatus::Left);
+    let forget = |row: &MemberRow| {
+        let (epoch, incarnation) =
+            members.forgotten(&row.node_id).map(|last| (last.epoch, last.incarnation))?;
+        let is_covered = (epoch, incarnation) >= (row.epoch, row.incarnation);
+        is_covered.then(|| Forget { node_id: row.node_id.clone(), epoch, incarnation })
+    };
+    departed.filter_map(forget).collect()
+}
+
+impl Protocol {
+    /// Acts on members whose incarnation is equal on both sides but whose status differs.
+    pub(super) fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>, now: Now) {
+        self.adopt_ages(rows.values(), now);
+        let (first, mut pings) = (self.io.rng.usize(..=rows.len()), 0);
+        for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
+            let Some(member) = self.members.get(id) else { continue };
+            if (member.body.epoch, member.body.incarnation) != (row.epoch, row.incarnation) {
+                continue;
+            }
+            let (status, linked, is_gone) = (member.status, member.linked, member.is_gone_unsigned());
+            let doubted = row.standing != RowStatus::Alive;
+            if *id == self.me {
+                if doubted && !member.body.left {
+                    self.refute(row.incarnation, peer, now);
+                }
+            } else if status == NodeStatus::Alive && doubted {
+                let accusation = Accusation {
+                    node_id: id.clone(),
+                    epoch: row.epoch,
+                    incarnation: row.incarnation,
+                    dead: false,
+                    accuser: peer.clone(),
+                };
+                // If the peer considers a whole zone dead, a sample suffices.
+                pings += 1;
+                if pings <= PINGS_MAX {
+                    self.ping_accused(&accusation, now);
+                }
+            } else if status == NodeStatus::Dead && row.standing == RowStatus::Closed {
+                self.note_left(id, "a peer saw it leave", now);
+            } else if is_gone && row.standing == RowStatus::Alive && !linked {
+                self.dial(id);
+            }
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! Asks a peer for its delta: the version vectors of the types whose digests differ, and for a full comparison the
+//! stored dots. Also collects the peer's wants, within limits.
+
+use std::collections::BTreeMap;
+
+use super::{ENTRIES_MAX, Exchange, REFUSED_MAX};
+use crate::{
+    NodeId, StateType,
+    proto::{
+        Protocol, ProtocolConfig,
+        io::Io,
+        membership::table::members::{MEMBERS_MAX, Members},
+        records::expiry_guesses::ExpiryGuesses,
+        store::{BlockSums, EntryKey, Store, Vector, ranges::Ranges},
+        unknown_roots::UnknownRoots,
+    },
+    wire::{
+        StreamId,
+        codec::{Malformed, Packet},
+        limits,
+        message::{DotSums, Dots, Wants, kind},
+    },
+};
+
+/// The most vector entries per frame, each up to about 250 bytes plus its ranges.
+const ENTRIES_PER_FRAME: usize = 512;
+/// The number of ranges, each up to 19 bytes, at which a frame is full.
+const RANGES_PER_FRAME: usize = 16_384;
+/// Longer entries are split, so that one more always fits in a nearly full frame.
+pub(super) const RANGES_PER_ENTRY: usize = 16_384;
+/// The most ranges and hashes accepted per exchange, in all its entries.
+const RANGES_MAX: usize = 3 << 19;
+/// A quarter of the limit, less a margin for split entries: vectors use two, stored dots and their hashes one each.
+const ENTRIES_SENT: usize = ENTRIES_MAX / 4 - 64;
+/// A third of the limit each for vectors, stored dots and their hashes.
+const RANGES_SENT: usize = RANGES_MAX / 3;
+
+/// The peer's wants so far.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PeerWants {
+    wants: Wants,
+    /// The number of ranges in `wants`.
+    ranges: usize,
+    /// Digests in the wants so far; only their number is checked.
+    digests: usize,
+}
+
+impl PeerWants {
+    pub(super) fn take(&mut self) -> Wants {
+        std::mem::take(&mut self.wants)
+    }
+}
+
+impl Protocol {
+    /// Sends the version vectors of the types whose digests differ.
+    pub(super) fn send_wants(&mut self, stream: StreamId) {
+        let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
+        let disabled = self.members.get(&exchange.peer).map(|member| &member.notes().disabled);
+        let mut types = exchange.differing_types(&self.config, &self.store, &self.restored.guesses);
+        types.retain(|of| {
+            disabled.is_none_or(|disabled| !disabled.contains(of))
+                && self.signs_alike(of, &exchange.peer)
+                && !self.sync_state.is_purging(of)
+        });
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
+        let (io, members, store) = (&mut self.io, &self.members, &self.store);
+        exchange.asked = Some(io.entered);
+        exchange.progress.note_asked();
+        let members_differ = exchange.opened.as_ref().is_some_and(|open| open.members != members.hash());
+        if members_differ && !exchange.sent_rows {
+            exchange.send_rows(io, members);
+        }
+        let mut vectors: Vec<_> = types.iter().map(|of| (of.clone(), store.vector(of))).collect();
+        for (of, vector) in &mut vectors {
+            exchange.ask_for_guesses(&self.restored.guesses, of, vector);
+        }
+        exchange.send_vectors(io, members, store, &self.unknown, vectors);
+        let mut compared = self.sync.divergence.begin_to_compare(exchange, members, &types, io.entered);
+        exchange.send_holdings(io, members, store, &mut compared);
+        let wants = Wants {
+            types: types.iter().map(Into::into).collect(),
+            digests: types.iter().map(|of| store.digest(of)).collect(),
+            compared: compared.iter().map(Into::into).collect(),
+            last: true,
+            ..Wants::default()
+        };
+        exchange.frame_wants(io, members, &wants);
+        exchange.finish_if_sent(io);
+    }
+}
+
+impl Exchange {
+    /// The types, local or the peer's, in which the peer may have something that this node lacks.
+    fn differing_types(
+        &self,
+        config: &ProtocolConfig,
+        store: &Store,
+        guesses: &ExpiryGuesses,
+    ) -> Vec<StateType> {
+        let digests = self.opened.iter().flat_map(|open| &open.types);
+        let theirs: BTreeMap<_, _> = digests.map(|(name, digest)| (StateType::from(name), *digest)).collect();
+        let mut types = store.types();
+        types.truncate(limits::TYPES_MAX);
+        // Stay within the type limit, since the peer may have invented types.
+        let room = limits::TYPES_MAX - types.len();
+        let new = theirs.keys().filter(|of| !types.contains(of) && !config.disabled.contains(*of));
+        types.extend(new.take(room).cloned().collect::<Vec<_>>());
+        types.retain(|of| {
+            store.digest(of) != theirs.get(of).copied().unwrap_or(0)
+                || self.comparison.has_differing_leases(of)
+                || !self.unsynced && theirs.contains_key(of) && guesses.has_type(of)
+        });
+        types
+    }
+
+    /// Sends version vectors, each entry with the hash of its stored records.
+    fn send_vectors(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        store: &Store,
+        unknown: &UnknownRoots,
+        mut vectors: Vec<(StateType, Vector)>,
+    ) {
+        let refused = self.spare_refused(unknown, &mut vectors);
+        let stays = |dots: &Dots| {
+            let place = (StateType::from(&dots.state_type), dots.source.clone(), dots.epoch);
+            refused.get(&place).copied().unwrap_or_else(|| store.stays(&place.0, &place.1, place.2))
+        };
+        for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT) {
+            let stays = vectors.iter().map(stays).collect();
+            self.frame_wants(io, members, &Wants { vectors, stays, ..Wants::default() });
+        }
+    }
+
+    /// Presents unverifiable records from this peer as known, under the peer's own hash, so that it does not resend
+    /// them in every exchange. Locally they stay unknown.
+    fn spare_refused(
+        &mut self,
+        unknown: &UnknownRoots,
+        vectors: &mut [(StateType, Vector)],
+    ) -> BTreeMap<EntryKey, u64> {
+        let mut sent = BTreeMap::new();
+
+        let peer = self.peer.clone();
+        for (place, dots, stays) in unknown.spared_by(&peer) {
+            let of_type = vectors.iter_mut().find(|(of, _)| *of == place.0);
+            let Some((_, vector)) = of_type.filter(|_| self.refusals + dots.len() <= REFUSED_MAX / 2) else {
+                continue;
+            };
+            vector.entry((place.1.clone(), place.2)).or_default().union(dots);
+            self.note_refused(place.clone(), dots);
+            sent.insert(place.clone(), stays);
+        }
+        sent
+    }
+
+    /// Sends the stored dots and block hashes of the types to compare. Drops the types of registers that do not fit.
+    fn send_holdings(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        store: &Store,
+        compared: &mut Vec<StateType>,
+    ) {
+        let (mut held, mut sums) = (Vec::new(), Vec::new());
+        let (mut entries, mut ranges) = (0, 0);
+        compared.sort_by_key(|of| !of.is_per_node());
+        compared.retain(|of| {
+            let holdings = store.holdings(of);
+            let more: usize = holdings.dots.values().map(Ranges::len).sum();
+            // If a list of registers were truncated, the peer would take the rest as withdrawn.
+            let fits = entries + holdings.dots.len() <= ENTRIES_SENT && ranges + more <= RANGES_SENT;
+            if of.is_per_node() && !fits {
+                return false;
+            }
+            (entries, ranges) = (entries + holdings.dots.len(), ranges + more);
+            held.push((of.clone(), holdings.dots));
+            sums.push((of.clone(), holdings.sums));
+            true
+        });
+        for held in frames_of_dots(held, ENTRIES_SENT) {
+            self.frame_wants(io, members, &Wants { held, ..Wants::default() });
+        }
+        for sums in frames_of_sums(sums) {
+            self.frame_wants(io, members, &Wants { sums, ..Wants::default() });
+        }
+    }
+
+    pub(super) fn frame_wants(&mut self, io: &mut Io, members: &Members, wants: &Wants) {
+        self.frame(io, members, Packet::of(kind::WANTS, wants));
+    }
+
+    /// Adds a frame of the peer's wants.
+    pub(super) fn add_wants(&mut self, unknown: &mut UnknownRoots, wants: Wants) -> Result<(), Malformed> {
+        if self.opened.is_none() || self.plan.is_some() {
+            return Err(Malformed("wants before the opening or after their end"));
+        }
+        if wants.vectors.len() != wants.stays.len() {
+            return Err(Malformed("vectors without the hashes of what is held"));
+        }
+        unknown.note_stays(&self.peer, &wants);
+
+        let ranges: usize = wants.vectors.iter().chain(&wants.held).map(|dots| dots.ranges.len()).sum();
+        let sums: usize = wants.sums.iter().map(|sums| sums.blocks.len()).sum();
+        let theirs = &mut self.theirs.wants;
+        theirs.types.extend(wants.types);
+        self.theirs.digests += wants.digests.len();
+        theirs.compared.extend(wants.compared);
+        theirs.vectors.extend(wants.vectors);
+        theirs.stays.extend(wants.stays);
+        theirs.held.extend(wants.held);
+        theirs.sums.extend(wants.sums);
+        if let Some(rows) = wants.members {
+            self.rows.extend(rows.iter().map(|row| (row.node_id.clone(), row.clone())));
+            theirs.members.get_or_insert_default().extend(rows);
+        }
+        let rows = theirs.members.as_ref().map_or(0, Vec::len);
+        self.theirs.ranges += ranges + sums;
+        let entries = theirs.vectors.len() + theirs.held.len() + theirs.sums.len();
+        let types = theirs.types.len().max(self.theirs.digests).max(theirs.compared.len());
+        let vectors = entries > ENTRIES_MAX || self.theirs.ranges > RANGES_MAX;
+        if types > limits::TYPES_MAX || vectors || rows > MEMBERS_MAX {
+            return Err(Malformed("wants of more types, sources or members than a cluster may have"));
+        }
+        Ok(())
+    }
+}
+
+/// Whether the stored dots in a peer's wants stay below the limits at which it cuts them short.
+pub(super) fn lists_all_held(wants: &Wants) -> bool {
+    let ranges: usize = wants.held.iter().map(|dots| dots.ranges.len()).sum();
+    wants.held.len() < ENTRIES_SENT && ranges < RANGES_SENT
+}
+
+/// Cuts vectors into as few frames as possible. Dots beyond the limits are omitted; the peer resends their records.
+fn frames_of_dots(vectors: Vec<(StateType, Vector)>, most: usize) -> impl Iterator<Item = Vec<Dots>> {
+    let lists = vectors.into_iter().flat_map(entries).take(most).map(|(key, dots)| (key, dots.to_wire()));
+    cut_into_frames(lists, RANGES_SENT, to_dots).into_iter().filter(|dots| !dots.is_empty())
+}
+
+fn frames_of_sums(sums: Vec<(StateType, BlockSums)>) -> impl Iterator<Item = Vec<DotSums>> {
+    let lists = sums.into_iter().flat_map(entries).map(|(key, sums)| (key, sums.into_iter().collect()));
+    let frames = cut_into_frames(lists, RANGES_SENT, |(of, source, epoch), blocks| DotSums {
+        state_type: of.into(),
+        source: source.clone(),
+        epoch: *epoch,
+        blocks,
+    });
+    frames.into_iter().filter(|sums| !sums.is_empty())
+}
+
+/// Cuts per-source lists into entries and groups those into frames that stay below 1 MiB. Takes at most `room` list
+/// items in all. The last frame is never full and may be empty.
+pub(super) fn cut_into_frames<E>(
+    lists: impl Iterator<Item = (EntryKey, Vec<(u64, u64)>)>,
+    mut room: usize,
+    entry: impl Fn(&EntryKey, Vec<(u64, u64)>) -> E,
+) -> Vec<Vec<E>> {
+    let (mut frames, mut frame, mut items) = (Vec::new(), Vec::new(), 0);
+    for (key, mut list) in lists {
+        list.truncate(room);
+        room -= list.len();
+        for chunk in list.chunks(RANGES_PER_ENTRY) {
+            items += chunk.len();
+            frame.push(entry(&key, chunk.to_vec()));
+            if frame.len() >= ENTRIES_PER_FRAME || items >= RANGES_PER_FRAME {
+                frames.push(std::mem::take(&mut frame));
+                items = 0;
+            }
+        }
+    }
+    frames.push(frame);
+    frames
+}
+
+pub(super) fn entries<V>(
+    (of, by_source): (StateType, BTreeMap<(NodeId, u64), V>),
+) -> impl Iterator<Item = (EntryKey, V)> {
+    by_source.into_iter().map(move |((source, epoch), value)| ((of.clone(), source, epoch), value))
+}
+
+pub(super) fn to_dots((of, source, epoch): &EntryKey, ranges: Vec<(u64, u64)>) -> Dots {
+    Dots { state_type: of.into(), source: source.clone(), epoch: *epoch, ranges }
+}
