@@ -60,7 +60,7 @@ pub(crate) const DATAGRAMS_SENT: Allowance = Allowance { per_second: 4_000, burs
 pub(crate) const RECORDS: Allowance = Allowance { per_second: 100_000, burst: 200_000 };
 /// Claims, accusations and requests about other members, from one peer. The burst covers a node's share of the claims
 /// when a thousand nodes start at once.
-pub(crate) const HEARSAY: (u32, u32) = (200, 2_000);
+pub(crate) const HEARSAY: Allowance = Allowance { per_second: 200, burst: 2_000 };
 /// Streams opened by one peer, excluding direct messages.
 pub(crate) const STREAMS: Allowance = Allowance { per_second: 20, burst: 40 };
 /// Concurrent streams of one peer, excluding direct messages: one for messages, the rest for exchanges and echoes.

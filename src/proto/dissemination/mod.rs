@@ -156,7 +156,7 @@ impl Protocol {
         let mut packet = Packet::new();
         let acks_late = batch.allows_late_acks && offer_late_ack(&mut self.members, &mut packet, &to, &span);
         let delay = if acks_late { ACK_DELAY_MAX } else { Duration::ZERO };
-        let wait = self.ack_timeouts().of(&self.members, &to, batch.payload.len()) + delay;
+        let wait = self.retry_wait().of(&self.members, &to, batch.payload.len()) + delay;
         self.send_handoff(packet, number, batch, &to, &span);
         let (batch, tried, sent) = (Arc::clone(batch), Vec::new(), now.time);
         let handoff =

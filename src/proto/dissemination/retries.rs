@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{Batch, Handoff, SPANS_RETRIED, Spreader, acks::ACK_DELAY_MAX, relays::choose_relay};
 use crate::{
     NodeId, NodeStatus,
-    proto::{
+    proto::{membership::timeouts::RetryWait, 
         Now, Protocol, Time,
         inbox::Part,
         io::Io,
@@ -21,15 +21,6 @@ use crate::{
     },
 };
 
-/// The shortest wait for an acknowledgement. It trades needless copies against slow repair on a fast path.
-const WAIT_MIN: Duration = Duration::from_millis(2);
-/// The wait on a path that was not measured yet. It is the same trade, for an unknown round trip.
-const WAIT_UNKNOWN: Duration = Duration::from_millis(50);
-/// The extra wait per `WAIT_UNIT_LEN` of payload, which allows for a link of about 130 Mbit/s.
-const WAIT_PER_UNIT: Duration = Duration::from_millis(1);
-const WAIT_UNIT_LEN: usize = 16 * 1024;
-/// While the dials of a mass start are spread out, this part of their span is added to the wait.
-const CONNECTING_PART: u32 = 8;
 /// A longer payload has a large value, since a bulk batch is full at half of this.
 const LARGE: usize = 2 * super::BULK_LEN;
 /// Attempts per range before it is left to gossip; this bounds the copies to an unreachable range.
@@ -100,25 +91,6 @@ impl Retries {
     }
 }
 
-/// The terms of the wait for an ack that are the same for all paths.
-#[derive(Clone, Copy)]
-pub(in crate::proto) struct AckTimeouts {
-    /// Caps the term for the path.
-    path_max: Duration,
-    /// The allowance for an overload or a mass start.
-    busy: Duration,
-}
-
-impl AckTimeouts {
-    /// `2·srtt + 4·rttvar` of the path, at least 2 ms, at most half a gossip tick; more for bulk and under overload.
-    pub(super) fn of(self, members: &Members, to: &NodeId, len: usize) -> Duration {
-        let path = members.get(to).filter(|member| member.linked).and_then(Member::rtt);
-        let wait = path.map_or(WAIT_UNKNOWN, |rtt| rtt.smooth * 2 + rtt.var * 4).max(WAIT_MIN);
-        let bulk = WAIT_PER_UNIT * u32::try_from(len / WAIT_UNIT_LEN).unwrap_or(u32::MAX);
-        wait.min(self.path_max).max(WAIT_MIN) + bulk + self.busy
-    }
-}
-
 impl Spreader {
     /// Drops the entries of a member that was removed from the table.
     pub(in crate::proto) fn forget(&mut self, member: &NodeId) {
@@ -135,7 +107,7 @@ impl Spreader {
     /// Restarts the ack timeouts of hand-offs that were queued for a connection that is now established.
     pub(in crate::proto) fn expect_acks_from(
         &mut self,
-        timeouts: AckTimeouts,
+        timeouts: RetryWait,
         io: &mut Io,
         members: &Members,
         peer: &NodeId,
@@ -203,9 +175,8 @@ impl Handoff {
 }
 
 impl Protocol {
-    pub(in crate::proto) fn ack_timeouts(&self) -> AckTimeouts {
-        let busy = self.overload_delay().max(self.connecting_spread() / CONNECTING_PART);
-        AckTimeouts { path_max: self.config.gossip_interval / 2, busy }
+    pub(in crate::proto) fn retry_wait(&self) -> RetryWait {
+        self.swim.timeouts.before_retry(&self.config, self.is_meshed(), self.connecting_spread(), self.io.entered)
     }
 
     pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took, now: Now) {
@@ -278,7 +249,7 @@ impl Protocol {
         handoff.wait = if times > 1 {
             handoff.wait * 2
         } else {
-            self.ack_timeouts().of(&self.members, &handoff.to, handoff.batch.payload.len())
+            self.retry_wait().of(&self.members, &handoff.to, handoff.batch.payload.len())
         };
         if times == 0 || !is_in_transit && !handoff.is_still_in_stream(&self.members) {
             self.send_handoff(Packet::new(), number, &handoff.batch, &handoff.to, &handoff.span);
@@ -338,7 +309,7 @@ impl Protocol {
 
     // FORWARD
     pub(in crate::proto) fn expect_handoffs_from(&mut self, peer: &NodeId, now: Now) {
-        self.spreader.expect_acks_from(self.ack_timeouts(), &mut self.io, &self.members, peer, now)
+        self.spreader.expect_acks_from(self.retry_wait(), &mut self.io, &self.members, peer, now)
     }
 
     // FORWARD

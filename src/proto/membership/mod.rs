@@ -6,7 +6,7 @@ pub(super) mod detection;
 pub(crate) mod links;
 pub(super) mod own;
 pub(super) mod table;
-mod timeouts;
+pub(super) mod timeouts;
 pub(super) mod wrong_clocks;
 
 use crate::{
@@ -71,21 +71,6 @@ impl Swim {
 
     pub(super) fn health_score(&self) -> u32 {
         self.timeouts.awareness.score()
-    }
-}
-
-// Forwards `swim.awareness`, `swim.overload` and `swim.false_alarms`, until `table` and `own` name `swim.timeouts`.
-impl std::ops::Deref for Swim {
-    type Target = timeouts::Timeouts;
-
-    fn deref(&self) -> &Self::Target {
-        &self.timeouts
-    }
-}
-
-impl std::ops::DerefMut for Swim {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.timeouts
     }
 }
 

@@ -20,6 +20,8 @@ const ACK_MIN: Duration = Duration::from_millis(25);
 const RETRY_MIN: Duration = Duration::from_millis(2);
 /// The wait before a retry on a path that was not measured yet, which may need a handshake.
 const RETRY_UNMEASURED: Duration = Duration::from_millis(50);
+/// A retry waits a millisecond longer for this much payload, which allows for a link of about 130 Mbit/s.
+const RETRY_BYTES_PER_MS: usize = 16 * 1024;
 /// While the dials of a mass start are spread out, retries wait for this part of their span.
 const CONNECTING_PART: u32 = 8;
 
@@ -148,27 +150,40 @@ impl Timeouts {
 
 /// Waits before a retry.
 impl Timeouts {
-    /// The wait before a hand-off is repeated: `2·srtt + 4·rttvar` of the path, at most half a gossip tick. It grows
-    /// under overload, and with the `connecting_spread` of a mass start.
-    #[expect(dead_code, reason = "`dissemination` still computes this itself, in `ack_wait`")]
+    /// The wait before a hand-off is repeated. It grows under overload, and with the `connecting_spread` of a mass start.
     pub(in crate::proto) fn before_retry(
         &self,
-        members: &Members,
         config: &ProtocolConfig,
-        to: &NodeId,
         is_meshed: bool,
         connecting_spread: Duration,
         now: Time,
-    ) -> Duration {
-        let path = members.get(to).filter(|member| member.linked).and_then(Member::rtt);
-        let wait = path.map_or(RETRY_UNMEASURED, |rtt| rtt.smooth * 2 + rtt.var * 4);
+    ) -> RetryWait {
         let busy = self.overload_delay(is_meshed, now).max(connecting_spread / CONNECTING_PART);
-        wait.min(config.gossip_interval / 2).max(RETRY_MIN) + busy
+        RetryWait { path_max: config.gossip_interval / 2, busy }
     }
 
     /// The extra wait for retries and dials. The trees of a full mesh are too shallow for retries to multiply.
     pub(in crate::proto) fn overload_delay(&self, is_meshed: bool, now: Time) -> Duration {
         if is_meshed { Duration::ZERO } else { self.overload.delay(now) }
+    }
+}
+
+/// The terms of the wait before a retry that are the same for all paths.
+#[derive(Clone, Copy)]
+pub(in crate::proto) struct RetryWait {
+    /// Caps the term for the path.
+    path_max: Duration,
+    /// The allowance for an overload or a mass start.
+    busy: Duration,
+}
+
+impl RetryWait {
+    /// `2·srtt + 4·rttvar` of the path, at most half a gossip tick, plus the allowances for `len` bytes and for overload.
+    pub(in crate::proto) fn of(self, members: &Members, to: &NodeId, len: usize) -> Duration {
+        let path = members.get(to).filter(|member| member.linked).and_then(Member::rtt);
+        let wait = path.map_or(RETRY_UNMEASURED, |rtt| rtt.smooth * 2 + rtt.var * 4);
+        let bulk = Duration::from_millis((len / RETRY_BYTES_PER_MS) as u64);
+        wait.min(self.path_max).max(RETRY_MIN) + bulk + self.busy
     }
 }
 

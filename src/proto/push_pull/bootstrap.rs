@@ -11,7 +11,7 @@ use crate::{
     proto::{
         Now, Output, Protocol, Time,
         membership::{
-            links::rejoin::CALLED_FOR,
+            links::rejoin::REDIALLED_FOR,
             table::members::{Member, Members},
         },
         timers::Timer,
@@ -125,7 +125,7 @@ impl Bootstrap {
 
     /// Whether a missing member may return with state that this node lacks.
     fn is_missed(&self, id: &NodeId, member: &Member, now: Now) -> bool {
-        let may_return = member.is_gone_unsigned() || now.time.since(member.since) < CALLED_FOR;
+        let may_return = member.is_gone_unsigned() || now.time.since(member.since) < REDIALLED_FOR;
         let has_exchanged = member.unsynced && self.has_exchanged(id);
         !member.is_live() && may_return && !has_exchanged
     }

@@ -7,6 +7,11 @@ use crate::{
 };
 
 impl Protocol {
+    /// Signs any claim with this node's key.
+    pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &bytes::Bytes) -> SignedClaim {
+        body.sign(&mut self.io, &self.config, &*self.crypto, chain)
+    }
+
     /// Signs a claim and attaches this node's chain.
     pub(crate) fn forge_claim(&mut self, body: &ClaimBody) -> SignedClaim {
         let chain = self.crypto.chain();

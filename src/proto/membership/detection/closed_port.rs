@@ -85,7 +85,7 @@ enum Stage {
 
 impl PortChecks {
     pub(in crate::proto) fn new() -> Self {
-        let budgets = [(CHECK_RATE, CHECK_BURST); 3].map(RateLimit::new);
+        let budgets = std::array::from_fn(|_| RateLimit::new(CHECK_RATE, CHECK_BURST));
         Self { running: BTreeMap::new(), budgets, last_probe: 0 }
     }
 

@@ -54,7 +54,7 @@ struct IndirectPath {
 
 impl IndirectPaths {
     pub(in crate::proto) fn new() -> Self {
-        Self { paths: BTreeMap::new(), forward_limit: RateLimit::new((FORWARDS_PER_SECOND, FORWARDS_BURST)) }
+        Self { paths: BTreeMap::new(), forward_limit: RateLimit::new(FORWARDS_PER_SECOND, FORWARDS_BURST) }
     }
 
     /// Drops a member that was removed from the table.

@@ -22,7 +22,7 @@ const FIRST: Duration = Duration::from_millis(50);
 /// The interval between rounds of dials to a missing member. It bounds how long a restarted member stays alone.
 const EVERY: Duration = Duration::from_secs(1);
 /// How long all members dial a missing one. After that it is *absent*, and only its ring successors dial it.
-pub(crate) const CALLED_FOR: Duration = Duration::from_secs(60);
+pub(crate) const REDIALLED_FOR: Duration = Duration::from_secs(60);
 /// The members that dial per round, cluster-wide: a thousand would keep the member from starting.
 const DIALLERS: usize = 4;
 /// The ring successors that dial an absent member; the second covers an unnoticed crash of the first.
@@ -74,7 +74,7 @@ impl Protocol {
         let is_over = match status {
             // A sole survivor's probes are void, so it suspects nobody for a long time.
             NodeStatus::Alive => !member.is_unanswering(),
-            _ => now.time.since(member.since) >= CALLED_FOR,
+            _ => now.time.since(member.since) >= REDIALLED_FOR,
         };
         // Another member may have the address by now.
         let is_taken = || {

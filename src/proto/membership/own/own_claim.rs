@@ -205,8 +205,4 @@ fn claim_message(config: &ProtocolConfig, body: &ClaimBody) -> Vec<u8> {
 }
 
 impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn sign(&mut self, body: &ClaimBody, chain: &Bytes) -> SignedClaim {
-        body.sign(&mut self.io, &self.config, &*self.crypto, chain)
-    }
 }

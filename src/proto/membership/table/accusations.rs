@@ -191,7 +191,7 @@ impl Protocol {
             // Plain SWIM accepts only a refutation.
             RowStatus::Suspect if !self.config.has(Rule::VerifyFirst) => {}
             RowStatus::Suspect => {
-                self.swim.false_alarms.note(id, now.time);
+                self.swim.timeouts.false_alarms.note(id, now.time);
                 self.set_alive(id, "a message arrived from it", now);
                 self.event(EventKind::NodeAlive, id, "a message arrived from it", now);
             }

@@ -360,7 +360,7 @@ impl Protocol {
             });
         });
         if was == NodeStatus::Suspect && !restarted && !left {
-            self.swim.false_alarms.note(&id, now.time);
+            self.swim.timeouts.false_alarms.note(&id, now.time);
         }
         self.clear_suspicion(&id);
         if restarted || moved {

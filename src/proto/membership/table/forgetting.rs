@@ -78,7 +78,7 @@ impl Protocol {
             self.forget_probes_of(id);
             self.swim.isolation.forget_death(id);
             self.swim.piggyback.forget(id);
-            self.swim.false_alarms.forget(id);
+            self.swim.timeouts.false_alarms.forget(id);
             self.swim.dials.forget(&member);
             self.swim.indirect.forget(id);
             self.swim.end_dial(&mut self.io, &self.members, &self.config, id, now);

@@ -136,7 +136,7 @@ impl Swim {
         members: &Members,
         config: &ProtocolConfig,
     ) -> Duration {
-        let is_busy = self.mass_start.is_connecting(io, members, config) && self.overload.was_ever_seen();
+        let is_busy = self.mass_start.is_connecting(io, members, config) && self.timeouts.overload.was_ever_seen();
         let count = if is_busy { members.live() } else { 0 };
         DIAL_SPREAD_PER_MEMBER.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX)).min(DIAL_SPREAD_MAX)
     }

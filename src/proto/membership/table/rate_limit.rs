@@ -25,16 +25,16 @@ pub(in crate::proto) struct RateLimit {
 }
 
 impl RateLimit {
-    pub(in crate::proto) fn new((per_second, burst): (u32, u32)) -> Self {
+    pub(in crate::proto) fn new(per_second: u32, burst: u32) -> Self {
         Self { per_second, burst, left: BTreeMap::new() }
     }
 
     pub(in crate::proto) fn for_reports() -> Self {
-        Self::new(limits::HEARSAY)
+        Self::new(limits::HEARSAY.per_second, limits::HEARSAY.burst)
     }
 
     pub(in crate::proto) fn for_suspicions() -> Self {
-        Self::new((SUSPICIONS_PER_SECOND, SUSPICIONS_BURST))
+        Self::new(SUSPICIONS_PER_SECOND, SUSPICIONS_BURST)
     }
 
     fn full(&self) -> u64 {
