@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::{
     NodeId,
     util::sync::lock,
-    wire::limits::{self, Allowance},
+    wire::limits::{self, RateBudget},
 };
 
 /// The most addresses tracked. At the limit, those with a full bucket are forgotten.
@@ -93,7 +93,7 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    pub(crate) fn new(Allowance { per_second, burst }: Allowance, now: Instant) -> Self {
+    pub(crate) fn new(RateBudget { per_second, burst }: RateBudget, now: Instant) -> Self {
         Self { bucket: Bucket::new(per_second, burst, now), dry: None }
     }
 
@@ -124,7 +124,7 @@ pub(crate) struct Budgets {
 
 impl Budgets {
     fn new(now: Instant) -> Self {
-        let bucket = |Allowance { per_second, burst }| Bucket::new(per_second, burst, now);
+        let bucket = |RateBudget { per_second, burst }| Bucket::new(per_second, burst, now);
         Self {
             datagrams: Budget::new(limits::DATAGRAMS, now),
             records: bucket(limits::RECORDS),
@@ -217,7 +217,7 @@ pub(crate) struct HandshakeGate {
 }
 
 impl HandshakeGate {
-    pub(crate) fn new(Allowance { per_second, burst }: Allowance, all: u32, now: Instant) -> Self {
+    pub(crate) fn new(RateBudget { per_second, burst }: RateBudget, all: u32, now: Instant) -> Self {
         let (all, unproven) = (Bucket::new(all, all, now), Bucket::new(per_second, burst, now));
         Self { per_second, burst, all, unproven, addresses: BTreeMap::new() }
     }
@@ -282,7 +282,7 @@ mod tests {
     fn a_peer_over_budget_is_paused_and_then_closed() {
         let now = clock::monotonic();
         let after = |ms| now + Duration::from_millis(ms);
-        let mut budget = Budget::new(Allowance { per_second: 100, burst: 200 }, now);
+        let mut budget = Budget::new(RateBudget { per_second: 100, burst: 200 }, now);
         assert_eq!(budget.spend(200, now), Spent::Fine);
         assert_eq!(budget.spend(1, now), Spent::Wait(after(50)));
         assert_eq!(budget.spend(100, after(1_000)), Spent::Wait(after(1_050)), "one over, for a second");
@@ -301,7 +301,7 @@ mod tests {
             now = budgets.take_records(50_000, now).unwrap_or(now);
             taken += 50_000;
         }
-        let Allowance { per_second, burst } = limits::RECORDS;
+        let RateBudget { per_second, burst } = limits::RECORDS;
         assert!(taken <= 60 * per_second + burst + 50_000, "{taken}");
     }
 
@@ -347,7 +347,7 @@ mod tests {
     #[ignore = "takes several seconds"]
     fn one_address_does_not_use_up_anothers_share() {
         let now = clock::monotonic();
-        let mut gate = HandshakeGate::new(Allowance { per_second: 20, burst: 20 }, 500, now);
+        let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
         let address = |n: u32| IpAddr::V4(Ipv4Addr::from(n));
         assert_eq!((0..99).filter(|_| gate.take(address(1), now)).count(), 20);
         assert!(gate.take(address(2), now));
@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn a_host_with_a_network_of_addresses_has_no_more_than_the_share_of_one_network() {
         let now = clock::monotonic();
-        let mut gate = HandshakeGate::new(Allowance { per_second: 20, burst: 20 }, 500, now);
+        let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
         let address = |network: u16, n: u16| IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, network, 0, 0, 0, n));
         assert_eq!((0..999).filter(|n| gate.take(address(1, *n), now)).count(), 100);
         assert!(gate.take(address(2, 1), now));
@@ -368,7 +368,7 @@ mod tests {
     fn an_address_has_its_share_once_whether_it_was_proved_before_or_by_the_handshake() {
         let now = clock::monotonic();
         let address = IpAddr::V4(Ipv4Addr::LOCALHOST);
-        let mut gate = HandshakeGate::new(Allowance { per_second: 20, burst: 20 }, 500, now);
+        let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
         assert_eq!((0..99).filter(|_| gate.take_unproven(now)).count(), 20);
         assert!(gate.take(address, now), "whoever they were");
         (0..20).for_each(|_| gate.prove(address, now));

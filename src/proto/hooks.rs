@@ -30,15 +30,17 @@ pub(super) enum MemberChange {
 impl Protocol {
     pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange, now: Now) {
         match change {
-            MemberChange::Connected => self.expect_handoffs_from(id, now),
+            MemberChange::Connected => {
+                self.spreader.expect_acks_from(self.retry_wait(), &mut self.io, &self.members, id, now)
+            }
             MemberChange::Introduced { is_new } => {
-                self.purge_withdrawn(id, now);
-                self.advertise_lists_to(id);
+                self.sync_state.purge_withdrawn(&mut self.io, &self.members, &self.store, id, now);
+                self.lists.advertise_to(&mut self.io, &self.members, id);
                 self.sync_on_connection(id, is_new, now);
             }
             MemberChange::Disconnected => {
                 self.lose_exchanges_with(id);
-                self.hurry_handoffs_to(id, now);
+                self.spreader.hurry_handoffs_to(&mut self.io, id, now);
             }
             MemberChange::Returned => self.begin_exchange(id, now),
             MemberChange::EpochWithdrawn => self.gossip.forget(id),
@@ -87,12 +89,12 @@ impl Protocol {
 
     /// Announces a peer's batch while the store's vector does not include it yet.
     pub(super) fn before_merge<K, B>(&mut self, from: &NodeId, batch: &RecordBatch<WireRecord<K, B>>) {
-        self.note_bypassing(from, batch);
+        self.sync.note_bypassing(&self.store, from, batch);
     }
 
     /// Announces that an entry of the version vector has grown.
     pub(super) fn on_new_dots(&mut self, of: &StateType, source: &NodeId, epoch: u64, now: Now) {
         self.sync_state.note_change(now.time);
-        self.queue_news(of, source, epoch, now);
+        self.gossip.queue(of, source, epoch, now);
     }
 }

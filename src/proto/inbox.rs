@@ -192,7 +192,7 @@ impl Protocol {
             self.hear(from, now);
             parts.into_iter().try_for_each(|part| self.handle_part(from, part, now))
         });
-        self.acknowledge(from, now);
+        self.spreader.acks.acknowledge(&mut self.io, &self.members, from, now);
         self.io.counters.malformed += u64::from(result.is_err());
         result
     }
@@ -202,29 +202,33 @@ impl Protocol {
             Part::Ping(ping) => self.on_ping(from, &ping, now),
             Part::Ack(ack) => self.on_ack(from, &ack, now),
             Part::PingReq(request) => self.on_ping_req(from, &request, now),
-            Part::Nack(nack) => self.on_nack(from, nack),
+            Part::Nack(nack) => self.swim.prober.on_nack(&mut self.io, from, nack),
             Part::Reached(reached) => self.on_reached(from, reached, now),
-            Part::NeedClaim(need) => self.send_claim(from, &need.node_id),
+            Part::NeedClaim(need) => self.io.send_claim(&self.members, from, &need.node_id),
             Part::Solicit(solicit) => self.on_solicit(from, &solicit, now),
             Part::Spread(body) => self.on_spread(from, &body, now)?,
-            Part::AckLater => self.allow_late_ack(),
+            Part::AckLater => self.spreader.acks.allow_delay(),
             Part::Took(took) => self.on_took(from, &took, now),
             Part::News(news) => self.on_news(from, &news, now),
             Part::Pull(pull) => self.on_pull(from, &pull, now),
             Part::AskHeld(ask) => self.on_ask_held(from, &ask),
-            Part::Held(held) => self.on_held(from, held),
-            Part::Lacked(lacked) => self.on_lacked(from, lacked),
+            Part::Held(held) => self.on_poll_answer(from, held, true),
+            Part::Lacked(lacked) => self.on_poll_answer(from, lacked, false),
             Part::AskHeldOf(request) => self.on_ask_held_of(from, request, now),
             Part::HeldBy(answer) => self.on_held_by(from, answer),
-            Part::NeedsHelp => self.on_needs_help(from, now),
+            Part::NeedsHelp => self.spreader.help_requests.note(&mut self.members, from, now),
             Part::Gone => self.sync_early(from, now),
             Part::NeedChain(need) => {
                 self.signatures.chains.on_need_chain(&mut self.io, &self.members, from, need)
             }
             Part::Chain(chain) => self.on_chain(from, &chain, false, now),
-            Part::SeenAt(seen) => self.on_seen_at(from, seen, now),
+            Part::SeenAt(seen) => {
+                self.members.on_seen_at(&mut self.io, &mut self.swim.report_limit, from, seen, now)
+            }
             Part::Synced(synced) => self.on_synced(from, synced),
-            Part::HandingOver => self.distrust_port(from),
+            Part::HandingOver => {
+                self.swim.ports.distrust(&mut self.io, &mut self.members, &mut self.swim.prober, from)
+            }
             Part::Lists(heads) => {
                 self.lists.on_heads(&mut self.io, &self.members, &*self.crypto, from, &heads, now)?
             }
@@ -242,35 +246,22 @@ impl Protocol {
         match part {
             Part::Claim(signed) => {
                 if self.on_claim(from, &signed, ClaimOrigin::Relayed, now) == ClaimOutcome::News
-                    && (self.is_meshed() || self.sync_state.is_synced()) // else a mass start fills pings for minutes
-                    && let Some(body) = Self::read_claim(&signed, now)
+                    && (self.members.is_meshed(&self.config) || self.sync_state.is_synced()) // else a mass start fills pings for minutes
+                    && let Some(body) = signed.checked_body(now)
                 {
                     let signed = SignedClaim { chain: None, ..signed };
-                    self.piggyback(&body.node_id, kind::CLAIM, &signed);
+                    self.swim.piggyback.queue(&self.members, &body.node_id, kind::CLAIM, &signed);
                 }
             }
             Part::Accusation(accusation) => self.on_accusation(from, &accusation, now),
             Part::Records(batch) => drop(self.take_records(from, batch, now)),
             Part::Forget(forget) => drop(self.forget_member(&forget, now)),
-            Part::Conflict(conflict) => self.on_conflict(from, &conflict, now),
+            Part::Conflict(conflict) => {
+                self.members.on_conflict(&mut self.io, &mut self.swim.report_limit, from, &conflict, now)
+            }
             Part::PortClosed(report) => self.on_port_closed(from, &report, now),
             Part::Unknown => self.io.counters.parts_skipped += 1,
             _ => debug_assert!(false, "only updates are delivered"),
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn parts(&self, packet: &Bytes) -> Result<Vec<(u8, Bytes)>, Malformed> {
-        crate::proto::inbox::parts(&self.config, packet)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn spread_parts(payload: &Bytes) -> Result<Vec<Part>, Malformed> {
-        crate::proto::inbox::spread_parts(payload)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn on_violation(&mut self, peer: &NodeId, reason: &'static str) {
-        self.io.on_violation(peer, reason)
     }
 }

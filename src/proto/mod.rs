@@ -191,39 +191,45 @@ impl Protocol {
         match timer {
             Timer::Period => self.begin_period(now),
             Timer::ExpectedPing => self.check_expected_ping(now),
-            Timer::ProbeDirect(seq) => self.probe_indirectly(seq, now),
+            Timer::ProbeDirect(seq) => self.ask_helpers(seq, None, now),
             Timer::ProbeEnd(seq) => self.end_probe(seq, now),
-            Timer::HelpNack(ping) => self.send_nack(ping),
-            Timer::HelpEnd(ping) => self.end_help(ping),
+            Timer::HelpNack(ping) => self.swim.prober.send_nack(&mut self.io, &self.members, ping),
+            Timer::HelpEnd(ping) => self.swim.prober.end_help(ping),
             Timer::SolicitEnd(ping) => self.end_solicited(ping, now),
             Timer::Suspicion(id) => self.begin_check(&id, now),
             Timer::EarlyCheck(id) => self.check_early(&id, now),
             Timer::CheckEnd(id) => self.end_check(&id, now),
             Timer::PortCheck(id) => self.continue_port_check(&id, now),
-            Timer::PortTest => self.test_next_port(now),
+            Timer::PortTest => self.swim.port_tests.test_next(
+                &mut self.io,
+                &self.members,
+                &self.config,
+                &mut self.swim.ports,
+                now,
+            ),
             Timer::Measure(id, pings) => self.measure_path(&id, pings, now),
-            Timer::Settled(id) => self.forget_slow_start(&id),
+            Timer::Settled(id) => self.members.forget_slow_start(&self.config, &id),
             Timer::ReportDeath(id) => self.report_death(&id, now),
             Timer::Refute => self.refute_now(now),
             Timer::Sign => self.retry_signing(now),
             Timer::Dial(id) => self.dial_planned(&id, now),
             Timer::Overlay => self.plan_overlay(now),
             Timer::DialMissing(id) => self.dial_missing(&id, now),
-            Timer::DialAbsent => self.dial_absent(now),
+            Timer::DialAbsent => self.swim.dial_absent(&mut self.io, &self.members, &self.config, now),
             Timer::Seed(number) => self.ask_seed(number, now),
             Timer::Bootstrap => self.poll_synced(now),
             Timer::HealPartition => self.heal_partition(now),
             Timer::Announce => self.announce(now),
             Timer::Joiners => self.announce_gathered(now),
             Timer::Flush => self.flush(now),
-            Timer::Acks => self.send_delayed_acks(),
+            Timer::Acks => self.spreader.acks.send_delayed(&mut self.io, &self.members),
             Timer::Handoff(number) => self.redelegate(number, now),
             Timer::Gossip => self.gossip(now),
             Timer::PushPull => self.push_pull(now),
             Timer::Stalled(stream) => self.give_up_stalled(stream),
             Timer::AskNext => self.ask_next(),
             Timer::Confirm(ticket) => self.ask_again(ticket, now),
-            Timer::Leave => self.end_leave(),
+            Timer::Leave => self.swim.leave.end(&mut self.io),
             Timer::Expire => self.expire(now),
             Timer::Purge => self.purge(now),
             Timer::Deferred => self.write_deferred(now),
@@ -255,11 +261,11 @@ impl Protocol {
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
         self.store.collect(now);
-        self.note_collected();
+        self.restored.writes.note_collected(&self.store, &self.members);
         self.retire_epochs(now);
-        self.await_renewals(now);
-        self.sweep_lists(now);
-        self.sweep_sightings(now);
+        self.renewal.find_outdated(&mut self.io, &self.store, &self.members, &self.config, now);
+        self.lists.sweep(now);
+        self.sync.divergence.sweep(now);
         self.sweep_guesses(now);
         self.io.outputs.shrink_to(OUTPUTS_KEPT);
     }
@@ -279,7 +285,10 @@ impl Protocol {
     /// Emits a membership event with the member's current state.
     fn event(&mut self, kind: EventKind, id: &NodeId, cause: &str, now: Now) {
         if let Some(member) = self.members.get(id) {
-            let data = EventData::Member { info: Box::new(self.info_of(member)), cause: cause.into() };
+            let data = EventData::Member {
+                info: Box::new(self.swim.indirect.info_of(&self.members, member)),
+                cause: cause.into(),
+            };
             self.io.event_data(kind, Some(id.clone()), data, now);
         }
     }
@@ -292,7 +301,7 @@ impl Protocol {
     }
 
     pub(crate) fn node(&self, id: &NodeId) -> Option<NodeInfo> {
-        Some(self.info_of(self.members.get(id)?))
+        Some(self.swim.indirect.info_of(&self.members, self.members.get(id)?))
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
@@ -319,7 +328,7 @@ impl Protocol {
             last_heard: member.heard.map(ago),
             connected: member.linked,
             accusers: member.suspicion.iter().flat_map(|suspicion| suspicion.accusers().cloned()).collect(),
-            sees_this_node_at: self.seen_elsewhere_by(id),
+            sees_this_node_at: self.members.seen_elsewhere_by(id),
             suspicion_ends_in: member
                 .suspicion
                 .as_ref()
@@ -357,15 +366,15 @@ impl Protocol {
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
     pub(crate) fn queues(&self) -> [(&'static str, usize); QUEUES] {
         [
-            ("pings", self.pending_pings().len()),
-            ("probes", self.running_probes().len()),
-            ("checks", self.running_checks().len()),
-            ("claims asked for", self.claims_requested()),
-            ("rumours", self.piggybacked().len()),
+            ("pings", self.swim.prober.pending_pings().len()),
+            ("probes", self.swim.prober.running_probes().len()),
+            ("checks", self.swim.checks.suspects().len()),
+            ("claims asked for", self.swim.claim_requests.len()),
+            ("rumours", self.swim.piggyback.updates().len()),
             ("exchanges", self.running_exchanges().len()),
             ("news", self.gossip.waiting_for()),
             ("hand-offs", self.spreader.waiting_for()),
-            ("lists asked for", self.lists_waiting()),
+            ("lists asked for", self.lists.waiting_for()),
             ("certificates asked for", self.signatures.waiting_for()),
         ]
     }

@@ -10,7 +10,7 @@ impl Protocol {
     pub(crate) fn set_sync(&mut self, state_type: &StateType, on: bool, now: Now) {
         self.enter(now);
         // A running exchange would mark dots as known whose records were skipped.
-        self.drop_exchanges();
+        self.sync.reset_all(&mut self.io);
         self.set_kept(state_type, on, now);
         if on {
             self.push_pull(now); // informs the peer and fetches missed records
@@ -52,7 +52,7 @@ impl Protocol {
         self.retime_suspicions(now);
         if !old.port_probes {
             for id in self.members.ids_where(|member| member.linked) {
-                self.plan_port_test(&id, now);
+                self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, &id, now);
             }
         }
         if (old.kept_connections, old.max_connections)

@@ -111,10 +111,10 @@ impl Protocol {
     /// Replaces the lists in force after a reload, and advertises them if any is newer.
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
         if self.lists.replace(lists)
-            && !self.is_leaving()
+            && !self.swim.leave.has_begun()
             && let Some(heads) = self.lists.begin_advertising(&self.members, now)
         {
-            for peer in self.some_alive(FIRST_FANOUT, &BTreeSet::new()) {
+            for peer in self.members.some_alive(&mut self.io.rng, FIRST_FANOUT, &BTreeSet::new()) {
                 self.io.send_part(&self.members, &peer, kind::LISTS, &heads);
             }
         }
@@ -133,7 +133,8 @@ impl Protocol {
     pub(super) fn repeat_lists(&mut self, now: Now) {
         self.lists.ask_again(&mut self.io, &self.members, now);
         if let Some(heads) = self.lists.next_advertisement() {
-            for peer in self.some_alive(self.config.gossip_fanout, &BTreeSet::new()) {
+            for peer in self.members.some_alive(&mut self.io.rng, self.config.gossip_fanout, &BTreeSet::new())
+            {
                 self.io.send_part(&self.members, &peer, kind::LISTS, &heads);
             }
         }
@@ -142,39 +143,6 @@ impl Protocol {
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn lists(&self) -> Vec<List> {
         self.lists.held.values().cloned().collect()
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn advertise_lists_to(&mut self, peer: &NodeId) {
-        self.lists.advertise_to(&mut self.io, &self.members, peer)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn add_lists(&self, packet: &mut Packet) {
-        self.lists.add_heads(packet)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn on_lists(
-        &mut self,
-        from: &NodeId,
-        offer: &ListHeads,
-        now: Now,
-    ) -> Result<(), Malformed> {
-        self.lists.on_heads(&mut self.io, &self.members, &*self.crypto, from, offer, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn sweep_lists(&mut self, now: Now) {
-        self.lists.sweep(now)
-    }
-}
-
-#[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn lists_waiting(&self) -> usize {
-        self.lists.waiting_for()
     }
 }
 

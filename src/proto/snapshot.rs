@@ -123,7 +123,8 @@ impl Protocol {
     /// The addresses of members that left. Empty while this node is leaving: the whole cluster may be stopping, and its
     /// nodes must find each other again.
     pub(crate) fn left_addresses(&self) -> BTreeSet<SocketAddr> {
-        let left = self.members.others().filter(|(_, member)| member.body.left && !self.is_leaving());
+        let left =
+            self.members.others().filter(|(_, member)| member.body.left && !self.swim.leave.has_begun());
         left.map(|(_, member)| member.body.address).collect()
     }
 
@@ -200,7 +201,7 @@ impl Protocol {
     ) -> Result<(), Malformed> {
         self.enter(now);
         // Running exchanges rely on version vectors that this makes stale.
-        self.drop_exchanges();
+        self.sync.reset_all(&mut self.io);
         self.restored.file.note_restored(written_ms);
         self.sync_state.note_change(now.time);
         let restored = self.restore_parts(slice, written_ms, refused, now);

@@ -145,17 +145,6 @@ impl Protocol {
             self.remove_member(&id, now);
         }
     }
-
-    // FORWARD
-    pub(in crate::proto) fn is_claim_of_unknown_root(
-        &mut self,
-        body: &ClaimBody,
-        signed: &SignedClaim,
-        chain: &Bytes,
-        now: Now,
-    ) -> bool {
-        self.unknown.note_claim(&mut self.io, &*self.crypto, &self.config, (body, signed), chain, now)
-    }
 }
 
 #[cfg(test)]

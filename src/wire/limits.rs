@@ -46,29 +46,29 @@ pub(crate) const LIST_LEN_MAX: usize = FRAME_LEN_MAX - 1024;
 /// The terms of a token bucket. Reading pauses while a peer is over a budget. Datagrams have no flow control, so a lasting
 /// excess of them closes the connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct RateBudget {
     pub(crate) per_second: u32,
     pub(crate) burst: u32,
 }
 
 /// Datagrams received from one peer.
-pub(crate) const DATAGRAMS: Allowance = Allowance { per_second: 5_000, burst: 10_000 };
+pub(crate) const DATAGRAMS: RateBudget = RateBudget { per_second: 5_000, burst: 10_000 };
 /// Datagrams sent to one peer; the excess takes the message stream, which has flow control. Below [`DATAGRAMS`],
 /// because clocks differ and a path may bunch packets.
-pub(crate) const DATAGRAMS_SENT: Allowance = Allowance { per_second: 4_000, burst: 8_000 };
+pub(crate) const DATAGRAMS_SENT: RateBudget = RateBudget { per_second: 4_000, burst: 8_000 };
 /// Records received from one peer outside exchanges.
-pub(crate) const RECORDS: Allowance = Allowance { per_second: 100_000, burst: 200_000 };
+pub(crate) const RECORDS: RateBudget = RateBudget { per_second: 100_000, burst: 200_000 };
 /// Claims, accusations and requests about other members, from one peer. The burst covers a node's share of the claims
 /// when a thousand nodes start at once.
-pub(crate) const HEARSAY: Allowance = Allowance { per_second: 200, burst: 2_000 };
+pub(crate) const HEARSAY: RateBudget = RateBudget { per_second: 200, burst: 2_000 };
 /// Streams opened by one peer, excluding direct messages.
-pub(crate) const STREAMS: Allowance = Allowance { per_second: 20, burst: 40 };
+pub(crate) const STREAMS: RateBudget = RateBudget { per_second: 20, burst: 40 };
 /// Concurrent streams of one peer, excluding direct messages: one for messages, the rest for exchanges and echoes.
 pub(crate) const STREAMS_OPEN_MAX: u32 = 8;
 /// Streams of any kind that a peer opens.
-pub(crate) const STREAMS_ALL: Allowance = Allowance { per_second: 5_000, burst: 10_000 };
+pub(crate) const STREAMS_ALL: RateBudget = RateBudget { per_second: 5_000, burst: 10_000 };
 /// Direct messages sent to one peer. Below [`STREAMS_ALL`], so that they never delay an exchange.
-pub(crate) const DIRECT_SENT: Allowance = Allowance { per_second: 4_000, burst: 8_000 };
+pub(crate) const DIRECT_SENT: RateBudget = RateBudget { per_second: 4_000, burst: 8_000 };
 /// Direct messages in flight to one peer or awaiting its reply. Further ones wait at the sender.
 pub(crate) const DIRECT_OPEN_MAX: u32 = 64;
 /// Unacknowledged bytes of direct messages or replies to one peer: half the window that its streams share.
@@ -88,7 +88,7 @@ pub(crate) const EXCHANGES_MAX: usize = 2;
 /// Dots in one pull. A node that lacks more starts a push-pull.
 pub(crate) const PULL_MAX: u64 = 64;
 /// Handshakes from one address. The burst admits all nodes of one test machine at once.
-pub(crate) const HANDSHAKES: Allowance = Allowance { per_second: 20, burst: 160 };
+pub(crate) const HANDSHAKES: RateBudget = RateBudget { per_second: 20, burst: 160 };
 /// Handshakes from all addresses: both the rate per second and the burst.
 pub(crate) const HANDSHAKES_ALL: u32 = 500;
 /// Connections that are not welcomed yet.

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use crate::{
     NodeId,
     proto::{
-        Now, Protocol,
+        Now,
         io::Io,
         membership::table::members::{self, Members},
         timers::Timer,
@@ -81,21 +81,4 @@ pub(super) fn offer_late_ack(members: &mut Members, packet: &mut Packet, to: &No
     }
     packet.push_raw(kind::ACK_LATER, &[]);
     members::only_within(members.ring(), span) == Some(to)
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn allow_late_ack(&mut self) {
-        self.spreader.acks.allow_delay()
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn acknowledge(&mut self, to: &NodeId, now: Now) {
-        self.spreader.acks.acknowledge(&mut self.io, &self.members, to, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn send_delayed_acks(&mut self) {
-        self.spreader.acks.send_delayed(&mut self.io, &self.members)
-    }
 }

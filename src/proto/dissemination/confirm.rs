@@ -114,7 +114,7 @@ impl Protocol {
         };
         confirm.plan_poll(&mut self.io, now);
         self.confirms.0.insert(ticket, confirm);
-        self.hold_connections(now);
+        self.swim.overlay.hold_connections(now);
         if self.confirms.0.len() > CONFIRMS_MAX {
             self.end_confirm(ticket);
         } else {
@@ -133,18 +133,18 @@ impl Protocol {
         confirm.wait = (confirm.wait * 2).min(ASK_MAX);
         confirm.plan_poll(&mut self.io, now);
         let (ask, poll) = (confirm.ask.clone(), confirm.asked);
-        let unconfirmed =
-            self.confirms.0[&ticket].unconfirmed(&self.members, |member| self.is_doubted(member));
+        let unconfirmed = self.confirms.0[&ticket]
+            .unconfirmed(&self.members, |member| self.swim.isolation.is_doubted(member));
         for node in unconfirmed.cloned().collect::<Vec<_>>() {
-            if !self.is_meshed()
+            if !self.members.is_meshed(&self.config)
                 && self.members.get(&node).is_some_and(|m| !m.linked && m.status == NodeStatus::Alive)
             {
-                self.dial(&node);
+                self.io.dial(&self.members, &node);
             }
             self.io.send_part(&self.members, &node, kind::ASK_HELD, &ask);
             if let Some(helper) = self.helper_to_ask(&node, poll) {
                 self.confirms.ask_through(&mut self.io, &self.members, helper, node, &ask);
-            } else if poll == LATE_POLL && self.is_kept(&node) {
+            } else if poll == LATE_POLL && self.swim.overlay.keeps(&self.members, &self.config, &node) {
                 self.probe_silent(&node, now); // finds a helper if one is needed
             }
         }
@@ -155,11 +155,12 @@ impl Protocol {
     fn helper_to_ask(&mut self, id: &NodeId, poll: u32) -> Option<NodeId> {
         let member = self.members.get(id).filter(|member| member.is_live() && !member.is_direct())?;
         let place = RingPlace::of(member);
-        let mut helpers = self.helpers_into(std::slice::from_ref(&place));
+        let mut helpers =
+            self.swim.indirect.helpers_into(&self.members, &self.config, std::slice::from_ref(&place));
         if helpers.is_empty() && self.zone_helper(id).is_some() {
             // In the overlay, only some members of a zone have paths.
-            let (part, ring) = (self.part_of(&place.zone), self.members.take_ring());
-            helpers = self.helpers_into(&ring[part]);
+            let (part, ring) = (self.members.part_of(&place.zone), self.members.take_ring());
+            helpers = self.swim.indirect.helpers_into(&self.members, &self.config, &ring[part]);
             self.members.put_ring(ring);
         }
         match helpers.len() {
@@ -170,8 +171,9 @@ impl Protocol {
     }
 
     fn end_confirm_if_all(&mut self, ticket: u64) {
-        let has_all =
-            |confirm: &Confirm| confirm.unconfirmed(&self.members, |m| self.is_doubted(m)).next().is_none();
+        let has_all = |confirm: &Confirm| {
+            confirm.unconfirmed(&self.members, |m| self.swim.isolation.is_doubted(m)).next().is_none()
+        };
         if self.sync_state.knows_members() && self.confirms.0.get(&ticket).is_some_and(has_all) {
             self.end_confirm(ticket);
         }
@@ -180,7 +182,8 @@ impl Protocol {
     fn end_confirm(&mut self, ticket: u64) {
         self.io.timers.clear(&Timer::Confirm(ticket));
         let Some(mut confirm) = self.confirms.0.remove(&ticket) else { return };
-        let missing = confirm.unconfirmed(&self.members, |member| self.is_doubted(member)).cloned();
+        let missing =
+            confirm.unconfirmed(&self.members, |member| self.swim.isolation.is_doubted(member)).cloned();
         let (lacking, mut silent): (BTreeSet<_>, BTreeSet<_>) =
             missing.partition(|node| confirm.is_lacking(node));
         if !self.sync_state.knows_members() {
@@ -193,6 +196,7 @@ impl Protocol {
 
     pub(in crate::proto) fn on_ask_held(&mut self, from: &NodeId, ask: &AskHeld) {
         let holds = self
+            .store
             .kept_type(&ask.state_type)
             .is_some_and(|state_type| self.store.holds(&state_type, &ask.source, ask.epoch, ask.seq));
         // Older versions skip `LACKED`.
@@ -234,15 +238,5 @@ impl Protocol {
     #[cfg(any(test, feature = "fuzzing"))]
     pub(in crate::proto) fn running_confirms(&self) -> impl DoubleEndedIterator<Item = &u64> {
         self.confirms.0.keys()
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn on_held(&mut self, from: &NodeId, held: Held) {
-        self.on_poll_answer(from, held, true)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn on_lacked(&mut self, from: &NodeId, lacked: Held) {
-        self.on_poll_answer(from, lacked, false)
     }
 }

@@ -74,7 +74,10 @@ pub(super) fn neighbour_to_ask(io: &mut Io, members: &Members, id: &NodeId) -> O
 impl Protocol {
     pub(in crate::proto) fn on_ask_held_of(&mut self, from: &NodeId, request: AskHeldOf, now: Now) {
         let AskHeldOf { target, ask } = request;
-        if !self.may_forward_for(from, now) || target == self.me || !self.members.is_live(&target) {
+        if !self.swim.indirect.take_forward_token(from, now)
+            || target == self.me
+            || !self.members.is_live(&target)
+        {
             self.io.counters.helps_refused += 1;
             return;
         }
@@ -93,7 +96,7 @@ impl Protocol {
             return self.io.send_part(&self.members, &next_hop, kind::ASK_HELD_OF, &request);
         }
         if !self.members.is_linked(&target) {
-            self.dial(&target);
+            self.io.dial(&self.members, &target);
         }
         self.io.send_part(&self.members, &target, kind::ASK_HELD, &ask);
     }

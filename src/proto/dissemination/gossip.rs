@@ -83,30 +83,24 @@ impl Gossip {
 }
 
 impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn queue_news(
-        &mut self,
-        state_type: &StateType,
-        source: &NodeId,
-        epoch: u64,
-        now: Now,
-    ) {
-        self.gossip.queue(state_type, source, epoch, now)
-    }
-
     pub(in crate::proto) fn gossip(&mut self, now: Now) {
         self.io.timers.set(Timer::Gossip, now.time + self.config.gossip_interval);
-        if self.is_leaving() {
+        if self.swim.leave.has_begun() {
             return;
         }
         self.repeat_lists(now);
         if self.gossip.news.is_empty() {
             return;
         }
-        let own = self.part_of(&self.my_zone().clone());
+        let own = self.members.part_of(&self.members.my_zone().clone());
         let cross = own.is_empty() || self.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
         let part = if cross { 0..self.members.ring().len() } else { own };
-        let peers = self.some_alive_within(part, self.config.gossip_fanout, &BTreeSet::new());
+        let peers = self.members.some_alive_within(
+            &mut self.io.rng,
+            part,
+            self.config.gossip_fanout,
+            &BTreeSet::new(),
+        );
         if peers.is_empty() {
             return;
         }
@@ -124,13 +118,16 @@ impl Protocol {
         let mut missing = Vec::new();
         let mut count = 0_u64;
         for dots in &list.dots {
-            let kept = self.kept_type(&dots.state_type).filter(|of| self.signs_alike(of, from));
+            let kept = self
+                .store
+                .kept_type(&dots.state_type)
+                .filter(|of| self.members.signs_alike(&self.config, of, from));
             let Some(state_type) = kept else { continue };
             let Some(theirs) = Ranges::from_wire(&dots.ranges) else {
                 self.io.counters.malformed += 1;
                 continue;
             };
-            if self.is_impersonated(&dots.source, dots.epoch, &state_type, &theirs) {
+            if self.members.is_impersonated(&self.store, &dots.source, dots.epoch, &state_type, &theirs) {
                 self.raise_epoch_for_records(from, dots.epoch, now);
                 continue;
             }
@@ -157,7 +154,7 @@ impl Protocol {
         let mut gone = false;
         let mut count = 0_u64;
         for dots in &list.dots {
-            let kept = self.kept_type(&dots.state_type).filter(|of| !self.sync_state.is_purging(of));
+            let kept = self.store.kept_type(&dots.state_type).filter(|of| !self.sync_state.is_purging(of));
             let Some(state_type) = kept else { continue };
             let Some(wanted) = Ranges::from_wire(&dots.ranges) else { continue };
             count = count.saturating_add(wanted.count());

@@ -9,7 +9,7 @@ use super::{Batch, Handoff, Route};
 use crate::{
     NodeId,
     proto::{
-        Now, Protocol, Time,
+        Now, Time,
         membership::table::members::{Member, Members},
     },
     wire::message::Span,
@@ -94,11 +94,4 @@ pub(super) fn is_handing_back(members: &Members, to: &NodeId, span: &Span) -> bo
 
 pub(super) fn is_within(member: &Member, span: &Span) -> bool {
     span.zone == member.body.zone && (span.lo..=span.hi).contains(&member.place)
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn on_needs_help(&mut self, from: &NodeId, now: Now) {
-        self.spreader.help_requests.note(&mut self.members, from, now)
-    }
 }

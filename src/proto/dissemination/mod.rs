@@ -176,16 +176,16 @@ impl Protocol {
         let is_old = self.members.get(to).is_some_and(|member| !member.speaks_v2());
         let payload =
             if is_old { &version_1::without_unknown_fields(&batch.payload) } else { &batch.payload };
-        if self.has_indirect_paths()
+        if self.swim.indirect.has_paths()
             && is_handing_back(&self.members, to, span)
-            && self.has_paths_into_own_zone()
+            && self.swim.indirect.has_paths_into_own_zone(&self.members)
         {
             packet.push_raw(kind::NEEDS_HELP, &[]);
         }
         packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head, payload]);
         self.io.counters.handoffs += 1;
         if self.members.get(to).is_some_and(|member| !member.linked) {
-            self.dial(to);
+            self.io.dial(&self.members, to);
         }
         self.io.send(&self.members, to, packet);
     }

@@ -12,7 +12,9 @@ use super::{Batch, SPANS_RETRIED, Spreader};
 use crate::{
     NodeId,
     proto::{
-        Now, Protocol, Time, inbox::Part, membership::table::members::Members,
+        Now, Protocol, Time,
+        inbox::{self, Part},
+        membership::table::members::Members,
         records::signatures::RecordPath,
     },
     wire::{
@@ -98,11 +100,11 @@ impl Protocol {
     ) -> Result<(), Malformed> {
         let (head, payload) = codec::head_and_rest(body)?;
         let head: SpreadHead = codec::decode(&head)?;
-        let mut parts = Self::spread_parts(&payload)?;
+        let mut parts = inbox::spread_parts(&payload)?;
         let is_foreign = |part: &Part| matches!(part, Part::Records(batch) if batch.source != *from);
         if head.origin == *from && parts.iter().any(is_foreign) {
             // A node originates only its own records.
-            self.on_violation(from, "a record of another node in a batch of its own");
+            self.io.on_violation(from, "a record of another node in a batch of its own");
             return Ok(());
         }
         if self.spreader.handoffs.len() > HANDOFFS_MAX {
@@ -112,7 +114,8 @@ impl Protocol {
         let last_handoff = self.spreader.last_handoff;
         let key = (head.origin.clone(), head.epoch, head.number, self.members.hash_of(&payload));
         let spans = self.spreader.seen.spans.get(&key).map_or(&[][..], Vec::as_slice);
-        let (known, repetitions) = (!spans.is_empty(), if self.is_meshed() { 0 } else { spans.len() });
+        let (known, repetitions) =
+            (!spans.is_empty(), if self.members.is_meshed(&self.config) { 0 } else { spans.len() });
         let is_needless =
             if known && self.spreader.help_requests.is_handed_back(&self.members, from, &head.span, now) {
                 is_repeated(&head.span, spans)
@@ -178,7 +181,7 @@ impl Protocol {
                 Part::Records(batch) => drop(self.merge_records(from, &batch, now)),
                 part => {
                     if let Part::Claim(signed) = &part {
-                        self.note_announced(signed, now);
+                        self.swim.announcements.suppress(&self.members, signed, now);
                     }
                     self.deliver(from, part, now);
                 }

@@ -49,10 +49,10 @@ impl Protocol {
         now: Now,
     ) {
         let ring = self.members.take_ring();
-        let (is_meshed, help_requests) = (self.is_meshed(), self.spreader.help_requests);
+        let (is_meshed, help_requests) = (self.members.is_meshed(&self.config), self.spreader.help_requests);
         let mut routing = Routing { batch, is_meshed, help_requests, now, routes: Vec::new() };
         if let Some(span) = span {
-            if (span.lo, span.hi) == (0, u64::MAX) && span.zone != *self.my_zone() {
+            if (span.lo, span.hi) == (0, u64::MAX) && span.zone != *self.members.my_zone() {
                 // This node is the origin's helper, and one copy crosses from here too.
                 let nodes: Vec<_> = members::within(&ring, span).iter().collect();
                 routing.assign(&mut self.io, &self.members, &nodes, span.clone());
@@ -63,12 +63,16 @@ impl Protocol {
             self.spreader.remember_own(&self.members, batch, now);
             let my_zone = self.members.me().body.zone.clone();
             for zone in ring.chunk_by(|a, b| a.zone == b.zone) {
-                if self.is_zone_lost(&zone[0].zone) {
+                if self.swim.lost.contains(&zone[0].zone) {
                     continue; // push-pull catches the zone up when it returns
                 }
                 let whole = Span { zone: zone[0].zone.clone(), lo: 0, hi: u64::MAX };
                 if whole.zone == my_zone {
-                    match self.hub().filter(|_| batch.is_worth_copying(COPIED_LEN_MAX)) {
+                    match self
+                        .swim
+                        .hub(&self.io, &self.members, &self.config)
+                        .filter(|_| batch.is_worth_copying(COPIED_LEN_MAX))
+                    {
                         Some(hub) => routing.add(hub.clone(), whole),
                         None => self.split(zone, &whole, from, &mut routing),
                     }
@@ -80,8 +84,10 @@ impl Protocol {
             }
         }
         let mut routes = routing.routes;
-        if self.has_indirect_paths() {
-            let helpers_into = |span: &Span| self.helpers_into(members::within(&ring, span));
+        if self.swim.indirect.has_paths() {
+            let helpers_into = |span: &Span| {
+                self.swim.indirect.helpers_into(&self.members, &self.config, members::within(&ring, span))
+            };
             self.io.counters.detours +=
                 route_through_helpers(&self.members, batch, &mut routes, helpers_into);
         }
@@ -95,7 +101,9 @@ impl Protocol {
         let dials_now = batch.has_local_writes && ring.len() <= FAN || self.members.me().body.left;
         self.members.put_ring(ring);
         if !dials_now && is_meshed {
-            routes.retain(|route| !self.is_awaited(&route.to, now));
+            routes.retain(|route| {
+                !self.swim.is_awaited(&self.io, &self.members, &self.config, &self.sync_state, &route.to, now)
+            });
         }
         for route in routes {
             self.hand_off(batch, route, may_detour, now);
@@ -129,7 +137,7 @@ impl Protocol {
             }
             let hole = holes.iter().find(|hole| **hole > first).copied();
             let stretch = &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
-            let is_new = |member: &Member| self.is_new_relay(member, now);
+            let is_new = |member: &Member| self.members.is_new_relay(&self.config, member, now);
             let end = at + routing.first_range_len(&self.members, stretch, size, is_new);
             // Extend to the next range, to cover members that this node does not know.
             let next = nodes.get(end).map_or(span.hi, |next| next.hash.saturating_sub(1).min(span.hi));
@@ -154,19 +162,24 @@ impl Protocol {
         if can_relay(&self.members, to) {
             return;
         }
-        if !self.is_meshed() {
+        if !self.members.is_meshed(&self.config) {
             approach(&mut self.io, &self.members, ring, span, except, to);
         }
         // Any connected member is better connected than a new node. Only a node inside its own range may detour, which
         // prevents loops.
-        let takes_any = self.is_meshed() || self.is_new_relay(self.members.me(), now);
+        let takes_any = self.members.is_meshed(&self.config)
+            || self.members.is_new_relay(&self.config, self.members.me(), now);
         if !may_detour || !takes_any || can_relay(&self.members, to) {
             return;
         }
         let near = relays_outside(&self.members, ring, span, except);
-        let settled: Vec<_> = near.iter().filter(|member| !self.is_new_relay(member, now)).collect();
+        let settled: Vec<_> =
+            near.iter().filter(|member| !self.members.is_new_relay(&self.config, member, now)).collect();
         let chosen = match settled.len() {
-            0 => near.iter().find(|member| Some(&member.body.node_id) == self.entrance()).or(near.first()),
+            0 => near
+                .iter()
+                .find(|member| Some(&member.body.node_id) == self.swim.dials.first_peer(&self.members))
+                .or(near.first()),
             count => Some(settled[self.io.rng.usize(..count)]),
         };
         if let Some(member) = chosen {

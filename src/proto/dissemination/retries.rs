@@ -5,13 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{Batch, Handoff, SPANS_RETRIED, Spreader, acks::ACK_DELAY_MAX, relays::choose_relay};
 use crate::{
     NodeId, NodeStatus,
-    proto::{membership::timeouts::RetryWait, 
+    proto::{
         Now, Protocol, Time,
-        inbox::Part,
+        inbox::{self, Part},
         io::Io,
         membership::{
             detection::closed_port::PortCue,
             table::members::{self, Member, Members},
+            timeouts::RetryWait,
         },
         timers::Timer,
     },
@@ -176,7 +177,12 @@ impl Handoff {
 
 impl Protocol {
     pub(in crate::proto) fn retry_wait(&self) -> RetryWait {
-        self.swim.timeouts.before_retry(&self.config, self.is_meshed(), self.connecting_spread(), self.io.entered)
+        self.swim.timeouts.before_retry(
+            &self.config,
+            self.members.is_meshed(&self.config),
+            self.swim.connecting_spread(&self.io, &self.members, &self.config),
+            self.io.entered,
+        )
     }
 
     pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took, now: Now) {
@@ -188,13 +194,13 @@ impl Protocol {
             if let Some(took) =
                 self.spreader.retries.on_late_ack(from, *number, self.config.ping_timeout, now.time)
             {
-                self.note_ack_time(from, took);
+                self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
             }
             if let Some(handoff) = self.spreader.end_handoff(&mut self.io, from, *number)
                 && handoff.tried.is_empty()
             {
                 let took = handoff.round_trip(&self.members, now.time);
-                self.note_ack_time(from, took);
+                self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
             }
         }
         self.resume_spreading(now);
@@ -212,10 +218,14 @@ impl Protocol {
     pub(in crate::proto) fn redelegate(&mut self, number: u64, now: Now) {
         let Some(mut handoff) = self.spreader.handoffs.remove(&number) else { return };
         let late = now.time.since(handoff.sent + handoff.wait);
-        let is_busy = late > handoff.wait / 2 || self.overload_delay() > handoff.wait;
+        let is_busy = late > handoff.wait / 2
+            || self.swim.timeouts.overload_delay(self.members.is_meshed(&self.config), self.io.entered)
+                > handoff.wait;
         if is_busy && !std::mem::replace(&mut handoff.excused, true) {
             // The ack may be waiting unread.
-            let extension = late.max(handoff.wait).max(self.overload_delay());
+            let extension = late.max(handoff.wait).max(
+                self.swim.timeouts.overload_delay(self.members.is_meshed(&self.config), self.io.entered),
+            );
             self.io.timers.set(Timer::Handoff(number), now.time + extension);
             self.spreader.handoffs.insert(number, handoff);
             return;
@@ -225,7 +235,7 @@ impl Protocol {
         }
         let silent = handoff.to.clone();
         self.io.counters.handoffs_lost += 1;
-        self.demote_helper(&silent);
+        self.swim.indirect.demote_helper(&silent);
         self.check_port(&silent, PortCue::MissedHandoff, now);
         if !self.spreader.time_out(number, &mut handoff) {
             self.io.counters.handoffs_given_up += 1;
@@ -271,13 +281,15 @@ impl Protocol {
         if let Some(other) = untried.or_else(|| handoff.tried_longest_ago(&self.members)) {
             handoff.to = other;
         }
-        let helpers_into = |span: &Span| self.helpers_into(members::within(&ring, span));
+        let helpers_into = |span: &Span| {
+            self.swim.indirect.helpers_into(&self.members, &self.config, members::within(&ring, span))
+        };
         if let Some(helper) = handoff.next_helper(&self.members, helpers_into) {
             handoff.to = helper;
         }
         self.avoid_dial(&ring, &handoff.span, &except, &mut handoff.to, handoff.may_detour, now);
         // One lost packet is likelier than a death, and a second copy is quicker than a handshake.
-        if !self.is_meshed()
+        if !self.members.is_meshed(&self.config)
             && handoff.tried.len() == 1
             && !self.members.is_linked(&handoff.to)
             && self.members.is_linked(silent)
@@ -291,11 +303,11 @@ impl Protocol {
     pub(super) fn is_left_to_push_pull(&self, batch: &Batch, now: Now) -> bool {
         let is_join = |part: &Part| {
             let Part::Claim(claim) = part else { return false };
-            Self::read_claim(claim, now).is_some_and(|body| body.node_id != batch.origin && !body.left)
+            claim.checked_body(now).is_some_and(|body| body.node_id != batch.origin && !body.left)
         };
         batch.begins_with_claim()
-            && self.is_mass_start(now)
-            && Self::spread_parts(&batch.payload)
+            && self.members.is_mass_start(now)
+            && inbox::spread_parts(&batch.payload)
                 .is_ok_and(|parts| parts.len() > 1 && parts.iter().all(is_join))
     }
 
@@ -305,15 +317,5 @@ impl Protocol {
         if !heard {
             self.probe_now(id, now);
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn expect_handoffs_from(&mut self, peer: &NodeId, now: Now) {
-        self.spreader.expect_acks_from(self.retry_wait(), &mut self.io, &self.members, peer, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn hurry_handoffs_to(&mut self, peer: &NodeId, now: Now) {
-        self.spreader.hurry_handoffs_to(&mut self.io, peer, now)
     }
 }

@@ -37,11 +37,6 @@ impl Sample {
 }
 
 impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn measured(&mut self, sample: Sample) {
-        sample.keep_in(&mut self.samples)
-    }
-
     pub(crate) fn take_samples(&mut self) -> Vec<Sample> {
         std::mem::take(&mut self.samples)
     }

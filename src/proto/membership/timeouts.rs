@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     NodeId,
-    proto::{Protocol, ProtocolConfig, Rule, Time},
+    proto::{ProtocolConfig, Rule, Time},
 };
 
 /// The shortest wait for a ping's ack, so that scheduling delay does not look like a failure.
@@ -190,16 +190,4 @@ impl RetryWait {
 /// The expected upper bound of a round trip, `srtt + 4·rttvar`; the ping timeout if there is no sample.
 pub(super) fn path_bound(members: &Members, config: &ProtocolConfig, id: &NodeId) -> Duration {
     members.get(id).and_then(Member::rtt).map_or(config.ping_timeout, |rtt| rtt.bound().max(ACK_MIN))
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn note_ack_time(&mut self, from: &NodeId, took: Duration) {
-        self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn overload_delay(&self) -> Duration {
-        self.swim.timeouts.overload_delay(self.is_meshed(), self.io.entered)
-    }
 }

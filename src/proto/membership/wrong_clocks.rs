@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     NodeId,
-    proto::{Now, Output, Protocol, Time, io::Io},
+    proto::{Now, Output, Time, io::Io},
 };
 
 /// A smaller difference may be the time that a frame has spent on a slow link, or in a paused process.
@@ -33,12 +33,5 @@ impl WrongClocks {
             let (by, is_ahead) = (Duration::from_millis(by_ms), wall_ms > now.wall_ms);
             io.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
         }
-    }
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn compare_clock(&mut self, node: &NodeId, wall_ms: u64, now: Now) {
-        self.wrong_clocks.compare(&mut self.io, node, wall_ms, now)
     }
 }

@@ -147,24 +147,33 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn check_synced(&mut self, now: Now) {
-        if self.sync_state.is_synced() || self.is_leaving() {
+        if self.sync_state.is_synced() || self.swim.leave.has_begun() {
             return;
         }
         let remaining = self.bootstrap.remaining_peers(&self.members);
         for id in &remaining {
-            if self.members.is_linked(id) { self.begin_exchange(id, now) } else { self.dial(id) }
+            if self.members.is_linked(id) {
+                self.begin_exchange(id, now)
+            } else {
+                self.io.dial(&self.members, id)
+            }
         }
-        let will_meet = |id: &NodeId| self.will_meet(id);
+        let will_meet = |id: &NodeId| self.swim.overlay.may_keep(&self.members, &self.config, id);
         // The members of a lost zone stay suspect for up to a day.
         let is_in_reach =
-            |id: &NodeId, member: &Member| !self.is_zone_lost(&member.body.zone) && will_meet(id);
+            |id: &NodeId, member: &Member| !self.swim.lost.contains(&member.body.zone) && will_meet(id);
         let peers = if let Some(peers) = self.bootstrap.peers_that_cover(&self.members, is_in_reach) {
             let covered_at = *self.bootstrap.covered_at.get_or_insert(now.time);
             if !remaining.is_empty() && now.time.since(covered_at) < REST_MAX {
                 return;
             }
             peers
-        } else if self.bootstrap.is_founder(&self.members, will_meet, self.is_any_seed_unanswered(), now) {
+        } else if self.bootstrap.is_founder(
+            &self.members,
+            will_meet,
+            self.swim.seeds.is_any_unanswered(),
+            now,
+        ) {
             self.bootstrap.exchanged.len()
         } else {
             return;

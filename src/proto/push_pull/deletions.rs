@@ -262,7 +262,7 @@ impl Protocol {
         let begins = self.sync_state.purges.len() > queued;
         for (covers, spent) in withheld {
             self.take_covers(peer, stream, &unapplied.remove_from(&covers.vectors, covers.floors), now);
-            self.take_spent(&covers.vectors, &spent, now);
+            self.store.take_spent(&covers.vectors, &spent, now);
         }
         for (_, owner) in unapplied.owners {
             self.begin_early_exchange(&owner, now);
@@ -310,20 +310,6 @@ impl Protocol {
         if !self.sync_state.purges.is_empty() {
             self.io.timers.set(Timer::Purge, now.time + PURGE_PAUSE);
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn purge_withdrawn(&mut self, peer: &NodeId, now: Now) {
-        self.sync_state.purge_withdrawn(&mut self.io, &self.members, &self.store, peer, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn note_bypassing<K, B>(
-        &mut self,
-        from: &NodeId,
-        batch: &RecordBatch<WireRecord<K, B>>,
-    ) {
-        self.sync.note_bypassing(&self.store, from, batch)
     }
 }
 

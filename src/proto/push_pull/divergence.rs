@@ -198,7 +198,7 @@ impl Protocol {
         now: Now,
     ) {
         let same = |of: &StateType| theirs.get(of).is_some_and(|theirs| *theirs == self.store.vector(of));
-        let types = wants.types.iter().filter_map(|name| self.kept_type(name));
+        let types = wants.types.iter().filter_map(|name| self.store.kept_type(name));
         let same: BTreeSet<_> = types.filter(same).collect();
         // A side that has yet to apply deletions differs for a known reason, and a repair would undo them.
         let behind =
@@ -210,7 +210,7 @@ impl Protocol {
             exchange.comparison.behind = Some(behind);
         }
         for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
-            let Some(of) = self.kept_type(&dots.state_type) else { continue };
+            let Some(of) = self.store.kept_type(&dots.state_type) else { continue };
             let (source, epoch) = (&dots.source, dots.epoch);
             let mine = self.store.stays(&of, source, epoch);
             if mine == *stays || purging.contains(&of) {
@@ -304,7 +304,8 @@ impl Protocol {
                 self.raise_epoch_for_records(peer, batch.epoch, now);
             } else if batch.source != self.me && self.config.signed.covers(&batch.state_type.name) {
                 // Without signatures a relay could be the culprit.
-                self.report_equivocation(
+                self.members.report_equivocation(
+                    &mut self.io,
                     &batch.source,
                     "two different records under one sequence number",
                     now,
@@ -324,11 +325,6 @@ impl Protocol {
             exchange.comparison.compares.insert(of.clone());
             exchange.comparison.behind.get_or_insert_default();
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn sweep_sightings(&mut self, now: Now) {
-        self.sync.divergence.sweep(now)
     }
 }
 

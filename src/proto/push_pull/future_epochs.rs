@@ -41,7 +41,7 @@ impl FutureEpochs {
 
 impl Protocol {
     pub(super) fn on_wall_clock(&mut self, peer: &NodeId, stream: StreamId, wall_ms: u64, now: Now) {
-        self.compare_clock(peer, wall_ms, now);
+        self.wrong_clocks.compare(&mut self.io, peer, wall_ms, now);
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         exchange.future.wall_ms = Some(wall_ms);
         if exchange.future.do_both_refuse(self.members.me().body.epoch, now) {
@@ -53,7 +53,7 @@ impl Protocol {
     pub(super) fn drop_future_entries(&mut self, exchange: &Exchange, now: Now) {
         for (of, source, epoch) in &exchange.future.entries {
             // Records that this node writes in a wrong epoch would not spread either.
-            if self.is_leaving() || is_future(self.members.me().body.epoch, now.wall_ms) {
+            if self.swim.leave.has_begun() || is_future(self.members.me().body.epoch, now.wall_ms) {
                 return;
             }
             let mut effects = Vec::new();

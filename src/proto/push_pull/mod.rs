@@ -232,11 +232,11 @@ impl Protocol {
         let next = if synced || alone {
             regular_interval(&self.members, interval, now)
         } else {
-            join_retry(self.hub()).min(interval)
+            join_retry(self.swim.hub(&self.io, &self.members, &self.config)).min(interval)
         };
         let jitter = self.io.jitter(next / 8);
         self.io.timers.set(Timer::PushPull, now.time + next - next / 16 + jitter);
-        if self.is_leaving() {
+        if self.swim.leave.has_begun() {
             return;
         }
         if synced || alone {
@@ -246,16 +246,20 @@ impl Protocol {
         let except = if synced { BTreeSet::new() } else { self.bootstrap.covered() };
         let settled = synced && next == interval;
         let peer = if !synced || settled {
-            let part = if settled { self.part_to_compare_with() } else { 0..self.members.ring().len() };
-            self.some_alive_within(part, 1, &except).pop()
+            let part = if settled {
+                self.members.part_to_compare_with(&mut self.io)
+            } else {
+                0..self.members.ring().len()
+            };
+            self.members.some_alive_within(&mut self.io.rng, part, 1, &except).pop()
         } else {
-            self.entrance().cloned()
+            self.swim.dials.first_peer(&self.members).cloned()
         };
         let Some(peer) = peer else { return };
         if self.members.is_linked(&peer) {
             self.begin_exchange(&peer, now);
         } else if !synced {
-            self.dial(&peer); // connecting starts an exchange
+            self.io.dial(&self.members, &peer); // connecting starts an exchange
         }
     }
 
@@ -275,8 +279,8 @@ impl Protocol {
 
     /// Starts an exchange on a new connection if this node is unsynced or wants one. On first contact the smaller id does.
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool, now: Now) {
-        let is_wanted =
-            !self.is_meshed() && self.members.get(peer).is_some_and(|m| now.time < m.notes().early_sync.0);
+        let is_wanted = !self.members.is_meshed(&self.config)
+            && self.members.get(peer).is_some_and(|m| now.time < m.notes().early_sync.0);
         if !self.sync_state.is_synced() || is_wanted || (is_new && self.me < *peer) {
             self.begin_exchange(peer, now);
         }
@@ -294,8 +298,11 @@ impl Protocol {
         let wait = wait.clamp(EARLY_MIN, self.config.push_pull_interval.max(EARLY_MIN));
         self.members.note(peer, |member| member.notes_mut().early_sync = (now.time + wait, wait * 2));
         self.io.counters.early_syncs += 1;
-        if !self.is_meshed() && self.members.is_live(peer) && !self.members.is_linked(peer) {
-            self.dial(peer); // the exchange starts once connected
+        if !self.members.is_meshed(&self.config)
+            && self.members.is_live(peer)
+            && !self.members.is_linked(peer)
+        {
+            self.io.dial(&self.members, peer); // the exchange starts once connected
         }
         self.begin_exchange(peer, now);
     }
@@ -303,7 +310,7 @@ impl Protocol {
     pub(super) fn begin_exchange(&mut self, peer: &NodeId, now: Now) {
         let linked = self.members.get(peer).is_some_and(|member| member.linked && member.is_live());
         if linked
-            && !self.is_leaving()
+            && !self.swim.leave.has_begun()
             && let Some(stream) = self.sync.open(&mut self.io, peer, now)
         {
             self.send_open(stream, now);
@@ -331,11 +338,6 @@ impl Protocol {
     #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn has_purges(&self) -> bool {
         !self.sync_state.purges.is_empty()
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn drop_exchanges(&mut self) {
-        self.sync.reset_all(&mut self.io)
     }
 }
 

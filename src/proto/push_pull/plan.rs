@@ -170,20 +170,20 @@ impl Protocol {
             self.consider_rows(&peer, &rows, now);
             self.probe_unwatched(&peer, |id| rows.contains_key(id), now);
         }
-        let kept = |dots: &Dots| self.kept_dots(dots);
+        let kept = |dots: &Dots| self.store.kept_dots(dots);
         let mut vectors = by_type(&wants.vectors, kept);
-        let mut held = with_sums(by_type(&wants.held, kept), &wants.sums, |name| self.kept_type(name));
+        let mut held = with_sums(by_type(&wants.held, kept), &wants.sums, |name| self.store.kept_type(name));
         let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
         self.detect_divergence(&peer, stream, &wants, &vectors, now);
         let resent = self.sync.exchanges.get_mut(&stream).map(|exchange| exchange.comparison.take_resent());
         for batch in resent.into_iter().flatten() {
             self.on_resent(&peer, stream, batch, now);
         }
-        let is_served = !is_new || !self.withholds_records(now);
+        let is_served = !is_new || !self.restored.file.withholds_records(&self.store, &self.sync_state, now);
         let types: BTreeSet<_> = wants.types.iter().filter(|_| is_served).collect();
         let lists_all_held = lists_all_held(&wants);
         for name in types {
-            if let Some(of) = self.kept_type(name).filter(|of| !self.sync_state.is_purging(of)) {
+            if let Some(of) = self.store.kept_type(name).filter(|of| !self.sync_state.is_purging(of)) {
                 let theirs = vectors.remove(&of).unwrap_or_default();
                 if let Some(memory) = &memory {
                     self.drop_retired(&of, memory, &theirs, now);
@@ -209,7 +209,7 @@ impl Protocol {
         while packet.len() < FRAME_LEN
             && let Some(id) = plan.claims.pop_front()
         {
-            if let Some(signed) = self.claim_with_chain(&id) {
+            if let Some(signed) = self.members.claim_with_chain(&id) {
                 packet.push(kind::CLAIM, &signed);
             }
         }
@@ -238,7 +238,9 @@ impl Protocol {
             return vec![packet];
         }
         // The coverage goes with the last slice, so that nothing changes in between.
-        part.add_covers(&self.store, packet, |vectors, packet| self.add_spent(&part.of, vectors, packet))
+        part.add_covers(&self.store, packet, |vectors, packet| {
+            self.store.add_spent(&part.of, vectors, packet)
+        })
     }
 
     /// Adds the next slice of the delta and returns whether more remains.
@@ -269,7 +271,7 @@ impl Protocol {
         }
         for batch in &mut batches {
             part.is_whole &= self.sign_batch(batch, now);
-            self.add_chains(batch, sent, packet);
+            self.signatures.chains.add_unclaimed(&self.config, &self.members, batch, sent, packet);
             packet.push(kind::RECORDS, batch);
         }
         more

@@ -8,12 +8,12 @@ use super::{Exchange, PushPull, REFUSED_MAX, join_retry, restart_stall_timer};
 use crate::{
     NodeId, StateType,
     proto::{
-        Now, Output, Protocol, Time,
+        Now, Output, Protocol, Time, inbox,
         membership::table::{
             claims::{ClaimOrigin, ClaimOutcome},
             members::Members,
         },
-        records::old_file::PeerMemory,
+        records::{intake, old_file::PeerMemory},
         store::{Vector, ranges::Ranges},
         timers::Timer,
     },
@@ -43,7 +43,8 @@ impl Protocol {
             StreamEvent::Lost => {
                 if self.sync.remove(&mut self.io, stream).is_some() && !self.sync_state.is_synced() {
                     // The peer may be at its limit because many nodes started together.
-                    let wait = self.io.jitter(join_retry(self.hub()));
+                    let wait =
+                        self.io.jitter(join_retry(self.swim.hub(&self.io, &self.members, &self.config)));
                     self.io.timers.set_by(Timer::PushPull, now.time + wait);
                 }
             }
@@ -95,8 +96,9 @@ impl Protocol {
         self.hear(peer, now);
         let inbound = self.sync.exchanges.values().filter(|exchange| exchange.inbound);
         let of_peer = inbound.clone().any(|exchange| exchange.peer == *peer);
-        let is_welcome =
-            !of_peer && (!self.is_leaving() || self.is_last_source()) && self.members.is_live(peer);
+        let is_welcome = !of_peer
+            && (!self.swim.leave.has_begun() || self.members.is_last_source(&self.sync_state))
+            && self.members.is_live(peer);
         let is_full = inbound.count() >= limits::EXCHANGES_MAX;
         // The peer's vectors would take bandwidth from the initial sync, and this node has little to give yet.
         let is_busy = !self.sync_state.is_synced() && self.sync.is_link_full(self.io.entered);
@@ -116,7 +118,7 @@ impl Protocol {
         frame: &Bytes,
         now: Now,
     ) -> Result<(), Malformed> {
-        let parts = self.parts(frame)?;
+        let parts = inbox::parts(&self.config, frame)?;
         restart_stall_timer(&mut self.io, stream, now);
         let carries_state = |kind| matches!(kind, kind::RECORDS | kind::PACKED | kind::COVERS | kind::DONE);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -147,7 +149,7 @@ impl Protocol {
                 kind::ANEW => self.on_resent(peer, stream, codec::decode_records(&body)?, now),
                 kind::BYGONE => {
                     for dots in &codec::decode::<Bygone>(&body)?.dots {
-                        if let Some((of, ranges)) = self.kept_dots(dots)
+                        if let Some((of, ranges)) = self.store.kept_dots(dots)
                             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
                         {
                             let place = (of, dots.source.clone(), dots.epoch);
@@ -159,13 +161,20 @@ impl Protocol {
                 kind::COVERS => {
                     self.on_covers(peer, stream, codec::decode(&body)?, std::mem::take(&mut spent), now)?;
                 }
-                kind::ABSENCE => self.on_absence(codec::decode(&body)?, now),
-                kind::LISTS => self.on_lists(peer, &codec::decode(&body)?, now)?,
-                kind::COLLECTED => self.on_collected(&codec::decode(&body)?),
+                kind::ABSENCE => self.retirement.on_absence(&mut self.store, codec::decode(&body)?, now),
+                kind::LISTS => self.lists.on_heads(
+                    &mut self.io,
+                    &self.members,
+                    &*self.crypto,
+                    peer,
+                    &codec::decode(&body)?,
+                    now,
+                )?,
+                kind::COLLECTED => self.restored.writes.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => {
                     let retired = codec::decode(&body)?;
-                    self.share_date(&retired);
-                    self.sync.note_memory(stream, self.read_retired(&retired));
+                    self.restored.file.share_date(&self.sync_state, &retired);
+                    self.sync.note_memory(stream, PeerMemory::read(&self.store, &retired));
                 }
                 kind::LEASES => {
                     self.sync.on_leases(&mut self.io, &self.store, stream, &codec::decode(&body)?, now);
@@ -227,7 +236,7 @@ impl Protocol {
     }
 
     fn on_synced_claim(&mut self, peer: &NodeId, stream: StreamId, signed: &SignedClaim, now: Now) {
-        let body = Self::read_claim(signed, now);
+        let body = signed.checked_body(now);
         let row = body.as_ref().and_then(|body| {
             let row = self.sync.exchanges.get(&stream)?.rows.get(&body.node_id)?;
             ((row.epoch, row.incarnation) == (body.epoch, body.incarnation)).then(|| row.clone())
@@ -244,7 +253,7 @@ impl Protocol {
             && self.sync_state.is_synced()
             && let Some(body) = body
         {
-            self.announce_later(&body.node_id, now);
+            self.swim.announcements.schedule(&mut self.io, &body.node_id, now);
         }
     }
 
@@ -307,7 +316,7 @@ impl Protocol {
             return Ok(());
         }
         self.take_covers(peer, stream, &covers, now);
-        self.take_spent(&covers.vectors, &spent, now);
+        self.store.take_spent(&covers.vectors, &spent, now);
         Ok(())
     }
 
@@ -317,8 +326,8 @@ impl Protocol {
         let is_synced = !exchange.unsynced;
         let (mut vectors, mut entries) = (BTreeMap::<StateType, Vector>::new(), Vec::new());
         for dots in &covers.vectors {
-            let Some((state_type, ranges)) = self.kept_dots(dots) else { continue };
-            if self.is_beyond_claim(&dots.source, dots.epoch) {
+            let Some((state_type, ranges)) = self.store.kept_dots(dots) else { continue };
+            if self.members.is_beyond_claim(&dots.source, dots.epoch) {
                 continue;
             }
             let place = (state_type, dots.source.clone(), dots.epoch);
@@ -331,7 +340,7 @@ impl Protocol {
             vectors.entry(state_type).or_default().entry((source, epoch)).or_default().append(&ranges);
         }
         for (of, source, epoch) in entries {
-            self.reserve_entry(&of, &source, epoch);
+            intake::reserve_entry(&mut self.store, &self.members, &of, &source, epoch);
         }
         let mut forged = None;
         for (state_type, vector) in &vectors {

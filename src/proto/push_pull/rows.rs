@@ -77,7 +77,7 @@ pub(super) fn forgets_for(members: &Members, rows: &BTreeMap<NodeId, MemberRow>)
 impl Protocol {
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
     pub(super) fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>, now: Now) {
-        self.adopt_ages(rows.values(), now);
+        self.members.adopt_ages(rows.values(), now);
         let (first, mut pings) = (self.io.rng.usize(..=rows.len()), 0);
         for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
             let Some(member) = self.members.get(id) else { continue };
@@ -106,7 +106,7 @@ impl Protocol {
             } else if status == NodeStatus::Dead && row.standing == RowStatus::Closed {
                 self.note_left(id, "a peer saw it leave", now);
             } else if is_gone && row.standing == RowStatus::Alive && !linked {
-                self.dial(id);
+                self.io.dial(&self.members, id);
             }
         }
     }

@@ -144,13 +144,13 @@ impl Protocol {
             exchange.announced_backlog = true;
             packet.push_raw(kind::BACKLOG, &[]);
         }
-        self.add_absence(&mut packet, now);
-        self.add_lists(&mut packet);
-        self.add_collected(&mut packet);
-        self.add_retired(&mut packet, now);
+        self.retirement.add_absence(&self.store, &mut packet, now);
+        self.lists.add_heads(&mut packet);
+        self.restored.writes.add_collected(&mut packet);
+        self.restored.file.add_retired(&self.io, &self.store, &self.sync_state, &mut packet, now);
         add_leases(&self.store, &mut packet, now);
         packet.push(kind::WALL_CLOCK, &WallClock { wall_ms: now.wall_ms });
-        let has_past = self.has_past();
+        let has_past = self.restored.file.has_past(&self.sync_state);
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.announced_past = has_past;
             exchange.frame(&mut self.io, &self.members, packet);
@@ -178,11 +178,12 @@ impl Protocol {
     pub(super) fn end_if_complete(&mut self, stream: StreamId, now: Now) {
         let Some(exchange) = self.sync.take_complete(&mut self.io, stream) else { return };
         #[cfg(feature = "metrics")]
-        self.measured(crate::proto::Sample::Exchange {
+        crate::proto::Sample::Exchange {
             took: now.time.since(exchange.begun),
             sent: exchange.window.sent,
             received: exchange.brought,
-        });
+        }
+        .keep_in(&mut self.samples);
         self.drop_future_entries(&exchange, now);
         if self.sync.divergence.take_follow_up(&exchange.peer, now) {
             self.begin_exchange(&exchange.peer, now);
@@ -192,7 +193,7 @@ impl Protocol {
             let is_refused = |of: &StateType| exchange.refused.keys().any(|(refused, ..)| refused == of);
             self.adopt_memory(
                 memory,
-                |core, of| core.signs_alike(of, &exchange.peer) && !is_refused(of),
+                |core, of| core.members.signs_alike(&core.config, of, &exchange.peer) && !is_refused(of),
                 now,
             );
         }
@@ -204,17 +205,20 @@ impl Protocol {
             self.retire_epochs(now); // or slower peers and this node would return entries to each other for ever
         }
         if !exchange.unsynced {
-            self.note_up_to_date(now);
+            self.restored.file.note_up_to_date(&mut self.retirement, &self.store, &self.sync_state, now);
             self.adopt_records(now);
         }
         if !self.sync_state.is_synced() {
             // Try new peers at once, and the others later, when they may be synced.
             let is_new =
                 |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);
-            let wait = if is_progress && self.hub().is_none() && self.members.others().any(is_new) {
+            let wait = if is_progress
+                && self.swim.hub(&self.io, &self.members, &self.config).is_none()
+                && self.members.others().any(is_new)
+            {
                 Duration::ZERO
             } else {
-                join_retry(self.hub())
+                join_retry(self.swim.hub(&self.io, &self.members, &self.config))
             };
             self.io.timers.set_by(Timer::PushPull, now.time + wait);
         }

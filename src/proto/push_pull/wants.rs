@@ -59,7 +59,7 @@ impl Protocol {
         let mut types = exchange.differing_types(&self.config, &self.store, &self.restored.guesses);
         types.retain(|of| {
             disabled.is_none_or(|disabled| !disabled.contains(of))
-                && self.signs_alike(of, &exchange.peer)
+                && self.members.signs_alike(&self.config, of, &exchange.peer)
                 && !self.sync_state.is_purging(of)
         });
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };

@@ -55,7 +55,7 @@ impl Protocol {
         let mut effects = Vec::new();
         let outcome = self.store.merge(batch, now, &mut effects);
         if let Some(written_ms) = outcome.written_ms.filter(|written_ms| *written_ms > now.wall_ms) {
-            self.compare_clock(&batch.source, written_ms, now);
+            self.wrong_clocks.compare(&mut self.io, &batch.source, written_ms, now);
         }
         self.io.counters.records_accepted += outcome.accepted;
         self.io.counters.records_superseded += outcome.superseded;
@@ -83,29 +83,6 @@ impl Protocol {
             self.raise_epoch_for_records(from, batch.epoch, now);
         }
         outcome.refused
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn is_beyond_claim(&self, source: &NodeId, epoch: u64) -> bool {
-        self.members.is_beyond_claim(source, epoch)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn reserve_entry(&mut self, of: &StateType, source: &NodeId, epoch: u64) {
-        crate::proto::records::intake::reserve_entry(&mut self.store, &self.members, of, source, epoch)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn kept_type(&self, name: &crate::wire::message::TypeName) -> Option<StateType> {
-        self.store.kept_type(name)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn kept_dots(
-        &self,
-        dots: &crate::wire::message::Dots,
-    ) -> Option<(StateType, crate::proto::store::ranges::Ranges)> {
-        self.store.kept_dots(dots)
     }
 }
 

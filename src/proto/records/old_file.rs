@@ -182,34 +182,4 @@ impl Protocol {
             }
         }
     }
-
-    // FORWARD
-    pub(in crate::proto) fn add_retired(&self, packet: &mut Packet, now: Now) {
-        self.restored.file.add_retired(&self.io, &self.store, &self.sync_state, packet, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn read_retired(&self, retired: &Retired) -> PeerMemory {
-        crate::proto::records::old_file::PeerMemory::read(&self.store, retired)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn share_date(&mut self, retired: &Retired) {
-        self.restored.file.share_date(&self.sync_state, retired)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn has_past(&self) -> bool {
-        self.restored.file.has_past(&self.sync_state)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn withholds_records(&self, now: Now) -> bool {
-        self.restored.file.withholds_records(&self.store, &self.sync_state, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn note_up_to_date(&mut self, now: Now) {
-        self.restored.file.note_up_to_date(&mut self.retirement, &self.store, &self.sync_state, now)
-    }
 }

@@ -189,19 +189,4 @@ impl Protocol {
         self.io.outputs.extend(page.into_iter().map(Output::Apply));
         self.restored.writes.plan_deferred(&mut self.io, &self.sync_state, now);
     }
-
-    // FORWARD
-    pub(in crate::proto) fn note_collected(&mut self) {
-        self.restored.writes.note_collected(&self.store, &self.members)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn add_collected(&self, packet: &mut Packet) {
-        self.restored.writes.add_collected(packet)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn on_collected(&mut self, collected: &Collected) {
-        self.restored.writes.on_collected(collected)
-    }
 }

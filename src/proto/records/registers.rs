@@ -182,7 +182,7 @@ impl Protocol {
     fn is_visible(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> bool {
         let may_be_alive = |owner: &Member| match owner.status {
             NodeStatus::Alive | NodeStatus::Suspect => true,
-            NodeStatus::Dead => self.is_doubted(owner),
+            NodeStatus::Dead => self.swim.isolation.is_doubted(owner),
             NodeStatus::Left => owner.body.node_id == self.me,
         };
         !state_type.stops_counting_at_death()
@@ -196,10 +196,10 @@ impl Protocol {
     ) -> BTreeMap<NodeId, Presence> {
         let presence = |(id, member): (&NodeId, &Member)| {
             let body = &member.body;
-            let is_lost = member.status == NodeStatus::Suspect && self.is_zone_lost(&body.zone);
+            let is_lost = member.status == NodeStatus::Suspect && self.swim.lost.contains(&body.zone);
             let presence = Presence {
                 status: member.status,
-                is_doubtful: is_lost || self.is_doubted(member),
+                is_doubtful: is_lost || self.swim.isolation.is_doubted(member),
                 since: member.since,
                 epoch: body.epoch,
                 returns: member.returns,

@@ -100,15 +100,12 @@ impl Protocol {
     /// Pulls a page of records of each writer that is due.
     pub(in crate::proto) fn pull_renewals(&mut self, now: Now) {
         for Pull { peer, dots } in self.renewal.take_pulls(&mut self.io, &self.store, &self.members, now) {
-            if let Some(peer) = peer.or_else(|| self.some_alive(1, &BTreeSet::new()).pop()) {
+            if let Some(peer) =
+                peer.or_else(|| self.members.some_alive(&mut self.io.rng, 1, &BTreeSet::new()).pop())
+            {
                 self.io.send_part(&self.members, &peer, kind::PULL, &dots);
             }
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn await_renewals(&mut self, now: Now) {
-        self.renewal.find_outdated(&mut self.io, &self.store, &self.members, &self.config, now)
     }
 }
 

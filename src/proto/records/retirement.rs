@@ -123,7 +123,7 @@ impl Protocol {
     /// Adopts records of this node's earlier epochs. Call only after an exchange, when no deletion can be outstanding.
     pub(in crate::proto) fn adopt_records(&mut self, now: Now) {
         if !self.sync_state.is_synced()
-            || self.is_leaving()
+            || self.swim.leave.has_begun()
             || !self.retirement.believe_clock(&self.store, now)
             || self.store.has_unspread()
             || self.oldest_to_sign().is_some()
@@ -141,36 +141,6 @@ impl Protocol {
                 self.flush_soon(now);
             }
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn add_absence(&self, packet: &mut Packet, now: Now) {
-        self.retirement.add_absence(&self.store, packet, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn on_absence(&mut self, absence: Absence, now: Now) {
-        self.retirement.on_absence(&mut self.store, absence, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn add_spent(
-        &self,
-        of: &crate::StateType,
-        vectors: &[crate::wire::message::Dots],
-        packet: &mut Packet,
-    ) {
-        self.store.add_spent(of, vectors, packet)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn take_spent(
-        &mut self,
-        vectors: &[crate::wire::message::Dots],
-        dates: &crate::wire::message::SpentDates,
-        now: Now,
-    ) {
-        self.store.take_spent(vectors, dates, now)
     }
 }
 

@@ -136,14 +136,14 @@ impl Protocol {
             };
             refused.push(record.seq);
             match fault {
-                Fault::Forged => _ = self.take_token(from, now), // limits the verifications that a forger can waste
+                Fault::Forged => _ = self.swim.report_limit.take(from, now.time), // limits the verifications that a forger can waste
                 Fault::Unknown => self.unknown.refuse_record(&mut self.io, from, batch, record.seq, now),
                 _ => {}
             }
             // A sender that does not require signatures or store the type has not verified the record.
             if let Some(what) = fault.count(&mut self.io.counters)
                 && self.members.get(from).is_some_and(|sender| !sender.notes().disabled.contains(&of))
-                && self.signs_alike(&of, from)
+                && self.members.signs_alike(&self.config, &of, from)
             {
                 let (source, name) = (&batch.source, &batch.state_type.name);
                 let what = format!("a record of {source}, type {name:?}, key {:?}, {what}", record.key);
@@ -170,8 +170,11 @@ impl Protocol {
             return Ok(());
         };
         // Known records are charged to the rate limit, because replays of them would verify every time.
-        let may =
-            if novelty == Novelty::Known { self.take_token(from, now) } else { self.has_token(from, now) };
+        let may = if novelty == Novelty::Known {
+            self.swim.report_limit.take(from, now.time)
+        } else {
+            self.swim.report_limit.has_token(from, now.time)
+        };
         if !may {
             return Err(Fault::Unproved);
         }
@@ -205,7 +208,7 @@ impl Protocol {
         {
             return;
         }
-        if sent.chain.len() > limits::CHAIN_LEN_MAX || !self.take_token(from, now) {
+        if sent.chain.len() > limits::CHAIN_LEN_MAX || !self.swim.report_limit.take(from, now.time) {
             self.io.counters.records_unproved += 1;
         } else if self.crypto.has_issued(&place.0, &sent.chain) {
             self.signatures.chains.keep(&self.store, &self.members, &place, sent.chain.clone());
@@ -219,16 +222,6 @@ impl Protocol {
             let what = format!("certificates that no trusted authority issued to {}", place.0);
             self.signatures.report_forger(&mut self.io, from, &what, now);
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn add_chains(
-        &self,
-        batch: &RecordBatch,
-        sent: &mut std::collections::BTreeSet<(NodeId, u64)>,
-        packet: &mut codec::Packet,
-    ) {
-        self.signatures.chains.add_unclaimed(&self.config, &self.members, batch, sent, packet)
     }
 }
 

@@ -37,7 +37,7 @@ impl Protocol {
 
     /// The bytes of the claims that a joiner receives. It receives the records as the state file has them.
     pub(crate) fn membership_bytes(&self) -> usize {
-        let claims = self.members.iter().filter_map(|(id, _)| self.claim_with_chain(id));
+        let claims = self.members.iter().filter_map(|(id, _)| self.members.claim_with_chain(id));
         claims.map(|claim| codec::encode(&claim).len()).sum()
     }
 

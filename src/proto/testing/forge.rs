@@ -25,6 +25,6 @@ impl Protocol {
 
     /// A member's claim, as this node would pass it on.
     pub(crate) fn claim_heard_of(&self, node: &NodeId) -> Option<SignedClaim> {
-        self.claim_with_chain(node)
+        self.members.claim_with_chain(node)
     }
 }

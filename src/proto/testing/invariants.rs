@@ -33,19 +33,20 @@ impl Protocol {
 
     /// The numbers of the latest pings, hand-offs and confirmations that await an answer.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = u64> {
-        let (pings, tickets) = (self.pending_pings().rev().take(3), self.running_confirms().rev().take(2));
+        let (pings, tickets) =
+            (self.swim.prober.pending_pings().rev().take(3), self.running_confirms().rev().take(2));
         self.spreader.waits().0.rev().take(3).chain(pings.chain(tickets).copied())
     }
 
     fn check_members(&self) {
         let linked = self.members.others().filter(|(_, member)| member.linked).count();
-        assert_eq!(self.links(), linked, "connections counted and connections marked");
+        assert_eq!(self.swim.dials.links(), linked, "connections counted and connections marked");
         let live = self.members.iter().filter(|(_, member)| member.is_live()).count();
         assert_eq!(self.members.live(), live, "live members counted and live members in the table");
         let me = self.members.me();
         assert!(matches!(me.status, NodeStatus::Alive | NodeStatus::Left), "this node takes itself for dead");
         assert!(me.suspicion.is_none(), "this node suspects itself");
-        assert_eq!(me.status == NodeStatus::Left, self.is_leaving(), "left without leaving");
+        assert_eq!(me.status == NodeStatus::Left, self.swim.leave.has_begun(), "left without leaving");
         for (id, member) in self.members.iter() {
             assert_eq!(*id, member.body.node_id, "a row under another's name");
             assert_eq!(member.suspicion.is_some(), member.status == NodeStatus::Suspect, "{id}");
@@ -60,14 +61,17 @@ impl Protocol {
         }
         for (id, _) in self.members.others().filter(|(_, member)| member.status == NodeStatus::Suspect) {
             let waits = is_set(Timer::Suspicion(id.clone())) || is_set(Timer::EarlyCheck(id.clone()));
-            assert!(waits || self.running_checks().any(|of| of == id), "{id} would be suspected for ever");
+            assert!(
+                waits || self.swim.checks.suspects().any(|of| of == id),
+                "{id} would be suspected for ever"
+            );
         }
-        for id in self.running_checks() {
+        for id in self.swim.checks.suspects() {
             assert!(is_set(Timer::CheckEnd(id.clone())), "the check of {id} never ends");
             let status = self.members.get(id).map(|member| member.status);
             assert_eq!(status, Some(NodeStatus::Suspect), "{id} is checked");
         }
-        for seq in self.running_probes() {
+        for seq in self.swim.prober.running_probes() {
             assert!(is_set(Timer::ProbeEnd(*seq)), "probe {seq} never ends");
         }
         for stream in self.running_exchanges() {
@@ -82,7 +86,7 @@ impl Protocol {
         if self.pending_refutation().is_some() {
             assert!(is_set(Timer::Refute), "a refutation waits for ever");
         }
-        if self.is_leaving() && !self.has_left() {
+        if self.swim.leave.has_begun() && !self.has_left() {
             assert!(is_set(Timer::Leave), "a leave never ends");
         }
         if let Some(at) = self.store.next_expiry() {

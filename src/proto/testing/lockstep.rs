@@ -84,7 +84,7 @@ impl Lockstep {
         let hellos = [ends[1].introduction(Some(&ids[1])), ends[0].introduction(Some(&ids[0]))];
         for ((core, peer), hello) in ends.iter_mut().zip(&ids).zip(&hellos) {
             core.handle_connected(peer, hello, None, Duration::from_millis(1), now);
-            core.drop_exchanges();
+            core.sync.reset_all(&mut core.io);
             drain(core);
         }
         ends[0].begin_exchange(&ids[0], now);

@@ -60,7 +60,7 @@ impl Formed {
         for (id, [_, linked]) in ranks.iter().map(|rank| &self.rows[*rank]) {
             core.members.share(id, linked);
         }
-        core.assume_links(ranks.len(), now);
+        core.swim.assume_links(ranks.len(), now);
         core.plan_overlay(now);
     }
 }

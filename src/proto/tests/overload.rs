@@ -37,7 +37,13 @@ fn a_solicited_ping_waits_longer_while_acks_are_slow() {
     let mut a = solicited();
     connect(&mut a, &mut core("d"), at(3));
     for peer in ["c", "d"] {
-        a.note_ack_time(&id(peer), Duration::from_millis(200));
+        a.swim.timeouts.note_ack(
+            &mut a.members,
+            &a.config,
+            &id(peer),
+            Duration::from_millis(200),
+            a.io.entered,
+        );
     }
     run(&mut a, 700);
     assert_eq!(status(&a), Some(NodeStatus::Alive));

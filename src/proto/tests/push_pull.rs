@@ -187,7 +187,7 @@ fn fetching_from_b() -> (Protocol, StreamId) {
     for peer in ["b", "c", "d"] {
         connect(&mut a, &mut core(peer), at(0));
     }
-    a.drop_exchanges();
+    a.sync.reset_all(&mut a.io);
     open_from(&mut a, "b", StreamId(100), 0);
     (a, StreamId(100))
 }

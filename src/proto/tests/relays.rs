@@ -231,9 +231,19 @@ fn in_a_large_cluster_each_is_probed_once_a_period_by_one_that_is_connected() {
     for period in 10..20 {
         let mut probed = BTreeSet::new();
         for core in &mut cores {
-            let target = core.next_target(at(period * 1_000)).unwrap();
+            let target = core
+                .swim
+                .turns
+                .target(
+                    core.members.reach(&core.config),
+                    &core.io,
+                    &mut core.members,
+                    &core.config,
+                    at(period * 1_000),
+                )
+                .unwrap();
             assert!(core.choose_overlay().contains(&target));
-            assert_eq!(core.some_alive_near(&target, 3).len(), 3);
+            assert_eq!(core.members.some_alive_near(&mut core.io.rng, &core.config, &target, 3).len(), 3);
             probed.insert(target);
         }
         assert_eq!(probed.len(), cores.len(), "each once");

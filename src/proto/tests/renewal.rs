@@ -109,7 +109,11 @@ fn lost_signatures_are_pulled_page_by_page_and_then_no_more() {
 #[test]
 fn an_old_signature_is_found_behind_pages_of_new_ones() {
     let (mut a, mut b, old) = renewed_at_400(1_500);
-    b.handle_message(&id("a"), &message(kind::CLAIM, &a.claim_with_chain(&id("a")).unwrap()), at(400));
+    b.handle_message(
+        &id("a"),
+        &message(kind::CLAIM, &a.members.claim_with_chain(&id("a")).unwrap()),
+        at(400),
+    );
     for first in (1..1_500).step_by(64) {
         let ranges = vec![(first, (first + 63).min(1_499))];
         let dots = Dots { state_type: (&routes()).into(), source: id("a"), epoch: WALL_MS, ranges };

@@ -288,8 +288,8 @@ fn lie(cluster: &mut Lockstep, node: usize, of: &StateType, wall_ms: u64) {
     let (now, core) = (cluster.now(), &mut cluster.cores[node]);
     let dots = |(source, epoch)| Dots { state_type: of.into(), source, epoch, ranges: Vec::new() };
     let vectors: Vec<_> = core.store.vector(of).into_keys().map(dots).collect();
-    core.on_absence(Absence { wall_ms, now_ms: wall_ms }, now);
-    core.take_spent(&vectors, &SpentDates { wall_ms: vec![Some(wall_ms); vectors.len()] }, now);
+    core.retirement.on_absence(&mut core.store, Absence { wall_ms, now_ms: wall_ms }, now);
+    core.store.take_spent(&vectors, &SpentDates { wall_ms: vec![Some(wall_ms); vectors.len()] }, now);
 }
 
 #[test]

@@ -103,7 +103,7 @@ fn an_established_member_is_not_announced_by_every_new_peer() {
     for (name, ms, knows) in [("c", 100, true), ("d", 200, false)] {
         let mut newcomer = core(name);
         if knows {
-            let claim = a.claim_with_chain(&id("a")).unwrap();
+            let claim = a.members.claim_with_chain(&id("a")).unwrap();
             newcomer.on_claim(&id("b"), &claim, ClaimOrigin::Relayed, at(ms));
         }
         let before = a.counters().batches_spread;
@@ -268,7 +268,7 @@ fn a_node_that_never_heard_of_it_admits_one_that_left_unsigned_as_left() {
 fn a_probe_of_a_node_that_leaves_is_forgotten() {
     let mut a = a_knowing_b(0);
     let mut ms = 0;
-    while a.running_probes().next().is_none() {
+    while a.swim.prober.running_probes().next().is_none() {
         ms += 10;
         a.handle_timeout(at(ms));
     }
@@ -276,7 +276,7 @@ fn a_probe_of_a_node_that_leaves_is_forgotten() {
         let goodbye = claim(|body| (body.node_id, body.incarnation, body.left) = (id(name), 1, true), name);
         tell(&mut a, &goodbye, ms);
     }
-    assert!(a.running_probes().next().is_none());
+    assert!(a.swim.prober.running_probes().next().is_none());
 }
 
 #[test]
@@ -381,5 +381,5 @@ fn a_ping_that_went_into_a_dead_connection_is_sent_again() {
     let to_b = sent(&drain(&mut a)).into_iter().filter(|(to, _)| *to == id("b"));
     let pings = to_b.filter(|(_, bytes)| codec::parts(bytes).unwrap()[0].0 == kind::PING);
     assert_eq!(pings.count(), 1);
-    assert_eq!(a.running_probes().len(), 1, "the one before proves nothing");
+    assert_eq!(a.swim.prober.running_probes().len(), 1, "the one before proves nothing");
 }

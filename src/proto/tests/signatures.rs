@@ -380,7 +380,11 @@ fn a_joiner_receives_the_certificates_of_a_departed_writer() {
     keys.generation.fetch_add(1, SeqCst);
     a.on_new_certificate(at(100));
     wire(&mut a, &mut b, &[kind::SPREAD]).run(100, 101);
-    b.handle_message(&id("a"), &message(kind::CLAIM, &a.claim_with_chain(&id("a")).unwrap()), at(101));
+    b.handle_message(
+        &id("a"),
+        &message(kind::CLAIM, &a.members.claim_with_chain(&id("a")).unwrap()),
+        at(101),
+    );
     b.handle_disconnected(&id("a"), crate::wire::CloseCode::LEFT, true, at(102));
     assert!(!b.store.has_signer(&id("a"), a.own_chain_hash()), "the record is signed by the one before");
     let mut c = signing("c");
@@ -660,7 +664,7 @@ fn after_another_epoch_own_records_are_signed_under_their_new_dots() {
     let ranges = a.store.ranges(&routes(), &id("a"), WALL_MS + 500);
     let mut batch = a.store.records_at(&routes(), &id("a"), WALL_MS + 500, ranges, 9_999, at(30)).0.unwrap();
     assert!(a.sign_batch(&mut batch, at(30)));
-    let claim = a.claim_with_chain(&id("a")).unwrap();
+    let claim = a.members.claim_with_chain(&id("a")).unwrap();
     b.handle_message(&id("m"), &message(kind::CLAIM, &claim), at(31));
     tell(&mut b, "m", &batch, 31);
     assert_eq!((b.counters().records_accepted, b.counters().records_forged), (2, 0));

@@ -304,7 +304,7 @@ impl World {
                 (id, rank(&member.body), member.status, accusers, heard, member.linked).hash(&mut hasher);
             }
             (core.pending_refutation(), core.has_left()).hash(&mut hasher);
-            core.piggybacked().for_each(|update| update.hash(&mut hasher));
+            core.swim.piggyback.updates().for_each(|update| update.hash(&mut hasher));
             for ((source, epoch), ranges) in core.store.vector(&routes()) {
                 (source, epoch, ranges.to_wire()).hash(&mut hasher);
             }
@@ -315,7 +315,7 @@ impl World {
 
     /// Whether the remaining nodes have converged and see each other as alive.
     fn is_agreed(&self) -> bool {
-        let stays = |node: &usize| !self.cores[*node].is_leaving();
+        let stays = |node: &usize| !self.cores[*node].swim.leave.has_begun();
         let staying: Vec<_> = (0..NAMES.len()).filter(stays).collect();
         let first = &self.cores[staying[0]];
         staying.iter().all(|node| {

@@ -26,7 +26,7 @@ fn the_wire_version_of_an_unconnected_member_follows_upgrades_and_downgrades() {
             config.epoch += restarts;
             config.versions.1 = version;
         });
-        tell(&mut a, &b.claim_with_chain(b.id()).unwrap(), restarts);
+        tell(&mut a, &b.members.claim_with_chain(b.id()).unwrap(), restarts);
         assert_eq!(a.members.get(b.id()).unwrap().speaks_v2(), version == 2);
         assert!(a.node(b.id()).unwrap().tags.is_empty());
     }
@@ -43,7 +43,7 @@ fn a_claim_with_unknown_fields_is_relayed_as_signed_unless_it_is_too_long() {
         let later = SignedClaim { body: body.into(), signature, ..known };
         let mut a = a_knowing_b(0);
         tell(&mut a, &later, 1);
-        assert_eq!(a.claim_with_chain(&id("b")) == Some(later), is_taken);
+        assert_eq!(a.members.claim_with_chain(&id("b")) == Some(later), is_taken);
     }
 }
 

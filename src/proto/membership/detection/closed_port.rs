@@ -159,7 +159,7 @@ impl Protocol {
         // For an untested port, the reporter's test stands in.
         let is_tested = self.members.get(id).is_some_and(|member| member.port == PortTrust::Answers);
         if (is_tested || is_reported)
-            && !self.is_leaving()
+            && !self.swim.leave.has_begun()
             && may_check(&self.members, &self.config, &self.swim.lost, id)
         {
             self.swim.ports.begin(&mut self.io, &self.members, id, cue, now.time);
@@ -169,7 +169,7 @@ impl Protocol {
     /// Handles a peer's report of a closed port.
     pub(in crate::proto) fn on_port_closed(&mut self, from: &NodeId, report: &Solicit, now: Now) {
         let epoch = self.members.get(&report.node_id).map(|member| member.body.epoch);
-        if epoch == Some(report.epoch) && self.take_token(from, now) {
+        if epoch == Some(report.epoch) && self.swim.report_limit.take(from, now.time) {
             self.check_port(&report.node_id, PortCue::Report, now);
         }
     }
@@ -203,13 +203,13 @@ impl Protocol {
     pub(in crate::proto) fn continue_port_check(&mut self, id: &NodeId, now: Now) {
         let Some(mut check) = self.swim.ports.running.get(id).copied() else { return };
         let goes_on = check.tries < TRIES
-            && !self.is_leaving()
+            && !self.swim.leave.has_begun()
             && may_check(&self.members, &self.config, &self.swim.lost, id);
         let Some(member) = self.members.get(id).filter(|_| goes_on) else {
             return self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
         };
         check.tries += 1;
-        let is_measured = member.linked || self.is_meshed();
+        let is_measured = member.linked || self.members.is_meshed(&self.config);
         let least = if is_measured {
             member.rtt().map(|rtt| rtt.least)
         } else {
@@ -256,10 +256,10 @@ impl Protocol {
             let until = check.refused.map_or(late, |refused| late.max(refused + REOPEN));
             let check = PortCheck { stage: Stage::Grace, tries: 0, ..*check };
             self.swim.ports.continue_at(&mut self.io, id, check, until);
-            if let Some(accusation) = self.accusation(id, false) {
+            if let Some(accusation) = self.members.accusation(id, false) {
                 self.suspect(&accusation, "its port is closed", now);
                 // Confirms peers' suspicions, should the check end without a death.
-                self.piggyback(id, kind::ACCUSATION, &accusation);
+                self.swim.piggyback.queue(&self.members, id, kind::ACCUSATION, &accusation);
             }
         }
     }
@@ -283,25 +283,10 @@ impl Protocol {
     /// Spreads an early death, unless the member is back. A peer's report cancels the timer.
     pub(in crate::proto) fn report_death(&mut self, id: &NodeId, now: Now) {
         let is_dead = self.members.get(id).is_some_and(|member| member.status == NodeStatus::Dead);
-        if let Some(accusation) = self.accusation(id, true).filter(|_| is_dead) {
+        if let Some(accusation) = self.members.accusation(id, true).filter(|_| is_dead) {
             self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
-            self.piggyback(id, kind::ACCUSATION, &accusation);
+            self.swim.piggyback.queue(&self.members, id, kind::ACCUSATION, &accusation);
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn disprove_refusal(&mut self, id: &NodeId) {
-        self.swim.ports.disprove_refusal(&mut self.io, &mut self.members, &mut self.swim.prober, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn distrust_port(&mut self, id: &NodeId) {
-        self.swim.ports.distrust(&mut self.io, &mut self.members, &mut self.swim.prober, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn end_port_check(&mut self, id: &NodeId) {
-        self.swim.ports.end(&mut self.io, &mut self.swim.prober, id)
     }
 }
 

@@ -157,9 +157,4 @@ impl Protocol {
             self.swim.isolation.report(&mut self.io, alive, before, now);
         }
     }
-
-    // FORWARD
-    pub(in crate::proto) fn is_doubted(&self, member: &Member) -> bool {
-        self.swim.isolation.is_doubted(member)
-    }
 }

@@ -153,14 +153,14 @@ impl Protocol {
         // An early check is more patient: a false report plus a short pause or a lost packet must not cause a death.
         let (is_early, is_direct) = (suspicion.is_early(now.time), member.is_direct());
         // A lost handshake is repeated only after a while, so a check that must dial outlasts a few repetitions.
-        let dials = !member.linked && !self.is_meshed();
+        let dials = !member.linked && !self.members.is_meshed(&self.config);
         let to_dial =
             if dials { suspicion.ends().since(now.time).min(DIAL_WAIT_MAX) } else { Duration::ZERO };
         let pings = if self.swim.timeouts.awareness.misses_messages() { LOSSY_PINGS } else { 1 };
         for _ in 0..if is_early { EARLY_PINGS } else { pings } {
             self.ping(suspect, PingPurpose::Check, None, now);
         }
-        self.ask_for_refutation(suspect);
+        self.swim.indirect.ask_for_refutation(&mut self.io, &self.members, suspect);
         let others = self.pick_control_group(suspect);
         let neighbours = self.members.pick_neighbours(&mut self.io, suspect, CHECK_OTHERS);
         for other in others.iter().cycle().take(others.len() * pings) {
@@ -184,9 +184,13 @@ impl Protocol {
     /// Picks the control group, from the local zone if that yields at least two.
     fn pick_control_group(&mut self, suspect: &NodeId) -> Vec<NodeId> {
         let (home, except) = (self.members.local_part(), BTreeSet::from([suspect.clone()]));
-        let near = self.some_alive_within(home.clone(), CHECK_OTHERS, &except);
+        let near = self.members.some_alive_within(&mut self.io.rng, home.clone(), CHECK_OTHERS, &except);
         let is_all = home.len() == self.members.ring().len();
-        if near.len() > 1 || is_all { near } else { self.some_alive(CHECK_OTHERS, &except) }
+        if near.len() > 1 || is_all {
+            near
+        } else {
+            self.members.some_alive(&mut self.io.rng, CHECK_OTHERS, &except)
+        }
     }
 
     /// Ends a check that the suspect did not answer.
@@ -211,16 +215,5 @@ impl Protocol {
             self.swim.timeouts.awareness.degrade(1);
             self.io.timers.set(Timer::Suspicion(suspect.clone()), now.time + self.config.ping_interval);
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn clear_suspicion(&mut self, id: &NodeId) {
-        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, id)
-    }
-
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    // FORWARD
-    pub(in crate::proto) fn running_checks(&self) -> impl ExactSizeIterator<Item = &NodeId> {
-        self.swim.checks.suspects()
     }
 }

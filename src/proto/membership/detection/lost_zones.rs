@@ -151,24 +151,4 @@ impl Protocol {
         self.io.event_data(EventKind::ZoneReachable, None, EventData::Zone { zone, nodes: nodes.len() }, now);
         self.on_member(id, MemberChange::Returned, now);
     }
-
-    // FORWARD
-    pub(in crate::proto) fn is_zone_lost(&self, zone: &Zone) -> bool {
-        self.swim.lost.contains(zone)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn is_lost(&self, id: &NodeId) -> bool {
-        self.swim.lost.contains_member(&self.members, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn renew_lost(&mut self, id: &NodeId, now: Now) {
-        self.swim.lost.renew(&self.members, id, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn random_lost_member(&mut self) -> Option<NodeId> {
-        self.swim.lost.pick_member(&mut self.io, &self.members)
-    }
 }

@@ -110,14 +110,4 @@ impl Protocol {
             self.io.send(&self.members, &peer, packet);
         }
     }
-
-    // FORWARD
-    pub(in crate::proto) fn plan_port_test(&mut self, id: &NodeId, now: Now) {
-        self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, id, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn test_next_port(&mut self, now: Now) {
-        self.swim.port_tests.test_next(&mut self.io, &self.members, &self.config, &mut self.swim.ports, now)
-    }
 }

@@ -49,20 +49,10 @@ impl Members {
 
 impl Protocol {
     pub(in crate::proto) fn measure_path(&mut self, id: &NodeId, pings: u32, now: Now) {
-        if self.members.seems_far(id) && !self.is_leaving() {
+        if self.members.seems_far(id) && !self.swim.leave.has_begun() {
             self.ask_sign_of_life(id, now);
             self.members.plan_measurement(&mut self.io, id, pings + 1, now);
         }
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn plan_measurement(&mut self, id: &NodeId, pings: u32, now: Now) {
-        self.members.plan_measurement(&mut self.io, id, pings, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn forget_slow_start(&mut self, id: &NodeId) {
-        self.members.forget_slow_start(&self.config, id)
     }
 }
 

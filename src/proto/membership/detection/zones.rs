@@ -6,7 +6,6 @@ use std::ops::Range;
 use crate::{
     NodeId,
     proto::{
-        Protocol,
         io::Io,
         membership::{
             links::connections::MIX,
@@ -119,31 +118,4 @@ pub(super) fn confirm_for_remote(members: &Members, asker: &NodeId, solicit: &So
     };
     let (node_id, accuser) = (node_id.clone(), members.me().body.node_id.clone());
     is_gone.then_some(Accusation { node_id, epoch: *epoch, incarnation: *incarnation, dead: true, accuser })
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn my_zone(&self) -> &Zone {
-        self.members.my_zone()
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn part_of(&mut self, zone: &Zone) -> Range<usize> {
-        self.members.part_of(zone)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn local_part(&mut self) -> Range<usize> {
-        self.members.local_part()
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn part_to_compare_with(&mut self) -> Range<usize> {
-        self.members.part_to_compare_with(&mut self.io)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn is_neighbour(&self, accuser: &NodeId, member: &Member) -> bool {
-        self.members.is_neighbour(accuser, member)
-    }
 }

@@ -218,7 +218,7 @@ impl Protocol {
             return self.note_left(peer, "it closed its connection to leave", now);
         }
         // A ping into a dead connection proves nothing: the peer may have reset it after a restart.
-        self.forget_probes_of(peer);
+        self.swim.prober.cancel_probes_of(&mut self.io, peer);
         if code == CloseCode::TOO_MANY_CONNECTIONS {
             return; // released, or evicted: redialling would evict another peer
         }
@@ -245,7 +245,8 @@ impl Protocol {
 
     /// Starts a planned dial once there is room, or plans it anew during a mass start.
     pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId, now: Now) {
-        let overload_delay = self.overload_delay();
+        let overload_delay =
+            self.swim.timeouts.overload_delay(self.members.is_meshed(&self.config), self.io.entered);
         let Self { swim, io, members, config, sync_state, .. } = self;
         if swim.mass_start.delays_dials(io, members, config, sync_state, overload_delay, now) {
             return swim.plan_dial(io, members, config, id, now);
@@ -265,43 +266,5 @@ impl Protocol {
         } else if self.members.is_linked(id) {
             self.probe_now(id, now);
         }
-    }
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn plan_dial(&mut self, id: &NodeId, now: Now) {
-        self.swim.plan_dial(&mut self.io, &self.members, &self.config, id, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn is_awaited(&self, id: &NodeId, now: Now) -> bool {
-        self.swim.is_awaited(&self.io, &self.members, &self.config, &self.sync_state, id, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn entrance(&self) -> Option<&NodeId> {
-        self.swim.dials.first_peer(&self.members)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn dial(&mut self, id: &NodeId) {
-        self.io.dial(&self.members, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn redial(&mut self, id: &NodeId) {
-        self.io.redial(&self.members, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn links(&self) -> usize {
-        self.swim.dials.links()
-    }
-
-    // FORWARD
-    #[cfg(feature = "sim")]
-    pub(in crate::proto) fn assume_links(&mut self, links: usize, now: Now) {
-        self.swim.assume_links(links, now)
     }
 }

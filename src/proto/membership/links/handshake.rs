@@ -135,8 +135,8 @@ impl Protocol {
         });
         self.on_member(peer, MemberChange::Connected, now);
         self.hear(peer, now);
-        self.plan_port_test(peer, now);
-        self.plan_measurement(peer, 0, now);
+        self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, peer, now);
+        self.members.plan_measurement(&mut self.io, peer, 0, now);
         let Self { swim, io, members, config, sync_state, .. } = self;
         swim.mass_start.await_settling(io, members, config, sync_state, peer, now);
         self.raise_epoch_for_peer(introduction.your_epoch, now);
@@ -188,17 +188,5 @@ impl Members {
     pub(in crate::proto) fn seen_elsewhere_by(&self, peer: &NodeId) -> Option<SocketAddr> {
         let advertised = self.me().body.address.ip().to_canonical();
         self.get(peer)?.notes().seen_at.filter(|seen| seen.ip().to_canonical() != advertised)
-    }
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn on_seen_at(&mut self, from: &NodeId, seen: SeenAt, now: Now) {
-        self.members.on_seen_at(&mut self.io, &mut self.swim.report_limit, from, seen, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn seen_elsewhere_by(&self, peer: &NodeId) -> Option<SocketAddr> {
-        self.members.seen_elsewhere_by(peer)
     }
 }

@@ -6,7 +6,7 @@ use super::{indirect_paths::distinct, overlay};
 use crate::{
     NodeId,
     proto::{
-        Protocol, ProtocolConfig,
+        ProtocolConfig,
         io::Io,
         membership::{
             Swim,
@@ -104,11 +104,4 @@ fn unconnected_partners_of(members: &mut Members, config: &ProtocolConfig, place
     let partners = distinct(partners.into_iter().map(|at| &at.node_id), DIALLED_MAX);
     members.put_ring(ring);
     partners
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn choose_helpers(&mut self, id: &NodeId) -> (Vec<NodeId>, Vec<NodeId>) {
-        self.swim.choose_helpers(&mut self.io, &mut self.members, &self.config, id)
-    }
 }

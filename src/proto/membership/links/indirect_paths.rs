@@ -241,7 +241,7 @@ impl Protocol {
         member.status == NodeStatus::Alive
             && !member.indirect
             && self.swim.overlay.keeps(&self.members, &self.config, id)
-            && !self.is_probing(id)
+            && !self.swim.prober.is_probing(id)
     }
 
     /// Probes a member after the first dial that got no answer.
@@ -333,46 +333,4 @@ pub(super) fn distinct<'a>(ids: impl IntoIterator<Item = &'a NodeId>, most: usiz
         }
     }
     kept
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn ask_for_refutation(&mut self, id: &NodeId) {
-        self.swim.indirect.ask_for_refutation(&mut self.io, &self.members, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn end_path(&mut self, id: &NodeId) {
-        self.swim.indirect.end(&mut self.members, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn demote_helper(&mut self, id: &NodeId) {
-        self.swim.indirect.demote_helper(id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn may_forward_for(&mut self, sender: &NodeId, now: Now) -> bool {
-        self.swim.indirect.take_forward_token(sender, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn helpers_into(&self, nodes: &[RingPlace]) -> Vec<NodeId> {
-        self.swim.indirect.helpers_into(&self.members, &self.config, nodes)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn has_indirect_paths(&self) -> bool {
-        self.swim.indirect.has_paths()
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn has_paths_into_own_zone(&self) -> bool {
-        self.swim.indirect.has_paths_into_own_zone(&self.members)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn info_of(&self, member: &Member) -> NodeInfo {
-        self.swim.indirect.info_of(&self.members, member)
-    }
 }

@@ -130,7 +130,7 @@ impl Protocol {
 
     /// The members to keep. Within a zone, two nodes with equal tables choose each other.
     pub(crate) fn choose_overlay(&mut self) -> BTreeSet<NodeId> {
-        let (me, home) = (RingPlace::of(self.members.me()), self.local_part());
+        let (me, home) = (RingPlace::of(self.members.me()), self.members.local_part());
         let (near, degree) = (self.members.reach(&self.config), degree(&self.config));
         let others = &self.members.ring()[home];
         let mut chosen: BTreeSet<_> = small_world(&me, others, near, degree).cloned().collect();
@@ -204,38 +204,6 @@ fn small_world<'a>(
         distance(*at) <= near || (draw * total) >> 32 < far * weight(distance(*at))
     };
     others.iter().enumerate().filter(is_chosen).map(|(_, other)| &other.node_id)
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn is_meshed(&self) -> bool {
-        self.members.is_meshed(&self.config)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn is_kept(&self, id: &NodeId) -> bool {
-        self.swim.overlay.keeps(&self.members, &self.config, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn will_meet(&self, id: &NodeId) -> bool {
-        self.swim.overlay.may_keep(&self.members, &self.config, id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn reach(&self) -> usize {
-        self.members.reach(&self.config)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn remote_partners(&mut self) -> Vec<NodeId> {
-        self.members.remote_partners(&self.config)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn hold_connections(&mut self, now: Now) {
-        self.swim.overlay.hold_connections(now)
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use fastrand::Rng;
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Protocol, ProtocolConfig,
+        ProtocolConfig,
         membership::table::members::{Members, RingPlace, part_within},
     },
     wire::message::Span,
@@ -99,27 +99,5 @@ impl Members {
         }
         self.put_ring(ring);
         some
-    }
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn some_alive(&mut self, count: usize, except: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        self.members.some_alive(&mut self.io.rng, count, except)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn some_alive_near(&mut self, id: &NodeId, count: usize) -> Vec<NodeId> {
-        self.members.some_alive_near(&mut self.io.rng, &self.config, id, count)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn some_alive_within(
-        &mut self,
-        part: Range<usize>,
-        count: usize,
-        except: &BTreeSet<NodeId>,
-    ) -> Vec<NodeId> {
-        self.members.some_alive_within(&mut self.io.rng, part, count, except)
     }
 }

@@ -105,7 +105,9 @@ impl Protocol {
     pub(in crate::proto) fn heal_partition(&mut self, now: Now) {
         self.io.timers.set(Timer::HealPartition, now.time + self.config.push_pull_interval / 4);
         let dead = self.members.ids_where(Member::is_gone_unsigned);
-        if let Some(id) = self.random_lost_member().filter(|_| !self.swim.leave.has_begun()) {
+        if let Some(id) =
+            self.swim.lost.pick_member(&mut self.io, &self.members).filter(|_| !self.swim.leave.has_begun())
+        {
             self.io.dial(&self.members, &id);
         }
         if dead.is_empty() || self.swim.leave.has_begun() {
@@ -175,16 +177,4 @@ fn is_successor_of(members: &Members, place: &RingPlace) -> bool {
     let mine = distance(members.me());
     let is_nearer = |member: &Member| member.status == NodeStatus::Alive && distance(member) < mine;
     members.others().filter(|(_, member)| is_nearer(member)).take(SUCCESSORS).count() < SUCCESSORS
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn await_return(&mut self, id: &NodeId, now: Now) {
-        self.swim.await_return(&mut self.io, &self.members, id, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn dial_absent(&mut self, now: Now) {
-        self.swim.dial_absent(&mut self.io, &self.members, &self.config, now)
-    }
 }

@@ -163,10 +163,3 @@ impl Protocol {
         self.io.timers.set(Timer::Seed(number), now.time + shared_interval(&self.members, UNHEARD));
     }
 }
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn is_any_seed_unanswered(&self) -> bool {
-        self.swim.seeds.is_any_unanswered()
-    }
-}

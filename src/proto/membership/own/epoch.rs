@@ -165,16 +165,3 @@ fn draw_epoch(rng: &mut fastrand::Rng, above: u64, now: Now) -> u64 {
     let latest = now.wall_ms.saturating_add(AHEAD_MAX_MS); // peers refuse anything later
     above.saturating_add(rng.u64(1..=EPOCH_STEP_MAX_MS)).max(now.wall_ms).min(latest)
 }
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn is_impersonated(
-        &self,
-        source: &NodeId,
-        epoch: u64,
-        state_type: &StateType,
-        dots: &Ranges,
-    ) -> bool {
-        self.members.is_impersonated(&self.store, source, epoch, state_type, dots)
-    }
-}

@@ -76,20 +76,3 @@ impl Protocol {
         self.swim.leave.done
     }
 }
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn is_last_source(&self) -> bool {
-        self.members.is_last_source(&self.sync_state)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn end_leave(&mut self) {
-        self.swim.leave.end(&mut self.io)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn is_leaving(&self) -> bool {
-        self.swim.leave.has_begun()
-    }
-}

@@ -203,6 +203,3 @@ fn with_signature(config: &ProtocolConfig, body: &ClaimBody, signature: Bytes, c
 fn claim_message(config: &ProtocolConfig, body: &ClaimBody) -> Vec<u8> {
     signed_message(&config.cluster, &body.encode(config.versions.1))
 }
-
-impl Protocol {
-}

@@ -91,7 +91,7 @@ impl Protocol {
         let id = &accusation.node_id;
         let members = self.members.live();
         let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
-        let by_neighbour = self.is_neighbour(&accusation.accuser, member);
+        let by_neighbour = self.members.is_neighbour(&accusation.accuser, member);
         // A check that must dial takes a ping timeout, so it begins that much earlier.
         let dials =
             !member.linked && !self.members.is_meshed(&self.config) && self.config.has(Rule::VerifyFirst);
@@ -147,7 +147,7 @@ impl Protocol {
         let suspicion = self.members.get(id).and_then(|member| member.suspicion.as_ref());
         // Spread only accusations that can still shorten the suspicion, and the first from the suspect's own zone,
         // which other zones wait for.
-        let near = self.members.get(id).is_some_and(|member| self.is_neighbour(&self.me, member));
+        let near = self.members.get(id).is_some_and(|member| self.members.is_neighbour(&self.me, member));
         let needless = suspicion.is_some_and(|suspicion| {
             suspicion.is_confirmed() && (suspicion.by_neighbour || !near)
                 || suspicion.accusers().any(|accuser| *accuser == self.me)
@@ -176,7 +176,7 @@ impl Protocol {
     /// Notes a message directly from a member, which proves it alive whatever peers report.
     pub(in crate::proto) fn hear(&mut self, id: &NodeId, now: Now) {
         self.swim.isolation.note_heard(now.time);
-        self.disprove_refusal(id);
+        self.swim.ports.disprove_refusal(&mut self.io, &mut self.members, &mut self.swim.prober, id);
         let (mut was, mut standing, mut was_indirect) = (NodeStatus::Alive, RowStatus::Alive, false);
         self.members.note(id, |member| {
             member.heard = Some(now.time);
@@ -211,7 +211,7 @@ impl Protocol {
 
     pub(in crate::proto) fn set_alive(&mut self, id: &NodeId, cause: &str, now: Now) {
         self.members.update(id, now.time, |member| member.set_status(NodeStatus::Alive, cause, now.time));
-        self.clear_suspicion(id);
+        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, id);
     }
 
     /// Declares a suspect dead after it failed the last check.
@@ -236,8 +236,8 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn set_dead(&mut self, id: &NodeId, cause: &str, now: Now) {
-        self.clear_suspicion(id);
-        self.forget_probes_of(id);
+        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, id);
+        self.swim.prober.cancel_probes_of(&mut self.io, id);
         self.swim.indirect.end(&mut self.members, id);
         self.io.counters.deaths += 1;
         self.note_death(id, now);
@@ -257,8 +257,8 @@ impl Protocol {
     /// Marks a member as left on the evidence of a close code alone. Other nodes declare it dead until a push-pull
     /// corrects them. That needs no signature, since the member is dialled and can return either way.
     pub(in crate::proto) fn note_left(&mut self, id: &NodeId, cause: &str, now: Now) {
-        self.clear_suspicion(id);
-        self.forget_probes_of(id);
+        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, id);
+        self.swim.prober.cancel_probes_of(&mut self.io, id);
         self.swim.indirect.end(&mut self.members, id);
         self.change_member(id, |core| {
             core.members.update(id, now.time, |member| {
@@ -319,11 +319,4 @@ fn take_warning(members: &mut Members, id: &NodeId, interval: Duration, now: Now
 fn check_soon(io: &mut Io, config: &ProtocolConfig, id: &NodeId, now: Now) {
     let jitter = io.jitter(config.ping_timeout / 4);
     io.timers.set_by(Timer::EarlyCheck(id.clone()), now.time + jitter);
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn accusation(&self, id: &NodeId, dead: bool) -> Option<Accusation> {
-        self.members.accusation(id, dead)
-    }
 }

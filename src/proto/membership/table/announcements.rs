@@ -66,15 +66,3 @@ impl Protocol {
         }
     }
 }
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn announce_later(&mut self, id: &NodeId, now: Now) {
-        self.swim.announcements.schedule(&mut self.io, id, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn note_announced(&mut self, signed: &SignedClaim, now: Now) {
-        self.swim.announcements.suppress(&self.members, signed, now)
-    }
-}

@@ -207,7 +207,14 @@ impl Protocol {
                 }
                 return self.on_revoked_claim(body, signed, &chain, standing, age, now);
             }
-            if !self.is_claim_of_unknown_root(&body, signed, &chain, now) {
+            if !self.unknown.note_claim(
+                &mut self.io,
+                &*self.crypto,
+                &self.config,
+                (&body, signed),
+                &chain,
+                now,
+            ) {
                 self.io.counters.claims_forged += 1;
             }
             self.swim.report_limit.take(sender, now.time);
@@ -298,7 +305,7 @@ impl Protocol {
         // Registers that arrived before the claim become visible.
         self.change_member(&id, |core| core.members.insert(member, now.time));
         self.end_isolation(now);
-        self.renew_lost(&id, now);
+        self.swim.lost.renew(&self.members, &id, now);
         let cause = if origin == ClaimOrigin::Directly { "it connected" } else { "a peer announced it" };
         self.event(EventKind::NodeJoin, &id, cause, now);
         self.swim.plan_dial(&mut self.io, &self.members, &self.config, &id, now);
@@ -335,7 +342,7 @@ impl Protocol {
         let status = if left { NodeStatus::Left } else { NodeStatus::Alive };
         let (kind, cause) = describe_change(was, &old, &body);
         if !left {
-            self.renew_lost(&id, now);
+            self.swim.lost.renew(&self.members, &id, now);
         }
         self.change_member(&id, |core| {
             core.members.update(&id, now.time, |member| {
@@ -362,22 +369,22 @@ impl Protocol {
         if was == NodeStatus::Suspect && !restarted && !left {
             self.swim.timeouts.false_alarms.note(&id, now.time);
         }
-        self.clear_suspicion(&id);
+        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, &id);
         if restarted || moved {
             self.retest_port(&id, now);
         } else {
-            self.end_port_check(&id);
+            self.swim.ports.end(&mut self.io, &mut self.swim.prober, &id);
         }
         // A ping sent before a refutation must not accuse the new incarnation. Each such accusation would solicit
         // further pings, and one slow member would cause ever more of both.
-        self.forget_probes_of(&id);
+        self.swim.prober.cancel_probes_of(&mut self.io, &id);
         if let Some(kind) = kind {
             self.event(kind, &id, cause, now);
         }
         if status == NodeStatus::Alive {
             self.after_revival(&id, was, now);
             self.swim.plan_dial(&mut self.io, &self.members, &self.config, &id, now);
-            if self.is_lost(&id) {
+            if self.swim.lost.contains_member(&self.members, &id) {
                 self.probe_now(&id, now); // the claim came from the zone, so a helper may reach it
             }
         } else {
@@ -429,27 +436,4 @@ fn note_term(members: &mut Members, crypto: &dyn CoreCrypto, id: &NodeId) {
     let chain = members.get(id).and_then(|member| members.chain(member.signed.chain_hash));
     let term = chain.and_then(|chain| crypto.term(&chain));
     members.note(id, |member| member.term = term);
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn read_claim(signed: &SignedClaim, now: Now) -> Option<ClaimBody> {
-        signed.checked_body(now)
-    }
-
-    // FORWARD
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(in crate::proto) fn claims_requested(&self) -> usize {
-        self.swim.claim_requests.len()
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn send_claim(&mut self, to: &NodeId, node_id: &NodeId) {
-        self.io.send_claim(&self.members, to, node_id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn claim_with_chain(&self, node_id: &NodeId) -> Option<SignedClaim> {
-        self.members.claim_with_chain(node_id)
-    }
 }

@@ -94,7 +94,14 @@ impl Protocol {
         if chain_hash(&chain) != signed.chain_hash
             || !is_signed(&*self.crypto, &self.config, body, signed, &chain)
         {
-            if !self.is_claim_of_unknown_root(body, signed, &chain, now) {
+            if !self.unknown.note_claim(
+                &mut self.io,
+                &*self.crypto,
+                &self.config,
+                (body, signed),
+                &chain,
+                now,
+            ) {
                 self.io.counters.claims_forged += 1;
             }
             return;
@@ -125,17 +132,5 @@ impl Protocol {
             self.spread(Packet::of(kind::CONFLICT, &Conflict { node_id: node.clone() }), false, now);
         }
         news
-    }
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn report_equivocation(&mut self, id: &NodeId, what: &str, now: Now) {
-        self.members.report_equivocation(&mut self.io, id, what, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn on_conflict(&mut self, sender: &NodeId, conflict: &Conflict, now: Now) {
-        self.members.on_conflict(&mut self.io, &mut self.swim.report_limit, sender, conflict, now)
     }
 }

@@ -53,7 +53,8 @@ impl Protocol {
         }
         let Some(member) = self.members.get(&forget.node_id) else { return false };
         let known = (member.body.epoch, member.body.incarnation);
-        if !member.is_forgettable(self.is_lost(&forget.node_id)) || known > (forget.epoch, forget.incarnation)
+        if !member.is_forgettable(self.swim.lost.contains_member(&self.members, &forget.node_id))
+            || known > (forget.epoch, forget.incarnation)
         {
             return false;
         }
@@ -61,7 +62,7 @@ impl Protocol {
             // Subscribers have counted it as live until now.
             self.event(EventKind::NodeDead, &forget.node_id, "it was forgotten", now);
         }
-        self.clear_suspicion(&forget.node_id);
+        self.swim.checks.clear_suspicion(&mut self.io, &mut self.swim.prober, &forget.node_id);
         self.remove_member(&forget.node_id, now);
         self.end_isolation(now);
         true
@@ -75,7 +76,7 @@ impl Protocol {
             self.members.remember_forgotten(&member.body, now.time);
             self.io.timers.clear(&Timer::Dial(id.clone()));
             self.io.timers.clear(&Timer::DialMissing(id.clone()));
-            self.forget_probes_of(id);
+            self.swim.prober.cancel_probes_of(&mut self.io, id);
             self.swim.isolation.forget_death(id);
             self.swim.piggyback.forget(id);
             self.swim.timeouts.false_alarms.forget(id);
@@ -98,7 +99,9 @@ impl Protocol {
 
     pub(crate) fn forget(&mut self, node: &NodeId, now: Now) -> Result<(), Error> {
         let known = self.members.get(node);
-        let Some(member) = known.filter(|m| *node != self.me && m.is_forgettable(self.is_lost(node))) else {
+        let Some(member) = known.filter(|m| {
+            *node != self.me && m.is_forgettable(self.swim.lost.contains_member(&self.members, node))
+        }) else {
             let status = known.map_or("unknown", |member| member.status.as_str()).into();
             return Err(Error::NotForgettable { node_id: node.clone(), status });
         };
@@ -107,12 +110,5 @@ impl Protocol {
         self.forget_member(&forget, now);
         self.spread(Packet::of(kind::FORGET, &forget), false, now);
         Ok(())
-    }
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn adopt_ages<'a>(&mut self, rows: impl Iterator<Item = &'a MemberRow>, now: Now) {
-        self.members.adopt_ages(rows, now)
     }
 }

@@ -136,7 +136,8 @@ impl Swim {
         members: &Members,
         config: &ProtocolConfig,
     ) -> Duration {
-        let is_busy = self.mass_start.is_connecting(io, members, config) && self.timeouts.overload.was_ever_seen();
+        let is_busy =
+            self.mass_start.is_connecting(io, members, config) && self.timeouts.overload.was_ever_seen();
         let count = if is_busy { members.live() } else { 0 };
         DIAL_SPREAD_PER_MEMBER.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX)).min(DIAL_SPREAD_MAX)
     }
@@ -216,26 +217,4 @@ fn pack_claims<'a>(members: &Members, ids: &mut impl Iterator<Item = &'a NodeId>
         }
     }
     packet
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn is_new_relay(&self, member: &Member, now: Now) -> bool {
-        self.members.is_new_relay(&self.config, member, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn connecting_spread(&self) -> Duration {
-        self.swim.connecting_spread(&self.io, &self.members, &self.config)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn hub(&self) -> Option<&NodeId> {
-        self.swim.hub(&self.io, &self.members, &self.config)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn is_mass_start(&self, now: Now) -> bool {
-        self.members.is_mass_start(now)
-    }
 }

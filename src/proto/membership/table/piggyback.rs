@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::members::Members;
 use crate::{
     NodeId,
-    proto::{Protocol, membership::detection::schedule},
+    proto::membership::detection::schedule,
     wire::{codec::Packet, limits},
 };
 
@@ -56,23 +56,5 @@ impl Piggyback {
     #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
     pub(in crate::proto) fn updates(&self) -> impl ExactSizeIterator<Item = (&NodeId, &Bytes)> {
         self.0.iter().map(|(about, (part, _))| (about, part))
-    }
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn piggyback<T: serde::Serialize>(&mut self, about: &NodeId, kind: u8, body: &T) {
-        self.swim.piggyback.queue(&self.members, about, kind, body)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn add_piggybacked(&mut self, packet: &mut Packet, to: &NodeId) {
-        self.swim.piggyback.add_to(packet, to)
-    }
-
-    // FORWARD
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    pub(in crate::proto) fn piggybacked(&self) -> impl ExactSizeIterator<Item = (&NodeId, &Bytes)> {
-        self.swim.piggyback.updates()
     }
 }

@@ -2,11 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    NodeId,
-    proto::{Now, Protocol, Time},
-    wire::limits,
-};
+use crate::{NodeId, proto::Time, wire::limits};
 
 /// The suspicions per second that peers may report before suspects are pinged at once. Real ones are rarer.
 const SUSPICIONS_PER_SECOND: u32 = 1;
@@ -69,18 +65,6 @@ impl RateLimit {
         for sender in full {
             self.left.remove(&sender);
         }
-    }
-}
-
-impl Protocol {
-    // FORWARD
-    pub(in crate::proto) fn take_token(&mut self, sender: &NodeId, now: Now) -> bool {
-        self.swim.report_limit.take(sender, now.time)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn has_token(&self, sender: &NodeId, now: Now) -> bool {
-        self.swim.report_limit.has_token(sender, now.time)
     }
 }
 

@@ -33,11 +33,6 @@ impl Protocol {
             settled: now.time.since(self.sync_state.changed()) >= SETTLED,
         }
     }
-
-    // FORWARD
-    pub(in crate::proto) fn signs_alike(&self, of: &StateType, peer: &NodeId) -> bool {
-        self.members.signs_alike(&self.config, of, peer)
-    }
 }
 
 impl Members {

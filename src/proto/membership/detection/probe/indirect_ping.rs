@@ -53,7 +53,8 @@ impl Protocol {
             return;
         };
         self.check_port(&target, PortCue::MissedPing, now);
-        let (helpers, further) = self.choose_helpers(&target);
+        let (helpers, further) =
+            self.swim.choose_helpers(&mut self.io, &mut self.members, &self.config, &target);
         if helpers.is_empty() {
             return; // no helpers: the direct ping gets the whole timeout
         }
@@ -94,7 +95,7 @@ impl Protocol {
             swim.ports.disprove_refusal(io, members, &mut swim.prober, &probe.target);
             probe.report(io, members, ProbeOutcome::Reached, now);
             swim.timeouts.awareness.improve();
-            self.plan_dial(&probe.target, now);
+            self.swim.plan_dial(&mut self.io, &self.members, &self.config, &probe.target, now);
             // On a connection, one missed ping is more likely a lost packet.
             let member = self.members.get(&probe.target).filter(|member| member.heard <= Some(probe.since));
             if member.is_some_and(|member| member.is_live() && (!member.linked || member.missed)) {
@@ -107,7 +108,7 @@ impl Protocol {
 
     /// Pings a target on behalf of a peer.
     pub(in crate::proto) fn on_ping_req(&mut self, from: &NodeId, request: &PingReq, now: Now) {
-        if !self.take_token(from, now) {
+        if !self.swim.report_limit.take(from, now.time) {
             // A peer over its rate limit does not even get a nack.
             self.io.counters.helps_refused += 1;
             return;
@@ -123,25 +124,5 @@ impl Protocol {
         let nack = Duration::from_millis(request.nack_ms.into()).min(self.config.ping_timeout * 2);
         self.io.timers.set(Timer::HelpNack(seq), now.time + nack);
         self.io.timers.set(Timer::HelpEnd(seq), now.time + self.config.ping_timeout * 2);
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn probe_indirectly(&mut self, seq: u64, now: Now) {
-        self.ask_helpers(seq, None, now)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn on_nack(&mut self, from: &NodeId, nack: Nack) {
-        self.swim.prober.on_nack(&mut self.io, from, nack)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn send_nack(&mut self, ping: u64) {
-        self.swim.prober.send_nack(&mut self.io, &self.members, ping)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn end_help(&mut self, ping: u64) {
-        self.swim.prober.end_help(ping)
     }
 }

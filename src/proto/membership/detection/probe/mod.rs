@@ -144,22 +144,28 @@ impl Probe {
 
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self, now: Now) {
-        let reach = self.reach();
+        let reach = self.members.reach(&self.config);
         let Self { swim, io, members, config, .. } = self;
         swim.turns.plan_next_period(reach, io, members, config, &swim.timeouts, now);
         self.correct_epoch_if_alone(now);
         self.raise_deferred_epoch(now);
-        let local = self.swim.turns.target(self.reach(), &self.io, &mut self.members, &self.config, now);
+        let local = self.swim.turns.target(
+            self.members.reach(&self.config),
+            &self.io,
+            &mut self.members,
+            &self.config,
+            now,
+        );
         let period = turns::period(&self.io, &self.config, now);
         let remote = RemoteTurn::of(&mut self.members, period).and_then(|turn| {
-            if self.is_meshed() {
+            if self.members.is_meshed(&self.config) {
                 turn.target_in_mesh(&mut self.members)
             } else {
-                turn.target_among(self.remote_partners())
+                turn.target_among(self.members.remote_partners(&self.config))
             }
         });
         for target in [local, remote].into_iter().flatten() {
-            if !self.is_awaited(&target, now) {
+            if !self.swim.is_awaited(&self.io, &self.members, &self.config, &self.sync_state, &target, now) {
                 self.begin_probe(&target, now);
             }
         }
@@ -168,7 +174,7 @@ impl Protocol {
     /// Probes a member at once, unless it is being probed.
     pub(in crate::proto) fn probe_now(&mut self, id: &NodeId, now: Now) {
         if !self.swim.prober.is_probing(id)
-            && !self.is_leaving()
+            && !self.swim.leave.has_begun()
             && *id != self.me
             && self.members.is_live(id)
         {
@@ -203,8 +209,8 @@ impl Protocol {
             return self.on_port_pings_failed(target, &probe.helpers, now);
         }
         if self.members.get(target).is_none_or(|member| member.heard <= Some(probe.since)) {
-            self.redial(target); // if it was heard, only the ack was lost
-            self.await_return(target, now);
+            self.io.redial(&self.members, target); // if it was heard, only the ack was lost
+            self.swim.await_return(&mut self.io, &self.members, target, now);
         }
         let heard_nobody = !probe.helpers.is_empty() && self.swim.isolation.heard() <= probe.since;
         if heard_nobody && self.config.has(Rule::VoidProbes) {
@@ -219,7 +225,7 @@ impl Protocol {
             }
         }
         probe.report(&mut self.io, &mut self.members, ProbeOutcome::Failed, now);
-        self.end_path(target);
+        self.swim.indirect.end(&mut self.members, target);
         if self
             .swim
             .lost
@@ -267,29 +273,5 @@ impl Protocol {
         swim.prober.cancel_probes(io, |_| true);
         swim.checks.postpone(io, &mut swim.prober, now.time + config.ping_interval);
         io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn is_probing(&self, id: &NodeId) -> bool {
-        self.swim.prober.is_probing(id)
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn forget_probes_of(&mut self, id: &NodeId) {
-        self.swim.prober.cancel_probes_of(&mut self.io, id)
-    }
-
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    // FORWARD
-    pub(in crate::proto) fn running_probes(&self) -> impl ExactSizeIterator<Item = &u64> {
-        self.swim.prober.running_probes()
-    }
-
-    #[cfg(any(test, feature = "sim", feature = "fuzzing", feature = "metrics"))]
-    // FORWARD
-    pub(in crate::proto) fn pending_pings(
-        &self,
-    ) -> impl ExactSizeIterator<Item = &u64> + DoubleEndedIterator {
-        self.swim.prober.pending_pings()
     }
 }

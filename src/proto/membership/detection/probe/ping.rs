@@ -25,16 +25,16 @@ impl Protocol {
         // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
         let may_refute = !matches!(why, PingPurpose::Sign);
         let is_buddy = member.status == NodeStatus::Suspect && self.config.has(Rule::Buddy) && may_refute;
-        let own = is_buddy.then(|| self.accusation(to, false)).flatten();
+        let own = is_buddy.then(|| self.members.accusation(to, false)).flatten();
         let mut packet = Packet::new();
         packet.push(kind::PING, &Ping { seq, digests: self.digests(to, now) });
         // The suspicion goes before other updates (Lifeguard's buddy system).
         if let Some(accusation) = buddy.or(own.as_ref()) {
             packet.push(kind::ACCUSATION, accusation);
         }
-        self.add_piggybacked(&mut packet, to);
+        self.swim.piggyback.add_to(&mut packet, to);
         if !linked {
-            self.dial(to);
+            self.io.dial(&self.members, to);
         }
         self.swim.prober.pings.insert(seq, Pinged { to: to.clone(), sent: now.time, is_timed: linked, why });
         self.io.send(&self.members, to, packet);
@@ -49,7 +49,7 @@ impl Protocol {
     pub(in crate::proto) fn on_ping(&mut self, from: &NodeId, ping: &Ping, now: Now) {
         let mut packet = Packet::new();
         packet.push(kind::ACK, &Ack { seq: ping.seq, digests: self.digests(from, now) });
-        self.add_piggybacked(&mut packet, from);
+        self.swim.piggyback.add_to(&mut packet, from);
         self.io.send(&self.members, from, packet);
         self.on_digests(from, &ping.digests, now);
     }
@@ -65,7 +65,7 @@ impl Protocol {
             let took = now.time.since(ping.sent);
             self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
             #[cfg(feature = "metrics")]
-            self.measured(crate::proto::Sample::RoundTrip(took));
+            crate::proto::Sample::RoundTrip(took).keep_in(&mut self.samples);
         }
         match ping.why {
             PingPurpose::Probe => {
@@ -88,7 +88,7 @@ impl Protocol {
 
     /// Handles a request to confirm a suspicion.
     pub(in crate::proto) fn on_solicit(&mut self, from: &NodeId, solicit: &Solicit, now: Now) {
-        if !self.take_token(from, now) {
+        if !self.swim.report_limit.take(from, now.time) {
             self.io.counters.helps_refused += 1;
             return;
         }

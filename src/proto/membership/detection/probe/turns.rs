@@ -164,14 +164,9 @@ impl Protocol {
             self.io.counters.pings_missed += 1;
             self.probe_now(&prober, now);
         }
-        let reach = self.reach();
+        let reach = self.members.reach(&self.config);
         let Self { swim, io, members, config, .. } = self;
         swim.turns.expect_next_ping(reach, io, members, config, &swim.timeouts, now);
-    }
-
-    // FORWARD
-    pub(in crate::proto) fn next_target(&mut self, now: Now) -> Option<NodeId> {
-        self.swim.turns.target(self.reach(), &self.io, &mut self.members, &self.config, now)
     }
 }
 
