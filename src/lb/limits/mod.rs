@@ -1,6 +1,7 @@
 //! Rate and concurrency limits for the whole fleet. [`keeper`] and [`escrow`] have the protocols, and [`service`] runs them.
 
 mod charge;
+mod clock;
 mod escrow;
 pub(crate) mod keeper;
 mod limited;
@@ -151,7 +152,7 @@ impl Limits {
         let mut decisions: Vec<_> = charges.iter().map(preview).collect();
         if !decisions.iter().all(Decision::is_allowed) {
             for (charge, denial) in charges.iter().zip(&decisions).filter(|(_, of)| !of.is_allowed()) {
-                _ = state.ledger.count(&shortened(&charge.key), &charge.name(), charge.cost, *denial, now);
+                _ = state.ledger.count(&charge.key, &charge.name(), charge.cost, *denial, now);
             }
             return decisions;
         }
@@ -272,10 +273,16 @@ impl Limits {
     }
 
     fn check_now(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
-        let (state, name) = (self.state(), BucketName::new(key, limit, keeps_use));
-        if !self.needs_escrow(limit, Duration::ZERO) {
-            return state.ledger.decide(&shortened(key), &name, cost, state.now());
+        if self.needs_escrow(limit, Duration::ZERO) {
+            return self.check_by_escrow(key, limit, keeps_use, cost);
         }
+        let (state, name) = (self.state(), BucketName::new(key, limit, keeps_use));
+        state.ledger.decide(key, &name, cost, state.clock.seconds())
+    }
+
+    #[inline(never)] // keeps the path of fair limits short
+    fn check_by_escrow(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
+        let name = BucketName::new(key, limit, keeps_use);
         self.denial_by_view(key, &name, cost)
             .unwrap_or_else(|| self.report(&name, cost, self.decide(key, limit, cost)))
     }
@@ -296,7 +303,7 @@ impl Limits {
         if self.needs_escrow(limit, wait) {
             return self.denial_by_view(key, &name, cost).map(Pending::Decided);
         }
-        Some(state.ledger.request(&shortened(key), &name, cost, wait, state.now()))
+        Some(state.ledger.request(key, &name, cost, wait, state.now()))
     }
 
     async fn finish(
@@ -315,20 +322,20 @@ impl Limits {
         };
         let in_time = timeout(left().min(KEEPER_WITHIN), &mut answer).await.ok().and_then(Result::ok);
         answer.close(); // an answer after this is refunded
-        let (key, now) = (shortened(key), state.now());
+        let now = state.now();
         match in_time.or_else(|| answer.try_recv().ok()) {
-            Some(decision) => state.ledger.count(&key, &name(), cost, decision, now),
+            Some(decision) => state.ledger.count(key, &name(), cost, decision, now),
             None if limit.mode == LimitMode::Strict && cost > 0 => {
-                state.ledger.count(&key, &name(), cost, UNDECIDED, now)
+                state.ledger.count(key, &name(), cost, UNDECIDED, now)
             }
-            None => state.ledger.decide(&key, &name(), cost, now),
+            None => state.ledger.decide(key, &name(), cost, now.as_secs_f64()),
         }
     }
 
     fn denial_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
         let (ledger, now) = (&self.state().ledger, self.state().now());
         let denial = Some(ledger.preview(name, cost, now)).filter(|decision| !decision.is_allowed())?;
-        Some(ledger.count(&shortened(key), name, cost, denial, now))
+        Some(ledger.count(key, name, cost, denial, now))
     }
 
     /// Reports a request that the escrow has allowed to its keeper, which knows better how many tokens remain.

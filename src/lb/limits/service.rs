@@ -15,13 +15,14 @@ use std::{
 
 use futures_core::Stream as _;
 use tokio::{
-    runtime::{Builder, Handle},
+    runtime::Builder,
     sync::{Notify, watch},
     task::JoinSet,
-    time::{Instant, sleep_until},
+    time::sleep_until,
 };
 
 use super::{
+    clock::LimitClock,
     escrow::{
         broker::{ANSWER_TIMEOUT, Broker},
         buckets::Buckets,
@@ -67,10 +68,8 @@ pub(super) struct LimitState {
     pub(super) progress: Notify,
     pub(super) is_ready: watch::Sender<bool>,
     pub(super) messages: AtomicU64,
+    pub(super) clock: LimitClock,
     driver: Weak<Driver>,
-    begun: Instant,
-    /// The runtime whose paused time is the cluster's, in a test.
-    paused: Option<Handle>,
     wake: Arc<Notify>,
     /// The channels of bids and of letters; `None` once detached. Locked while the seat is written, so that no write follows
     /// its withdrawal.
@@ -78,10 +77,8 @@ pub(super) struct LimitState {
 }
 
 impl LimitState {
-    #[inline]
     pub(super) fn now(&self) -> Moment {
-        let _clock = self.paused.as_ref().map(Handle::enter);
-        clock::monotonic().saturating_duration_since(self.begun)
+        self.clock.now()
     }
 
     /// Waits for a message on one of the two channels. Returns `None` once detached.
@@ -103,6 +100,7 @@ pub(super) struct LimitService {
 
 impl LimitService {
     pub(super) fn attach(driver: &Arc<Driver>) -> Result<Self, Error> {
+        let clock = LimitClock::new(core_clock::paused());
         driver.attach(&[seat_type()])?;
         let read = |channel| driver.read_channel(channel).inspect_err(|_| driver.detach(&[seat_type()]));
         let (inbox, wake) = ([read(CHANNEL)?, read(message::CHANNEL)?], Arc::new(Notify::new()));
@@ -119,14 +117,13 @@ impl LimitService {
             is_ready: watch::Sender::new(false),
             messages: AtomicU64::new(0),
             driver: Arc::downgrade(driver),
-            begun: clock::monotonic(),
-            paused: core_clock::paused(),
+            clock,
             wake,
             inbox: Mutex::new(Some(inbox)),
         });
         let worker = Worker::new(Arc::clone(&state), driver);
         let mut service = Self { state, job: None }; // detaches on an early return
-        if let Some(runtime) = &service.state.paused {
+        if let Some(runtime) = core_clock::paused() {
             drop(runtime.spawn(worker.run())); // it ends with the service
             return Ok(service);
         }
@@ -218,7 +215,7 @@ impl Worker {
                     state.progress.notify_waiters();
                 }
                 () = state.wake.notified() => {}
-                () = sleep_until(state.begun + next) => {}
+                () = sleep_until(state.clock.instant(next)) => {}
             }
         }
     }

@@ -82,12 +82,14 @@ pub(super) fn allowed(remaining: f64) -> Decision {
 }
 
 /// A denial that lasts until `missing` tokens have come at `rate`.
+#[inline]
 pub(super) fn denied(missing: f64, rate: f64) -> Decision {
-    let retry_after = if rate > 0.0 { seconds(missing / rate) } else { TERM_MIN };
-    Decision::Denied { retry_after: retry_after.max(Duration::from_millis(1)) }
+    Decision::Denied { retry_after: if rate > 0.0 { seconds((missing / rate).max(1e-3)) } else { TERM_MIN } }
 }
 
+#[inline]
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 fn seconds(seconds: f64) -> Duration {
-    Duration::from_nanos((seconds * 1e9 + 0.999) as u64).min(PERIOD_MAX)
+    // A signed conversion takes fewer instructions, and every denial makes one.
+    Duration::from_nanos(((seconds * 1e9 + 0.999) as i64).clamp(0, PERIOD_MAX.as_nanos() as i64) as u64)
 }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use hashbrown::HashTable;
 use tokio::sync::oneshot;
 
 use super::{
@@ -16,6 +17,7 @@ use super::{
 use crate::{
     lb::{
         limits::{
+            charge::shortened,
             rate::{Allowance, Decision, LimitMode, PERIOD_MAX},
             terms::{BucketTerms, allowed, covers, denied},
         },
@@ -91,7 +93,7 @@ struct Shard {
     route: SlotRoute,
     nodes: f64,
     tallies: Tallies,
-    limited: Vec<Denials>,
+    limited: HashTable<Denials>,
     allowed: u64,
     denied: u64,
 }
@@ -123,15 +125,15 @@ impl Ledger {
 
     /// Decides a request by the view alone, and counts it.
     #[inline]
-    pub(crate) fn decide(&self, key: &str, name: &BucketName, cost: u64, now: Moment) -> Decision {
-        let (shard, seconds) = (&mut *self.shard(name), now.as_secs_f64());
-        let (route, nodes) = (shard.route, shard.nodes);
-        let decision = match shard.tallies.find(name, &self.room) {
-            Some(tally) => self.take(tally, cost, (route, nodes), now),
-            None => match shard.tallies.open(name, &self.room, seconds) {
-                Some(tally) => self.take(tally, cost, (route, nodes), now),
-                None => without_room(name.limit, cost),
-            },
+    pub(crate) fn decide(&self, key: &str, name: &BucketName, cost: u64, seconds: f64) -> Decision {
+        let shard = &mut *self.shard(name);
+        let tally = match shard.tallies.find(name, &self.room) {
+            None => shard.tallies.open(name, &self.room, seconds),
+            found => found,
+        };
+        let decision = match tally {
+            Some(tally) => self.take(tally, cost, (shard.route, shard.nodes), seconds),
+            None => without_room(name.limit, cost),
         };
         shard.count(key, name, cost, decision, seconds)
     }
@@ -170,7 +172,7 @@ impl Ledger {
         }
         let decision = match preview(tally, cost) {
             Decision::Allowed { .. } if is_strict && route == SlotRoute::Closed && cost > 0 => UNDECIDED,
-            _ => self.take(tally, cost, (route, nodes), now),
+            _ => self.take(tally, cost, (route, nodes), seconds),
         };
         Pending::Decided(shard.count(key, name, cost, decision, seconds))
     }
@@ -204,7 +206,7 @@ impl Ledger {
         self.with(name, now, |tally, place| {
             tally.draw(tokens);
             tally.is_drawn_unasked |= tokens > 0.0;
-            self.note(tally, place, now);
+            self.note(tally, place, now.as_secs_f64());
         });
     }
 
@@ -215,8 +217,10 @@ impl Ledger {
             shard.limited.retain(|denials| now.as_secs_f64() < denials.last + LIMITED_FOR);
             limited.extend(shard.limited.iter().map(|of| (of.count, Arc::clone(&of.key), of.name.limit)));
             if shard.limited.len() == LIMITED_MAX {
-                shard.limited.sort_by_key(|denials| std::cmp::Reverse(denials.count));
-                shard.limited.truncate(LIMITED_MAX / 2); // room for a key that is denied more than these
+                let mut listed: Vec<_> = shard.limited.drain().collect();
+                listed.sort_by_key(|denials| std::cmp::Reverse((denials.count, denials.name)));
+                listed.truncate(LIMITED_MAX / 2); // room for a key that is denied more than these
+                listed.into_iter().for_each(|denials| shard.list(denials));
             }
         }
         limited
@@ -247,6 +251,7 @@ impl Ledger {
         self.room.forget_unused_limits();
     }
 
+    #[inline]
     fn shard(&self, name: &BucketName) -> MutexGuard<'_, Shard> {
         lock(&self.shards[name.slot()])
     }
@@ -265,30 +270,30 @@ impl Ledger {
     }
 
     #[inline]
-    fn take(&self, tally: &mut BucketTally, cost: u64, place: (SlotRoute, f64), now: Moment) -> Decision {
-        tally.refill(now.as_secs_f64());
+    fn take(&self, tally: &mut BucketTally, cost: u64, place: (SlotRoute, f64), seconds: f64) -> Decision {
+        tally.refill(seconds);
         let decision = preview(tally, cost);
         if decision.is_allowed() && cost > 0 {
             tally.draw(cost as f64);
-            self.note(tally, place, now);
+            self.note(tally, place, seconds);
         }
         decision
     }
 
     /// Queues what a tally has to send: at once near the limit, in a batch far from it.
     #[inline]
-    fn note(&self, tally: &mut BucketTally, (route, nodes): (SlotRoute, f64), now: Moment) {
+    fn note(&self, tally: &mut BucketTally, (route, nodes): (SlotRoute, f64), seconds: f64) {
+        let now = || Moment::from_secs_f64(seconds.max(0.0));
         let unsent = f64::from(tally.unsent);
         if matches!(route, SlotRoute::Closed | SlotRoute::Alone) {
             tally.unsent = 0.0; // a later keeper is seeded with the whole tally
         } else if unsent < 0.0 || unsent * 4.0 * nodes > tally.level() {
-            self.send(tally, Queued::Urgent, Duration::ZERO, now);
-        } else if unsent * 1_000.0 * nodes > tally.terms.size {
-            self.send(tally, Queued::Batched, BATCH, now); // less than this waits for the sweep
+            self.send(tally, Queued::Urgent, Duration::ZERO, now());
+        } else if tally.queued == Queued::No && unsent * 1_000.0 * nodes > tally.terms.size {
+            self.send(tally, Queued::Batched, BATCH, now()); // less than this waits for the sweep
         }
     }
 
-    #[inline]
     fn send(&self, tally: &mut BucketTally, urgency: Queued, after: Duration, now: Moment) {
         if tally.queued < urgency {
             tally.queued = urgency;
@@ -363,7 +368,7 @@ impl Ledger {
         if draft.name.limit.mode == LimitMode::Strict && tally.unsent > 0.0 {
             self.send(tally, Queued::Urgent, Duration::ZERO, now);
         }
-        self.note(tally, place, now);
+        self.note(tally, place, now.as_secs_f64());
         Receipt { grant, used: tally.used }
     }
 
@@ -424,14 +429,24 @@ impl Shard {
             return decision;
         }
         self.denied += 1;
-        let is_named = |of: &&mut Denials| of.name.key == name.key && of.name.limit == name.limit;
-        if let Some(denials) = self.limited.iter_mut().find(is_named) {
+        let is_named = |of: &Denials| of.name.key == name.key && of.name.limit == name.limit;
+        if let Some(denials) = self.limited.find_mut(listed_hash(name), is_named) {
             (denials.count, denials.last) = (denials.count + 1, now);
         } else if self.limited.len() < LIMITED_MAX {
-            self.limited.push(Denials { name: *name, key: key.into(), count: 1, last: now });
+            self.list(Denials { name: *name, key: shortened(key).into(), count: 1, last: now });
         }
         decision
     }
+
+    #[cold]
+    fn list(&mut self, denials: Denials) {
+        self.limited.insert_unique(listed_hash(&denials.name), denials, |of| listed_hash(&of.name));
+    }
+}
+
+/// The keys of a shard share their highest bits, which a table compares first. It is too small to be flooded.
+const fn listed_hash(name: &BucketName) -> u64 {
+    name.key.rotate_left(32)
 }
 
 #[inline]

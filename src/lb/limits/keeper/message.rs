@@ -1,7 +1,5 @@
 //! The messages between nodes and keepers. Their fields go by position, so another format takes another channel.
 
-use std::hash::Hasher as _;
-
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
@@ -25,6 +23,7 @@ pub(crate) struct BucketName {
 }
 
 impl BucketName {
+    #[inline]
     pub(crate) fn new(key: &str, limit: Allowance, keeps_use: bool) -> Self {
         Self { key: hash(key), limit, keeps_use }
     }
@@ -38,10 +37,9 @@ impl BucketName {
     }
 }
 
+#[inline]
 pub(super) fn hash(text: &str) -> u64 {
-    let mut hasher = SipHasher13::new_with_keys(0x7068_616c_616e_7801, 0x6b70);
-    hasher.write(text.as_bytes());
-    hasher.finish()
+    SipHasher13::new_with_keys(0x7068_616c_616e_7801, 0x6b70).hash(text.as_bytes())
 }
 
 pub(super) const fn slot_of(key: u64) -> usize {

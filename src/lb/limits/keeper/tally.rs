@@ -64,6 +64,7 @@ impl BucketTally {
     }
 
     /// Refills the bucket up to `now`, and returns the tokens that overflowed.
+    #[inline]
     pub(super) fn refill(&mut self, now: f64) -> f64 {
         // Threads read the clock before they get the lock, so `now` may be a little behind.
         let lacking = self.used - (now - self.at).max(0.0) * self.terms.rate;
@@ -73,6 +74,7 @@ impl BucketTally {
 
     /// Takes tokens, or puts them back, and notes that as unsent.
     #[expect(clippy::cast_possible_truncation, reason = "the error is a ten-millionth of one report")]
+    #[inline]
     pub(super) fn draw(&mut self, tokens: f64) {
         self.used = (self.used + tokens).clamp(0.0, AMOUNT_MAX);
         self.unsent = (self.unsent + tokens as f32).clamp(-UNSENT_MAX, UNSENT_MAX);
@@ -119,6 +121,7 @@ impl Room {
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "folds the halves of the product")]
+    #[inline]
     fn place(&self, key: u64) -> u64 {
         let product = u128::from(key) * u128::from(self.multiplier);
         product as u64 ^ (product >> 64) as u64

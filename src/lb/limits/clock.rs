@@ -1,0 +1,133 @@
+//! The clock of limits. A check reads the CPU's counter, which takes a third of the time of the system's clock.
+//!
+//! The counter drifts, and may jump or restart after a suspend or a migration. It therefore measures only the time since its
+//! thread last read the system's clock, and only for [`ANCHOR_NANOS`].
+
+use std::{cell::Cell, sync::OnceLock};
+
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    time::Instant,
+};
+
+use crate::{clock::monotonic, lb::live_nodes::Moment};
+
+/// The time for which a reading of the system's clock serves. A counter that is 500 ppm off errs by 5 µs within it.
+const ANCHOR_NANOS: u32 = 10_000_000;
+
+thread_local! {
+    /// Each thread has its own anchor, so that checks share no cache line for it.
+    static ANCHOR: Cell<Option<Anchor>> = const { Cell::new(None) };
+}
+
+pub(super) struct LimitClock {
+    begun: Instant,
+    source: TimeSource,
+}
+
+enum TimeSource {
+    /// The runtime whose paused time is the cluster's, in a test.
+    Paused(Handle),
+    /// The CPU's counter, and the seconds from the zero of anchors to `begun`.
+    Counter(quanta::Clock, f64),
+}
+
+/// The system's clock and the counter at one moment. All clocks of a process count `seconds` from the same zero.
+#[derive(Clone, Copy)]
+struct Anchor {
+    ticks: u64,
+    seconds: f64,
+}
+
+impl LimitClock {
+    /// Starts a clock at zero. The first on real time calibrates the counter: for 0.6 ms, or up to 200 ms on a busy host.
+    pub(super) fn new(paused: Option<Handle>) -> Self {
+        paused.map_or_else(
+            || Self::with_counter(quanta::Clock::new()),
+            |runtime| Self { begun: monotonic(), source: TimeSource::Paused(runtime) },
+        )
+    }
+
+    fn with_counter(counter: quanta::Clock) -> Self {
+        static ZERO: OnceLock<Instant> = OnceLock::new();
+        let begun = monotonic();
+        let zero = *ZERO.get_or_init(|| begun);
+        // A test's runtime may have set the zero in the future.
+        let offset = (begun - zero).as_secs_f64() - (zero - begun).as_secs_f64();
+        Self { begun, source: TimeSource::Counter(counter, offset) }
+    }
+
+    pub(super) fn now(&self) -> Moment {
+        let _runtime = match &self.source {
+            TimeSource::Paused(runtime) => Some(runtime.enter()),
+            TimeSource::Counter(..) => None,
+        };
+        monotonic().saturating_duration_since(self.begun)
+    }
+
+    /// Returns [`now`](Self::now) in seconds, to within microseconds. Two readings may be that much out of order.
+    #[inline]
+    pub(super) fn seconds(&self) -> f64 {
+        if let TimeSource::Counter(counter, offset) = &self.source
+            && let Some(anchor) = ANCHOR.get()
+            // A counter that has gone back gives 0.
+            && let Ok(nanos @ 1..ANCHOR_NANOS) = u32::try_from(counter.delta_as_nanos(anchor.ticks, counter.raw()))
+        {
+            return anchor.seconds - offset + f64::from(nanos) * 1e-9;
+        }
+        self.read_and_anchor()
+    }
+
+    pub(super) fn instant(&self, moment: Moment) -> Instant {
+        self.begun + moment
+    }
+
+    #[cold]
+    fn read_and_anchor(&self) -> f64 {
+        let seconds = self.now().as_secs_f64();
+        if let TimeSource::Counter(counter, offset) = &self.source {
+            // A test may pause or advance the time of a current-thread runtime at any moment, and the counter would not follow.
+            let may_pause =
+                Handle::try_current().is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
+            ANCHOR.set((!may_pause).then(|| Anchor { ticks: counter.raw(), seconds: seconds + offset }));
+        }
+        seconds
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Whether `seconds` lies between two readings of the system's clock.
+    fn is_right(clock: &LimitClock) -> bool {
+        let (before, seconds, after) = (clock.now(), clock.seconds(), clock.now());
+        (before.as_secs_f64() - 1e-9..=after.as_secs_f64() + 1e-9).contains(&seconds)
+    }
+
+    #[test]
+    fn the_counter_measures_short_times_and_the_system_corrects_its_jumps() {
+        let (counter, ticks) = quanta::Clock::mock();
+        let (clock, day) = (LimitClock::with_counter(counter), Duration::from_secs(86_400));
+        let anchored = clock.seconds();
+        ticks.increment(Duration::from_millis(9));
+        assert!((clock.seconds() - anchored - 0.009).abs() < 1e-9);
+        for jump in [Duration::from_millis(1), Duration::from_nanos((1 << 32) + 9_000_000), day] {
+            ticks.increment(jump);
+            assert!(is_right(&clock), "{jump:?}");
+        }
+        ticks.decrement(day);
+        assert!(is_right(&clock));
+    }
+
+    #[tokio::test]
+    async fn time_that_a_test_pauses_and_advances_is_followed_at_once() {
+        let clock = LimitClock::new(None);
+        let before = clock.seconds();
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(3_600)).await;
+        assert!(clock.seconds() >= before + 3_600.0);
+    }
+}
