@@ -4,7 +4,11 @@ mod agent;
 mod comparison;
 #[cfg(feature = "envoy-limits")]
 mod envoy;
+#[cfg(all(feature = "envoy-limits", feature = "tower"))]
+mod envoy_tonic;
 mod haproxy;
+#[cfg(feature = "tower")]
+mod layer;
 mod manual;
 mod pair;
 mod request;
