@@ -83,12 +83,17 @@ impl Balancers {
         self.nodes[place] = None;
     }
 
-    pub(super) async fn add(&mut self, place: usize, name: &str) {
+    /// Creates a node that has running ones as its seeds.
+    pub(super) fn newcomer(&self, place: usize, name: &str, zone: Option<String>) -> Cluster {
         let running = (0..self.nodes.len()).filter(|place| self.nodes[*place].is_some());
         let seeds = running.take(2).map(|place| format!("10.0.0.{}:7946", place + 1)).collect();
         let mut config = config(&self.authority, place, name, seeds);
-        config.zone = self.network.get(place).and_then(|node| node.config().zone);
-        let node = Cluster::new(config).unwrap();
+        config.zone = zone;
+        Cluster::new(config).unwrap()
+    }
+
+    pub(super) async fn add(&mut self, place: usize, name: &str) {
+        let node = self.newcomer(place, name, self.network.get(place).and_then(|node| node.config().zone));
         let limits = Limits::attach(&node).unwrap();
         node.start().await.unwrap();
         node.wait_synced(Duration::from_secs(60)).await.unwrap();

@@ -3,4 +3,5 @@
 mod exactness;
 mod faults;
 mod fleet;
+mod hub;
 mod traces;

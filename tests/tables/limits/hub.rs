@@ -1,0 +1,52 @@
+//! Two spokes that reach a hub, and not each other.
+
+use std::time::Duration;
+
+use phalanx::{
+    Cluster,
+    lb::{Limits, Rate},
+};
+
+use super::fleet::{Balancers, pause};
+
+const QUOTA: Rate = Rate::per_day(20);
+
+/// Starts the spokes `[0, 2]` and `[1, 3]`, and a hub of two nodes without `Limits`.
+async fn start() -> (Balancers, [Cluster; 2]) {
+    let fleet = Balancers::in_zones(4, 2).await;
+    let hub = [4, 5].map(|place| fleet.newcomer(place, &format!("n{place}"), Some("hub".into())));
+    for node in &hub {
+        node.start().await.unwrap();
+        node.wait_synced(Duration::from_secs(60)).await.unwrap();
+    }
+    // No packet between the spokes arrives within the test. The hub's nodes are not the `TestCluster`'s, and have no delay.
+    fleet.network.delay(&[&[0, 2], &[1, 3]], Duration::from_secs(86_400));
+    let indirect =
+        |node: &Cluster| node.all_nodes().values().filter(|peer| peer.reached_through.is_some()).count();
+    fleet.network.until("the hub relays", |nodes| nodes.iter().all(|node| indirect(node) == 2)).await;
+    (fleet, hub)
+}
+
+/// Has 12 clients each make 60 requests at the spokes' nodes in turn, and returns how many passed for each.
+async fn clients(fleet: &Balancers, rate: Rate) -> Vec<usize> {
+    let client = async |client| fleet.in_turn(60, 1, &format!("client-{client}"), rate).await;
+    futures_util::future::join_all((0..12).map(client)).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn spokes_keep_one_limit_if_the_hub_serves_limits_and_a_strict_one_in_any_case() {
+    let (fleet, hub) = start().await;
+    pause(5_000).await;
+    assert_eq!(clients(&fleet, QUOTA).await, [40; 12], "each spoke allows a fair limit");
+    let strict = clients(&fleet, QUOTA.strict()).await;
+    assert!(strict.iter().all(|passed| (10..=20).contains(passed)), "{strict:?}");
+
+    let _keepers = hub.each_ref().map(|node| Limits::attach(node).unwrap());
+    pause(10_000).await;
+    for rate in [Rate::per_day(21), Rate::per_day(21).strict()] {
+        assert_eq!(clients(&fleet, rate).await, [21; 12], "{rate}");
+    }
+    for (before, after) in strict.iter().zip(clients(&fleet, QUOTA.strict()).await) {
+        assert!(before + after <= 20, "the hub has taken over what the spokes used: {before} + {after}");
+    }
+}
