@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use phalanx::lb::Rate;
+use phalanx::lb::{LimitMode, Rate};
 use tokio::time::{Instant, sleep_until};
 
 use super::fleet::Balancers;
@@ -76,6 +76,10 @@ struct Score {
     /// The requests of clients over their limits that the central bucket allows, and that the fleet allows.
     due: u64,
     allowed: u64,
+    /// The wrong denials under fair limits.
+    fair_denied: u64,
+    /// The allowed requests that one bucket would deny even with a burst for each node, or with one burst if it is strict.
+    beyond_bound: u64,
 }
 
 /// Replays a trace and prints its row. With `churn`, three nodes restart, two join and one of those leaves meanwhile.
@@ -93,17 +97,21 @@ async fn replay(fleet: &mut Balancers, name: &str, seed: u64, churn: bool) -> Sc
         sleep_until(begun + paused + Duration::from_millis(at)).await;
         let now = u64::try_from(begun.elapsed().as_millis()).unwrap();
         let is_due = central.entry(key.clone()).or_default().take(rate, 1.0, now);
-        answers.push((is_under, is_due, tokio::spawn(fleet.ask(node, &key, rate))));
+        answers.push((tokio::spawn(fleet.ask(node, &key, rate)), now, key, rate, is_under, is_due));
     }
     let (mut score, requests) = (Score::default(), answers.len() as u64);
-    for (is_under, is_due, answer) in answers {
-        let is_allowed = answer.await.unwrap().is_allowed();
+    let mut bounds = BTreeMap::<_, CentralBucket>::new();
+    for (answer, at, key, rate, is_under, is_due) in answers {
+        let (is_allowed, is_fair) = (answer.await.unwrap().is_allowed(), rate.mode() == LimitMode::Fair);
+        let bursts = if is_fair { u8::try_from(nodes).unwrap().into() } else { 1.0 };
+        score.beyond_bound += u64::from(is_allowed && !bounds.entry(key).or_default().take(rate, bursts, at));
+        score.fair_denied += u64::from(is_under && is_fair && !is_allowed);
         score.modest += u64::from(is_under);
         score.wrongly_denied += u64::from(is_under && !is_allowed);
         score.due += u64::from(!is_under && is_due);
         score.allowed += u64::from(!is_under && is_allowed);
     }
-    let Score { modest, wrongly_denied, due, allowed } = score;
+    let Score { modest, wrongly_denied, due, allowed, .. } = score;
     let tenths = 10 * fleet.messages().saturating_sub(messages) / requests;
     let cost = if churn { String::new() } else { format!("{}.{}", tenths / 10, tenths % 10) };
     println!("| {nodes} | {name} | {wrongly_denied} of {modest} | {allowed} for {due} | {cost} |");
@@ -140,7 +148,8 @@ async fn compare(nodes: usize) {
     }
     let mut fleet = Balancers::in_zones(nodes, 3).await;
     fleet.wait = Some(Duration::ZERO);
-    replay(&mut fleet, "three zones, no request waits", 3, false).await;
+    let score = replay(&mut fleet, "three zones, no request waits", 3, false).await;
+    assert_eq!((score.beyond_bound, score.fair_denied), (0, 0), "{score:?}");
 }
 
 #[tokio::test(start_paused = true)]
