@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 
 use axum::{Router, extract::ConnectInfo, routing::get};
 use phalanx::{
-    Cluster,
     lb::{LimitLayer, Limits, Rate, client_key},
     testing::TestCluster,
 };
@@ -17,14 +16,14 @@ type Error = Box<dyn std::error::Error>;
 #[tokio::main(flavor = "current_thread")] // as a test cluster needs it
 async fn main() -> Result<(), Error> {
     let fleet = TestCluster::start(3).await?;
-    for node in 0..3 {
-        println!("wrk -d 10s http://{}/ &", serve(&fleet[node]).await?);
+    for node in fleet.iter() {
+        println!("wrk -d 10s http://{}/ &", serve(Limits::attach(node)?).await?);
     }
     Ok(tokio::signal::ctrl_c().await?)
 }
 
-async fn serve(node: &Cluster) -> Result<SocketAddr, Error> {
-    let limit = LimitLayer::new(Limits::attach(node)?, RATE, |request| {
+async fn serve(limits: Limits) -> Result<SocketAddr, Error> {
+    let limit = LimitLayer::new(limits, RATE, |request| {
         request.extensions.get::<ConnectInfo<SocketAddr>>().map(|client| client_key(client.ip()))
     });
     let app = Router::new().route("/", get(async || "hello\n")).layer(limit);
@@ -43,9 +42,10 @@ mod skip;
 #[cfg(test)]
 #[expect(clippy::disallowed_methods, reason = "the test measures a real program")]
 mod tests {
-    use std::time::Instant;
+    use std::time::{Duration, Instant};
 
     use axum::{body::Body, http::Request, response::Response};
+    use phalanx::Cluster;
     use tokio::process::Command;
     use tower_service::Service;
 
@@ -85,8 +85,9 @@ mod tests {
         }
         let fleet = TestCluster::start(3).await.unwrap();
         let mut urls = Vec::new();
-        for node in 0..3 {
-            urls.push(format!("http://{}/", serve(&fleet[node]).await.unwrap()));
+        for limits in [0, 1, 2].map(|node| Limits::attach(&fleet[node]).unwrap()) {
+            assert!(limits.wait_ready(Duration::from_secs(60)).await);
+            urls.push(format!("http://{}/", serve(limits).await.unwrap()));
         }
         let begun = Instant::now();
         let runs = urls.iter().map(|url| Command::new("wrk").args(["-t1", "-c8", "-d3s", url]).output());
@@ -100,8 +101,10 @@ mod tests {
                     .map_or(0, |count| count.parse::<u32>().unwrap());
             }
         }
-        // Until it has met its peers, each node is a fleet of its own. Three separate limits would allow 1,200.
-        let (allowed, most) = (f64::from(sent - denied), 300.0 + 100.0 * begun.elapsed().as_secs_f64());
+        // A quarter of the burst may pass without asking, and on a busy host the answers to all 24 connections may be late.
+        // Three separate limits would allow 1,200.
+        let (allowed, most) =
+            (f64::from(sent - denied), 100.0 + 25.0 + 24.0 + 100.0 * begun.elapsed().as_secs_f64());
         println!("{allowed} of {sent} allowed; at most {most:.0}");
         assert!(denied > 0 && (200.0..=most).contains(&allowed));
     }
