@@ -17,7 +17,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 pub use self::address::client_key;
-use self::pattern::{KeyPattern, Specificity, SplitKey};
+use self::pattern::{KeyPattern, Specificity, SplitKey, is_same_pattern};
 use super::{Charge, rate::Rate};
 use crate::{
     Cluster, Error, Subscription, SyncableState,
@@ -209,7 +209,7 @@ fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
     let (first, enforced) = (own.clone().next().cloned(), own.find(|rule| !rule.dry_run).cloned());
     matching.retain(|(_, rule)| {
         let best = if rule.dry_run { &first } else { &enforced };
-        rule.shared || best.as_ref().is_some_and(|best| best.keys == rule.keys)
+        rule.shared || best.as_ref().is_some_and(|best| is_same_pattern(&best.keys, &rule.keys))
     });
     matching
 }

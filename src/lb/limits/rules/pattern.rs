@@ -140,6 +140,12 @@ impl PatternSegment {
     }
 }
 
+/// Whether two patterns differ at most in the case of their names.
+pub(super) fn is_same_pattern(a: &str, b: &str) -> bool {
+    let values = |text| segments(text).into_iter().map(|(_, value)| value);
+    a == b || (a.eq_ignore_ascii_case(b) && values(a).eq(values(b)))
+}
+
 /// Splits a key or a pattern into names and values. The first is the domain, which has no name.
 pub(super) fn segments(text: &str) -> Vec<(&str, &str)> {
     let (mut found, mut name, mut value_at, mut piece_at) = (Vec::new(), "", 0, 0);

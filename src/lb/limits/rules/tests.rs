@@ -106,6 +106,12 @@ fn the_most_specific_pattern_and_all_shared_rules_apply_and_a_dry_run_displaces_
 }
 
 #[test]
+fn patterns_that_differ_in_the_case_of_names_apply_together() {
+    let index = index(&[("a", "e/X-User=*a*", ""), ("b", "e/x-user=*a*", ""), ("c", "e/x-user=*A*", "")]);
+    assert_eq!(names(&applying(index.matching("e/x-user=Anna"))), ["a", "b"]);
+}
+
+#[test]
 fn a_record_gives_older_nodes_a_pattern_that_is_safe_for_them() {
     for (keys, dry_run, for_older) in [
         ("e/ip=*", false, "e/ip=*"),
@@ -137,6 +143,9 @@ fn a_typed_pattern_is_normalised() {
         ("e/token=YQ==", "e/token=YQ%3D%3D"),
         ("e/path=/a%20b?q=*/user=a%3D", "e/path=/a%2520b?q%3D*/user=a%3D"),
         ("own%key=*", "own%key=*"),
+        (" e/* ", "e/*"),
+        ("e/remote_address=10.0.*.1", "e/remote_address=10.0.*.1"),
+        ("e/remote_address=2001:db8:0:*::/64", "e/remote_address=2001:db8:0:*::/64"),
     ] {
         assert_eq!([typed, stored].map(|text| typed::pattern(text).unwrap()), [stored; 2]);
     }
@@ -144,8 +153,9 @@ fn a_typed_pattern_is_normalised() {
 
 #[test]
 fn a_pattern_that_can_never_match_is_refused_and_one_that_only_a_program_can_match_has_a_warning() {
-    for address in ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", "192.0.*/24", "", "10.0.0.0/8/*"]
-    {
+    let wildcards =
+        ["192.0.*/24", "10.0.0.0/8/*", "192.256.*", "192.000.*", "10..*", "2001:0db8:*", "*.cafe.de"];
+    for address in ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", ""].iter().chain(&wildcards) {
         assert!(typed::pattern(&format!("e/remote_address={address}")).is_err(), "{address}");
     }
     for keys in ["192.0.2.0/24", "remote_address=*", "e/=a", "e/user =a"] {

@@ -10,6 +10,7 @@ const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0
 
 /// Normalises a pattern, and refuses one that can never match.
 pub(crate) fn pattern(typed: &str) -> Result<String, String> {
+    let typed = typed.trim();
     let refusal = |fault| format!("the pattern {} can never match: {fault}", shown::quoted(typed));
     let is_network = AddressBlock::parse(typed).is_some_and(|block| !block.is_one_client());
     if is_network || typed.starts_with(&format!("{CLIENT}=")) {
@@ -68,9 +69,6 @@ fn normalised(typed: &str, client: impl Fn(&str) -> Result<String, String>) -> R
 
 fn client_pattern(value: &str) -> Result<String, String> {
     let (address, further_pairs) = value.strip_suffix("/*").map_or((value, ""), |address| (address, "/*"));
-    let is_wildcard = |text: &str| {
-        text.contains('*') && text.chars().all(|c| c.is_ascii_hexdigit() || matches!(c, '.' | ':' | '*'))
-    };
     match AddressBlock::parse(address).map(AddressBlock::of_clients) {
         Some(block) if block.is_one_client() || further_pairs.is_empty() => {
             Ok(format!("{block}{further_pairs}"))
@@ -82,6 +80,20 @@ fn client_pattern(value: &str) -> Result<String, String> {
             shown::quoted(value)
         )),
     }
+}
+
+/// Whether `text` is an address with `*`. Its octets or groups without one must be written as in keys: without leading zeros.
+fn is_wildcard(text: &str) -> bool {
+    let (separator, radix, max) = if text.contains(':') { (':', 16, 0xffff) } else { ('.', 10, 0xff) };
+    let is_part = |part: &str| match part {
+        "" => separator == ':',
+        _ if part.contains('*') => true,
+        _ => u32::from_str_radix(part, radix)
+            .is_ok_and(|it| it <= max && (part == "0" || !part.starts_with('0'))),
+    };
+    text.contains('*')
+        && text.chars().all(|c| c.is_ascii_hexdigit() || c == separator || c == '*')
+        && text.split(separator).all(is_part)
 }
 
 /// Escapes `=` and `%` as keys do, unless that was done already.
