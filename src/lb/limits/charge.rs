@@ -1,4 +1,4 @@
-//! A request's claim on one bucket, and an operator's look at that bucket.
+//! A request's charge to one bucket, and an operator's look at that bucket.
 
 use std::{borrow::Cow, time::Duration};
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     escrow::{
-        message::PartyId,
+        message::NodeNumber,
         seats::{Roster, Seat},
     },
     keeper::posts::{Candidacy, Candidate, Candidates, RunId},
@@ -42,16 +42,16 @@ struct Record {
 }
 
 impl Record {
-    /// A handle that is stopped and started again keeps its party, and has a new epoch.
+    /// A handle that is stopped and started again keeps its number, and has a new epoch.
     const fn run(&self) -> RunId {
-        self.seat.party ^ self.epoch
+        self.seat.node ^ self.epoch
     }
 }
 
 #[derive(Default)]
 pub(super) struct Registrar {
     roster: Roster,
-    nodes: BTreeMap<PartyId, NodeId>,
+    nodes: BTreeMap<NodeNumber, NodeId>,
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
     own: Option<(u64, Option<Record>)>,
     candidates: Candidates,
@@ -64,8 +64,8 @@ pub(super) struct Registrar {
 }
 
 impl Registrar {
-    pub(super) fn node_of(&self, party: PartyId) -> Option<&NodeId> {
-        self.nodes.get(&party)
+    pub(super) fn node_of(&self, number: NodeNumber) -> Option<&NodeId> {
+        self.nodes.get(&number)
     }
 
     pub(super) const fn candidates(&self) -> &Candidates {
@@ -78,8 +78,8 @@ impl Registrar {
     }
 
     /// The run of this node while it runs.
-    pub(super) fn run(&self, party: PartyId) -> Option<RunId> {
-        self.own.map(|(epoch, _)| party ^ epoch)
+    pub(super) fn run(&self, number: NodeNumber) -> Option<RunId> {
+        self.own.map(|(epoch, _)| number ^ epoch)
     }
 
     /// This node's candidacy, as the last reading found it.
@@ -150,7 +150,7 @@ impl Registrar {
                     self.has_old_seats |= candidacy.is_none();
                     self.is_remote |= core.node(&node).is_some_and(|peer| peer.reached_through.is_some());
                     self.roster.live.push(seat);
-                    self.nodes.insert(seat.party, node);
+                    self.nodes.insert(seat.node, node);
                 }
                 Some(record) => silent.push(record),
                 None => self.roster.unseated += usize::from(is_live && balancers.contains_key(&node)),

@@ -26,7 +26,7 @@ use super::{
     escrow::{
         broker::{ANSWER_TIMEOUT, Broker},
         buckets::Buckets,
-        message::{Awards, Bids, PartyId},
+        message::{LoanGrants, LoanRequests, NodeNumber},
         seats::Seating,
     },
     keeper::{
@@ -47,7 +47,7 @@ use crate::{
     util::{clock, sync::lock},
 };
 
-/// The channel of bids. Their fields go by position, so another format takes another number.
+/// The channel of loan requests. Their fields go by position, so another format takes another number.
 pub(super) const CHANNEL: &str = "phalanx.limits.1";
 /// With so many shards, rebuilding one cold table holds up few requests, and briefly.
 const SHARDS: usize = 1_024;
@@ -71,7 +71,7 @@ pub(super) struct LimitState {
     pub(super) clock: LimitClock,
     driver: Weak<Driver>,
     wake: Arc<Notify>,
-    /// The channels of bids and of letters; `None` once detached. Locked while the seat is written, so that no write follows
+    /// The channels of loan requests and of letters; `None` once detached. Locked while the seat is written, so that no write follows
     /// its withdrawal.
     inbox: Mutex<Option<[DirectMessages; 2]>>,
 }
@@ -162,7 +162,7 @@ struct Worker {
     seating: Seating,
     broker: Broker,
     /// Each message's lender, sequence number and answer.
-    answers: JoinSet<(PartyId, u64, Awards)>,
+    answers: JoinSet<(NodeNumber, u64, LoanGrants)>,
     courier: Courier,
     /// The run in which this node was seeded.
     seeded_run: Option<RunId>,
@@ -210,8 +210,8 @@ impl Worker {
                     Some(_) => self.has_news = true,
                     None => return,
                 },
-                Some(Ok((lender, sequence, awards))) = self.answers.join_next() => {
-                    self.broker.settle(lender, sequence, awards, state.now());
+                Some(Ok((lender, sequence, grants))) = self.answers.join_next() => {
+                    self.broker.settle(lender, sequence, grants, state.now());
                     state.progress.notify_waiters();
                 }
                 () = state.wake.notified() => {}
@@ -230,8 +230,8 @@ impl Worker {
             self.next_report = now + limited::INTERVAL;
             self.report(driver, now);
         }
-        for bids in self.broker.poll(now) {
-            self.send(Arc::clone(driver), bids);
+        for requests in self.broker.poll(now) {
+            self.send(Arc::clone(driver), requests);
         }
         for dispatch in self.courier.poll(now) {
             self.send_letter(Arc::clone(driver), dispatch);
@@ -250,7 +250,7 @@ impl Worker {
     }
 
     fn run_id(&self) -> Option<RunId> {
-        self.registrar.run(self.seating.seat().party)
+        self.registrar.run(self.seating.seat().node)
     }
 
     fn is_seeded(&self) -> bool {
@@ -331,16 +331,16 @@ impl Worker {
         self.has_news |= !self.is_seeded() && self.courier.is_seeded(now);
     }
 
-    fn send(&mut self, driver: Arc<Driver>, bids: Bids) {
+    fn send(&mut self, driver: Arc<Driver>, requests: LoanRequests) {
         self.state.messages.fetch_add(1, Relaxed);
-        let node = self.registrar.node_of(bids.to).cloned();
+        let node = self.registrar.node_of(requests.to).cloned();
         self.answers.spawn(async move {
             let exchange = async {
-                let message = rmp_serde::to_vec(&bids).ok()?.into();
+                let message = rmp_serde::to_vec(&requests).ok()?.into();
                 let answer = driver.request(&node?, CHANNEL, message, ANSWER_TIMEOUT).await.ok()?;
                 rmp_serde::from_slice(&answer).ok()
             };
-            (bids.to, bids.sequence, exchange.await.unwrap_or_default())
+            (requests.to, requests.sequence, exchange.await.unwrap_or_default())
         });
     }
 
@@ -348,10 +348,11 @@ impl Worker {
         if !message.wants_answer() {
             return; // tokens in an answer that nobody reads would be lost
         }
-        let bids = rmp_serde::from_slice::<Bids>(message.bytes()).ok();
-        let bids = bids.filter(|bids| self.registrar.node_of(bids.from) == Some(message.from()));
-        let awards = bids.map(|bids| self.broker.answer(&bids, self.state.now()));
-        match awards.and_then(|awards| rmp_serde::to_vec(&awards).ok()) {
+        let requests = rmp_serde::from_slice::<LoanRequests>(message.bytes()).ok();
+        let requests =
+            requests.filter(|requests| self.registrar.node_of(requests.from) == Some(message.from()));
+        let grants = requests.map(|requests| self.broker.answer(&requests, self.state.now()));
+        match grants.and_then(|grants| rmp_serde::to_vec(&grants).ok()) {
             Some(answer) => message.answer(answer),
             None => message.refuse("the message is not a bid of a node that shares the limits"),
         }

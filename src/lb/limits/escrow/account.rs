@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    message::{Award, PartyId, Portion},
+    message::{LoanGrant, NodeNumber, Portion},
     terms::BucketTerms,
 };
 use crate::lb::live_nodes::Moment;
@@ -17,9 +17,9 @@ struct Loan {
     until: Moment,
 }
 
-/// The state of an account when a bid was sent, which limits what the answer may bring.
+/// The state of an account when a loan request was sent, which limits what the answer may bring.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct BidStub {
+pub(super) struct RequestStub {
     sent: Moment,
     /// The value of `inflow` at which the room that was free then is used up.
     inflow_max: f64,
@@ -37,8 +37,8 @@ pub(super) struct Account {
     inflow: f64,
     now: Moment,
     next_expiry: Moment,
-    lent: BTreeMap<PartyId, Loan>,
-    borrowed: BTreeMap<PartyId, Loan>,
+    lent: BTreeMap<NodeNumber, Loan>,
+    borrowed: BTreeMap<NodeNumber, Loan>,
 }
 
 impl Account {
@@ -75,7 +75,7 @@ impl Account {
         self.capacity() - self.used
     }
 
-    pub(super) fn borrowed_from(&self, lender: PartyId) -> Portion {
+    pub(super) fn borrowed_from(&self, lender: NodeNumber) -> Portion {
         self.borrowed.get(&lender).map_or(Portion::NONE, |loan| loan.portion)
     }
 
@@ -88,7 +88,7 @@ impl Account {
     }
 
     /// The borrowers whose term is over. A loan for leases outlasts its term, since the leases may still be open.
-    pub(super) fn overdue(&self) -> impl Iterator<Item = PartyId> {
+    pub(super) fn overdue(&self) -> impl Iterator<Item = NodeNumber> {
         self.lent.iter().filter(|(_, loan)| loan.until <= self.now).map(|(borrower, _)| *borrower)
     }
 
@@ -133,7 +133,7 @@ impl Account {
 
     /// Cuts a borrowed loan down to `wanted`, as far as open leases allow. Returns the tokens that go back with it,
     /// of which `reserve` stay if they fit.
-    pub(super) fn give_back(&mut self, lender: PartyId, wanted: Portion, reserve: f64) -> f64 {
+    pub(super) fn give_back(&mut self, lender: NodeNumber, wanted: Portion, reserve: f64) -> f64 {
         let excess = self.borrowed_from(lender).above(wanted).min(self.unoccupied());
         let tokens = excess.size * self.terms.size * self.fill();
         let Some(loan) = self.borrowed.get_mut(&lender) else { return 0.0 };
@@ -144,7 +144,7 @@ impl Account {
     }
 
     /// Takes back all of a loan but `kept` and the cover for the borrower's `debt` in leases.
-    pub(super) fn take_back(&mut self, borrower: PartyId, kept: Portion, debt: f64, tokens: f64) {
+    pub(super) fn take_back(&mut self, borrower: NodeNumber, kept: Portion, debt: f64, tokens: f64) {
         let capacity = self.capacity();
         let Some(loan) = self.lent.get_mut(&borrower) else { return };
         let cover = if self.terms.is_rate() { 0.0 } else { debt / self.terms.size };
@@ -155,7 +155,7 @@ impl Account {
 
     /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`. Returns the loan, and the
     /// tokens for which no room is left here.
-    pub(super) fn lend(&mut self, borrower: PartyId, wanted: Portion, keep: Portion) -> (Portion, f64) {
+    pub(super) fn lend(&mut self, borrower: NodeNumber, wanted: Portion, keep: Portion) -> (Portion, f64) {
         let (home, lent) = (Portion::even(self.home), total(&self.lent));
         let old = self.lent.get(&borrower).map_or(Portion::NONE, |loan| loan.portion);
         let spare = home.above(lent).min(self.held.above(keep)).min(self.unoccupied());
@@ -165,23 +165,23 @@ impl Account {
         (portion.above(lent.above(home)), self.rebalance())
     }
 
-    pub(super) fn stub(&self) -> BidStub {
-        BidStub { sent: self.now, inflow_max: self.inflow + self.used }
+    pub(super) fn stub(&self) -> RequestStub {
+        RequestStub { sent: self.now, inflow_max: self.inflow + self.used }
     }
 
     /// Books a lender's answer.
-    pub(super) fn borrow(&mut self, lender: PartyId, award: &Award, stub: BidStub) {
+    pub(super) fn borrow(&mut self, lender: NodeNumber, grant: &LoanGrant, stub: RequestStub) {
         if self.lent.get(&lender).is_some_and(|loan| loan.until <= stub.sent) {
-            self.take_back(lender, Portion::NONE, award.position.debt(), 0.0);
+            self.take_back(lender, Portion::NONE, grant.position.debt(), 0.0);
         }
         // The lender's term began later than this one, and its clock may run 1 % faster.
         let until = stub.sent + self.terms.term() * 99 / 100;
         let capacity = self.capacity();
         if until > self.now {
-            self.borrowed.insert(lender, Loan { portion: award.loan, until });
+            self.borrowed.insert(lender, Loan { portion: grant.loan, until });
             self.rebalance();
         }
-        let others = self.fill_gain(capacity, award.tokens);
+        let others = self.fill_gain(capacity, grant.tokens);
         if self.terms.is_rate() {
             // The lender's bucket refilled while the others travelled, so they need room that was free all that time.
             self.credit(others.min(stub.inflow_max - self.inflow).max(0.0));
@@ -229,6 +229,6 @@ impl Account {
     }
 }
 
-fn total(loans: &BTreeMap<PartyId, Loan>) -> Portion {
+fn total(loans: &BTreeMap<NodeNumber, Loan>) -> Portion {
     loans.values().fold(Portion::NONE, |sum, loan| sum + loan.portion)
 }

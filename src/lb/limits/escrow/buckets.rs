@@ -18,7 +18,7 @@ use super::{
     account::Account,
     cold::ColdKeys,
     hot::HotKey,
-    message::{Award, Bid, PartyId},
+    message::{LoanGrant, LoanRequest, NodeNumber},
     seats::Division,
     terms::{BucketTerms, TERM_MIN, allowed, covers, denied, is_low},
 };
@@ -271,8 +271,8 @@ impl Buckets {
         lock(&self.timers).first().copied()
     }
 
-    /// Runs a key's timer, and returns the peers for which it has a bid.
-    pub(super) fn tick(&self, fingerprint: u64, now: Moment) -> Vec<PartyId> {
+    /// Runs a key's timer, and returns the peers for which it has a loan request.
+    pub(super) fn tick(&self, fingerprint: u64, now: Moment) -> Vec<NodeNumber> {
         let shard = &mut *self.shard(fingerprint, now);
         let Some(slot) = shard.hot.get_mut(&fingerprint) else { return Vec::new() };
         self.clear_timer(slot, fingerprint);
@@ -295,31 +295,41 @@ impl Buckets {
         lenders
     }
 
-    pub(super) fn bid(&self, fingerprint: u64, lender: PartyId, now: Moment) -> Option<Bid> {
-        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| slot.key.bid(lender))?
+    pub(super) fn loan_request(
+        &self,
+        fingerprint: u64,
+        lender: NodeNumber,
+        now: Moment,
+    ) -> Option<LoanRequest> {
+        self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| slot.key.loan_request(lender))?
     }
 
-    pub(super) fn award(&self, borrower: PartyId, bid: &Bid, now: Moment) -> Option<Award> {
-        let fingerprint = self.fingerprint(&bid.key, bid.limit);
+    pub(super) fn grant(
+        &self,
+        borrower: NodeNumber,
+        request: &LoanRequest,
+        now: Moment,
+    ) -> Option<LoanGrant> {
+        let fingerprint = self.fingerprint(&request.key, request.limit);
         let shard = &mut *self.shard(fingerprint, now);
         if !shard.hot.contains_key(&fingerprint) {
             if !self.has_room(&shard.division) {
                 shard.overflows += 1;
                 return None;
             }
-            let account = shard.open_account(fingerprint, BucketTerms::of(bid.limit));
-            shard.insert(fingerprint, &bid.key, account, 0.0);
+            let account = shard.open_account(fingerprint, BucketTerms::of(request.limit));
+            shard.insert(fingerprint, &request.key, account, 0.0);
         }
         let me = shard.division.me;
         self.change(shard, fingerprint, |slot| {
             self.set_timer(slot, fingerprint, now);
-            slot.key.award(borrower, bid, me)
+            slot.key.grant(borrower, request, me)
         })
     }
 
-    pub(super) fn settle(&self, fingerprint: u64, lender: PartyId, award: Option<Award>, now: Moment) {
+    pub(super) fn settle(&self, fingerprint: u64, lender: NodeNumber, grant: Option<LoanGrant>, now: Moment) {
         self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
-            if slot.key.settle(lender, award) {
+            if slot.key.settle(lender, grant) {
                 self.set_timer(slot, fingerprint, now);
             }
         });

@@ -1,4 +1,4 @@
-//! The messages of a round: a batch of bids, and an answer to each.
+//! The messages of a round: a batch of loan requests, and an answer to each.
 
 use std::{
     ops::{Add, Sub},
@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::lb::limits::rate::Allowance;
 
-/// The most bids in one message.
-pub(super) const BIDS_MAX: usize = 512;
+/// The most loan requests in one message.
+pub(super) const REQUESTS_MAX: usize = 512;
 /// The longest key, in bytes.
 pub(crate) const KEY_LEN_MAX: usize = 512;
 
-/// A random number that names one attached `Limits`, so that a restarted process is another party to every loan.
-pub(crate) type PartyId = u64;
+/// A random number that names one attached `Limits`, so that a restarted process counts as another node in every loan.
+pub(crate) type NodeNumber = u64;
 
 /// Fractions of a bucket's rate and of its size. They differ, since a node with little demand needs room for a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -127,9 +127,9 @@ pub(super) enum Draw {
     Even,
 }
 
-/// A borrower's message about one key. Loans are stated as totals, so the next bid makes up for a lost one.
+/// A borrower's message about one key. Loans are stated as totals, so the next loan request makes up for a lost one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Bid {
+pub(super) struct LoanRequest {
     pub(super) key: Arc<str>,
     pub(super) limit: Allowance,
     pub(super) position: Position,
@@ -143,7 +143,7 @@ pub(super) struct Bid {
     pub(super) draw: Draw,
 }
 
-impl Bid {
+impl LoanRequest {
     pub(super) fn is_valid(&self) -> bool {
         let has_bucket = self.key.len() <= KEY_LEN_MAX && self.limit.count > 0 && self.limit.burst > 0;
         let has_amounts = is_amount(self.returned) && is_amount(self.tokens);
@@ -155,16 +155,16 @@ impl Bid {
     }
 }
 
-/// A lender's answer to a bid.
+/// A lender's answer to a loan request.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Award {
+pub(super) struct LoanGrant {
     pub(super) position: Position,
-    /// The whole loan, for one term from when the bid was sent.
+    /// The whole loan, for one term from when the loan request was sent.
     pub(super) loan: Portion,
     pub(super) tokens: f64,
 }
 
-impl Award {
+impl LoanGrant {
     pub(super) fn is_valid(&self) -> bool {
         let is_own = self.loan.above(Portion::even(self.position.home)).is_none();
         self.position.is_valid() && self.loan.is_valid() && is_own && is_amount(self.tokens)
@@ -172,17 +172,17 @@ impl Award {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Bids {
-    pub(crate) from: PartyId,
-    pub(crate) to: PartyId,
-    /// Grows with each message. An overtaken bid would give back a loan that was granted after it.
+pub(crate) struct LoanRequests {
+    pub(crate) from: NodeNumber,
+    pub(crate) to: NodeNumber,
+    /// Grows with each message. An overtaken loan request would give back a loan that was granted after it.
     pub(crate) sequence: u64,
-    pub(super) items: Vec<Bid>,
+    pub(super) items: Vec<LoanRequest>,
 }
 
-/// The answers in the order of the bids; `None` where the lender takes no part. The default stands for no answer.
+/// The answers in the order of the loan requests; `None` where the lender takes no part. The default stands for no answer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Awards(pub(super) Vec<Option<Award>>);
+pub(crate) struct LoanGrants(pub(super) Vec<Option<LoanGrant>>);
 
 /// Whether a peer's number is safe to compute with: not negative, not NaN, and far from overflow.
 fn is_amount(amount: f64) -> bool {

@@ -1,10 +1,10 @@
-//! A hot key's knowledge of the peers: their positions, and the bids that they have not answered.
+//! A hot key's knowledge of the peers: their positions, and the loan requests that they have not answered.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{
-    account::BidStub,
-    message::{Draw, PartyId, Portion, Position, Urgency},
+    account::RequestStub,
+    message::{Draw, NodeNumber, Portion, Position, Urgency},
     seats::Division,
     terms::{BucketTerms, TERM_MIN},
 };
@@ -15,18 +15,18 @@ pub(super) const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// The longest time for which a round holds up the next.
 const ROUND_MAX: Duration = Duration::from_millis(20);
 
-/// A bid that is queued or on its way.
+/// A loan request that is queued or on its way.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OpenBid {
+pub(super) struct OpenRequest {
     pub(super) wanted: Portion,
     pub(super) tokens: f64,
     pub(super) draw: Draw,
-    pub(super) stub: Option<BidStub>,
+    pub(super) stub: Option<RequestStub>,
 }
 
 #[derive(Debug)]
 struct Known {
-    party: PartyId,
+    node: NodeNumber,
     position: Position,
     /// `None` while the position is assumed: no demand, and a full home share.
     heard: Option<Moment>,
@@ -52,7 +52,7 @@ pub(super) struct Elsewhere {
 #[derive(Debug, Default)]
 pub(super) struct KeyPeers {
     known: Vec<Known>,
-    bids: BTreeMap<PartyId, OpenBid>,
+    requests: BTreeMap<NodeNumber, OpenRequest>,
     sums: Elsewhere,
     round_began: Option<Moment>,
     round_ended: Moment,
@@ -63,8 +63,8 @@ impl KeyPeers {
         &self.sums
     }
 
-    pub(super) fn positions(&self) -> impl Iterator<Item = (PartyId, Position)> {
-        self.known.iter().map(|peer| (peer.party, peer.position))
+    pub(super) fn positions(&self) -> impl Iterator<Item = (NodeNumber, Position)> {
+        self.known.iter().map(|peer| (peer.node, peer.position))
     }
 
     /// Follows the membership, and forgets positions that are older than a term.
@@ -72,13 +72,13 @@ impl KeyPeers {
         let (home, term) = (1.0 / (division.live.len() + 1) as f64, terms.term());
         let position = Position { home, level: home * terms.size, ..Position::default() };
         let lasts = |position: &Position| if position.home > 0.0 { term } else { TERM_MIN };
-        self.known.retain(|peer| division.live.contains(&peer.party));
+        self.known.retain(|peer| division.live.contains(&peer.node));
         self.known.reserve_exact(division.live.len() - self.known.len());
-        for (index, &party) in division.live.iter().enumerate() {
-            let assumed = Known { party, position, heard: None, is_awaited: false };
-            match self.known.get_mut(index).filter(|peer| peer.party == party) {
+        for (index, &node) in division.live.iter().enumerate() {
+            let assumed = Known { node, position, heard: None, is_awaited: false };
+            match self.known.get_mut(index).filter(|peer| peer.node == node) {
                 Some(peer) if peer.heard.is_some_and(|at| now < at + lasts(&peer.position)) => {}
-                Some(_) if self.bids.contains_key(&party) => {}
+                Some(_) if self.requests.contains_key(&node) => {}
                 Some(peer) => *peer = assumed,
                 None => self.known.insert(index, assumed),
             }
@@ -87,8 +87,8 @@ impl KeyPeers {
     }
 
     /// Stores a peer's position. Returns whether it differs enough to change the plan.
-    pub(super) fn hear(&mut self, party: PartyId, position: Position, now: Moment) -> bool {
-        let Some(peer) = self.find(party) else { return false };
+    pub(super) fn hear(&mut self, node: NodeNumber, position: Position, now: Moment) -> bool {
+        let Some(peer) = self.find(node) else { return false };
         let gist = |of: &Position| (of.revision, of.home > 0.0);
         let has_changed = gist(&peer.position) != gist(&position) || position.urgency == Urgency::Waiting;
         (peer.position, peer.heard) = (position, Some(now));
@@ -96,15 +96,15 @@ impl KeyPeers {
         has_changed
     }
 
-    /// Starts a round, and returns the peers that get a bid: all that have answered their last.
-    pub(super) fn begin_round(&mut self, bids: Vec<OpenBid>, now: Moment) -> Vec<PartyId> {
+    /// Starts a round, and returns the peers that get a loan request: all that have answered their last.
+    pub(super) fn begin_round(&mut self, requests: Vec<OpenRequest>, now: Moment) -> Vec<NodeNumber> {
         let mut asked = Vec::new();
-        for (peer, bid) in self.known.iter_mut().zip(bids) {
-            let is_free = !self.bids.contains_key(&peer.party);
+        for (peer, request) in self.known.iter_mut().zip(requests) {
+            let is_free = !self.requests.contains_key(&peer.node);
             peer.is_awaited = is_free && peer.position.home > 0.0;
             if is_free {
-                self.bids.insert(peer.party, bid);
-                asked.push(peer.party);
+                self.requests.insert(peer.node, request);
+                asked.push(peer.node);
             }
         }
         self.round_began = Some(now);
@@ -112,31 +112,31 @@ impl KeyPeers {
         asked
     }
 
-    pub(super) fn bid_to(&mut self, party: PartyId) -> Option<&mut OpenBid> {
-        self.bids.get_mut(&party)
+    pub(super) fn request_to(&mut self, node: NodeNumber) -> Option<&mut OpenRequest> {
+        self.requests.get_mut(&node)
     }
 
-    pub(super) fn close_bid(&mut self, party: PartyId, now: Moment) -> Option<OpenBid> {
-        let was_awaited = self.find(party).is_some_and(|peer| std::mem::take(&mut peer.is_awaited));
+    pub(super) fn close_request(&mut self, node: NodeNumber, now: Moment) -> Option<OpenRequest> {
+        let was_awaited = self.find(node).is_some_and(|peer| std::mem::take(&mut peer.is_awaited));
         self.add_up();
         if was_awaited && !self.sums.is_awaited {
             self.round_ended = now;
         }
-        let bid = self.bids.remove(&party);
-        if self.bids.is_empty() {
-            self.bids = BTreeMap::new(); // an emptied map keeps a node of 800 bytes
+        let request = self.requests.remove(&node);
+        if self.requests.is_empty() {
+            self.requests = BTreeMap::new(); // an emptied map keeps a node of 800 bytes
         }
-        bid
+        request
     }
 
     /// The tokens that the present round may still bring.
     pub(super) fn expected(&self) -> f64 {
         let awaited = self.known.iter().filter(|peer| peer.is_awaited);
-        awaited.filter_map(|peer| self.bids.get(&peer.party)).map(|bid| bid.tokens).sum()
+        awaited.filter_map(|peer| self.requests.get(&peer.node)).map(|request| request.tokens).sum()
     }
 
-    pub(super) fn has_bids(&self) -> bool {
-        !self.bids.is_empty()
+    pub(super) fn has_open_requests(&self) -> bool {
+        !self.requests.is_empty()
     }
 
     pub(super) fn is_in_round(&self, now: Moment) -> bool {
@@ -158,8 +158,8 @@ impl KeyPeers {
         }
     }
 
-    fn find(&mut self, party: PartyId) -> Option<&mut Known> {
-        let index = self.known.binary_search_by_key(&party, |peer| peer.party).ok()?;
+    fn find(&mut self, node: NodeNumber) -> Option<&mut Known> {
+        let index = self.known.binary_search_by_key(&node, |peer| peer.node).ok()?;
         self.known.get_mut(index)
     }
 

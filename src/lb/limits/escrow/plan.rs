@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::{
-    message::{PartyId, Portion, Position, Urgency},
+    message::{NodeNumber, Portion, Position, Urgency},
     terms::{BucketTerms, SLACK, covers},
 };
 
@@ -13,7 +13,7 @@ const HEADROOM: f64 = 1.5;
 const ROOM: f64 = 3.0;
 
 struct Part {
-    party: PartyId,
+    node: NodeNumber,
     position: Position,
     need: Portion,
 }
@@ -32,8 +32,8 @@ impl Part {
 pub(super) struct LoanPlan(Vec<Part>);
 
 impl LoanPlan {
-    pub(super) fn new(terms: &BucketTerms, positions: impl Iterator<Item = (PartyId, Position)>) -> Self {
-        let part = |(party, position)| Part { party, position, need: Portion::NONE };
+    pub(super) fn new(terms: &BucketTerms, positions: impl Iterator<Item = (NodeNumber, Position)>) -> Self {
+        let part = |(node, position)| Part { node, position, need: Portion::NONE };
         let mut parts: Vec<_> = positions.map(part).collect();
         let whole: f64 = parts.iter().map(|part| part.position.home).sum();
         let mut active: Vec<_> = parts.iter_mut().filter(|part| part.position.is_active()).collect();
@@ -44,22 +44,22 @@ impl LoanPlan {
         Self(parts)
     }
 
-    pub(super) fn need_of(&self, party: PartyId) -> Portion {
-        self.part_of(party).map_or(Portion::NONE, |part| part.need)
+    pub(super) fn need_of(&self, node: NodeNumber) -> Portion {
+        self.part_of(node).map_or(Portion::NONE, |part| part.need)
     }
 
     /// The loan that `borrower` should have from each other node: all lenders give the same fraction of their surplus.
-    pub(super) fn loans_to(&self, borrower: PartyId) -> impl Iterator<Item = (PartyId, Portion)> {
+    pub(super) fn loans_to(&self, borrower: NodeNumber) -> impl Iterator<Item = (NodeNumber, Portion)> {
         let sum = |of: fn(&Part) -> Portion| self.0.iter().fold(Portion::NONE, |sum, part| sum + of(part));
         let turnover = sum(Part::surplus).zip(sum(Part::deficit), f64::max);
         let deficit = self.part_of(borrower).map_or(Portion::NONE, Part::deficit);
         let fraction = deficit.zip(turnover, |own, all| if own > 0.0 { own / all } else { 0.0 });
-        let lenders = self.0.iter().filter(move |part| part.party != borrower);
-        lenders.map(move |part| (part.party, part.surplus().zip(fraction, |all, fraction| all * fraction)))
+        let lenders = self.0.iter().filter(move |part| part.node != borrower);
+        lenders.map(move |part| (part.node, part.surplus().zip(fraction, |all, fraction| all * fraction)))
     }
 
-    fn part_of(&self, party: PartyId) -> Option<&Part> {
-        self.0.iter().find(|part| part.party == party)
+    fn part_of(&self, node: NodeNumber) -> Option<&Part> {
+        self.0.iter().find(|part| part.node == node)
     }
 }
 
@@ -69,8 +69,8 @@ fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
     let demand: f64 = active.iter().map(|part| part.position.demand).sum();
     let is_busy = |position: &Position| position.demand * count > 1.5 * demand;
     // The order is otherwise fixed: room that followed the latest request would always be behind a client that rotates.
-    active.sort_by_key(|Part { party, position, .. }| {
-        (position.urgency != Urgency::Waiting, !is_busy(position), *party)
+    active.sort_by_key(|Part { node, position, .. }| {
+        (position.urgency != Urgency::Waiting, !is_busy(position), *node)
     });
     let (mut room, mut rate) = (whole, 0.0);
     for Part { position, need, .. } in active.iter_mut() {
@@ -96,7 +96,7 @@ fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
 
 /// Covers the open leases, and deals out the free ones whole, to the most urgent nodes first.
 fn divide_leases(active: &mut [&mut Part], whole: f64, size: f64) {
-    active.sort_by_key(|part| (Reverse(part.position.urgency), part.party));
+    active.sort_by_key(|part| (Reverse(part.position.urgency), part.node));
     let open: f64 = active.iter().map(|part| part.position.floor).sum();
     let mut free = (whole * size - open + SLACK).floor().max(0.0);
     let mut takers = active.iter().filter(|part| part.position.demand > 0.0).count();

@@ -2,20 +2,20 @@
 //!
 //! A node with `Limits` publishes a *seat*; members without one own nothing. The fair share is one over the live seats.
 //!
-//! Strict shares must add up while views of the membership differ, so a seat states a *claim*, and a digest of the live
-//! claims that its node has seen. A node lowers its share at once. It raises it to its claim only if all claims fit in the
-//! limit and all live seats show its own digest, and then only after a delay in which the last owner's loans end. The claim
-//! of a dead node stays reserved, since it may be alive behind a partition.
+//! Strict shares must add up while views of the membership differ, so a seat states the share that its node wants, and a
+//! digest of the live shares that the node has seen. A node lowers the share that it holds at once. It raises it only if all
+//! stated shares fit in the limit and all live seats show its own digest, and then only after a delay in which the last owner's
+//! loans end. The share of a dead node stays reserved, since it may be alive behind a partition.
 
 use std::{collections::BTreeSet, hash::Hasher as _, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use super::{message::PartyId, terms::TERM_MIN};
+use super::{message::NodeNumber, terms::TERM_MIN};
 use crate::lb::{limits::rate::LimitMode, live_nodes::Moment};
 
-/// The claim to a whole limit. Claims are integers so that their sum is exact.
+/// The share that is a whole limit. Shares are integers so that their sum is exact.
 const WHOLE: u64 = 1 << 52;
 /// The delay of a raise: a term for old loans to end, and a second in which the share's bucket would have filled.
 const RAISE_DELAY: Duration = TERM_MIN.saturating_add(Duration::from_secs(1));
@@ -24,9 +24,11 @@ const DISCOVERY: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seat {
-    pub(crate) party: PartyId,
-    claim: u64,
-    /// The digest of the live claims; `None` while the claims exceed the limit.
+    #[serde(rename = "party")]
+    pub(crate) node: NodeNumber,
+    #[serde(rename = "claim")]
+    share: u64,
+    /// The digest of the live shares; `None` while the shares exceed the limit.
     seen: Option<u64>,
 }
 
@@ -47,9 +49,9 @@ pub(crate) struct Roster {
 /// A node's home shares and its peers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Division {
-    pub(super) me: PartyId,
-    pub(super) live: BTreeSet<PartyId>,
-    pub(super) silent: BTreeSet<PartyId>,
+    pub(super) me: NodeNumber,
+    pub(super) live: BTreeSet<NodeNumber>,
+    pub(super) silent: BTreeSet<NodeNumber>,
     fair: f64,
     strict: f64,
 }
@@ -63,8 +65,8 @@ impl Division {
     }
 
     /// Whether a peer's open leases count against a limit.
-    pub(super) fn counts(&self, party: PartyId, mode: LimitMode) -> bool {
-        self.live.contains(&party) || (mode == LimitMode::Strict && self.silent.contains(&party))
+    pub(super) fn counts(&self, node: NodeNumber, mode: LimitMode) -> bool {
+        self.live.contains(&node) || (mode == LimitMode::Strict && self.silent.contains(&node))
     }
 }
 
@@ -81,8 +83,8 @@ pub(crate) struct Seating {
 }
 
 impl Seating {
-    pub(crate) fn new(party: PartyId) -> Self {
-        Self { seat: Seat { party, ..Seat::default() }, ..Self::default() }
+    pub(crate) fn new(node: NodeNumber) -> Self {
+        Self { seat: Seat { node, ..Seat::default() }, ..Self::default() }
     }
 
     /// The seat to publish, once the latest division is in force.
@@ -90,9 +92,9 @@ impl Seating {
         self.seat
     }
 
-    /// Whether the node has all of the share that it claims.
+    /// Whether the node has all of the share that its seat states.
     pub(crate) const fn is_ready(&self) -> bool {
-        self.held > 0 && self.held == self.seat.claim && self.discovery_ends.is_none()
+        self.held > 0 && self.held == self.seat.share && self.discovery_ends.is_none()
     }
 
     /// Whether live members may have seats that this node has not seen yet.
@@ -112,44 +114,44 @@ impl Seating {
         let assumed = if self.discovery_ends.is_some() || !roster.is_synced { roster.unseated } else { 0 };
         let live = (1 + roster.live.len() + assumed) as u64;
 
-        let unreserved = WHOLE.saturating_sub(claims(&roster.silent));
+        let unreserved = WHOLE.saturating_sub(shares(&roster.silent));
         let equal = WHOLE / (live + roster.silent.len() as u64);
-        self.seat.claim = if roster.is_synced { equal.min(unreserved / live) } else { 0 };
-        let fits = claims(&roster.live).saturating_add(self.seat.claim) <= unreserved;
+        self.seat.share = if roster.is_synced { equal.min(unreserved / live) } else { 0 };
+        let fits = shares(&roster.live).saturating_add(self.seat.share) <= unreserved;
         self.seat.seen = fits.then(|| digest(roster.live.iter().chain([&self.seat])));
         let is_agreed = fits && assumed == 0 && roster.live.iter().all(|seat| seat.seen == self.seat.seen);
-        self.follow_claim(is_agreed, now);
+        self.follow_share(is_agreed, now);
 
-        let parties = |seats: &[Seat]| seats.iter().map(|seat| seat.party).collect();
+        let numbers = |seats: &[Seat]| seats.iter().map(|seat| seat.node).collect();
         Division {
-            me: self.seat.party,
-            live: parties(&roster.live),
-            silent: parties(&roster.silent),
+            me: self.seat.node,
+            live: numbers(&roster.live),
+            silent: numbers(&roster.silent),
             fair: 1.0 / live as f64,
             strict: self.held as f64 / WHOLE as f64,
         }
     }
 
-    fn follow_claim(&mut self, is_agreed: bool, now: Moment) {
-        let claim = self.seat.claim;
-        let raised = self.raise.take_if(|(_, at)| *at <= now).map(|(share, _)| share);
-        self.held = if self.has_had_company { raised.unwrap_or(self.held).min(claim) } else { claim };
+    fn follow_share(&mut self, is_agreed: bool, now: Moment) {
+        let share = self.seat.share;
+        let raised = self.raise.take_if(|(_, at)| *at <= now).map(|(agreed, _)| agreed);
+        self.held = if self.has_had_company { raised.unwrap_or(self.held).min(share) } else { share };
         let pending =
-            self.raise.map(|(share, at)| (share.min(claim), at)).filter(|(share, _)| *share > self.held);
-        self.raise = pending.or_else(|| (is_agreed && claim > self.held).then(|| (claim, now + RAISE_DELAY)));
+            self.raise.map(|(agreed, at)| (agreed.min(share), at)).filter(|(agreed, _)| *agreed > self.held);
+        self.raise = pending.or_else(|| (is_agreed && share > self.held).then(|| (share, now + RAISE_DELAY)));
     }
 }
 
-fn claims(seats: &[Seat]) -> u64 {
-    seats.iter().fold(0, |sum, seat| sum.saturating_add(seat.claim))
+fn shares(seats: &[Seat]) -> u64 {
+    seats.iter().fold(0, |sum, seat| sum.saturating_add(seat.share))
 }
 
-/// A hash of claims that does not depend on their order.
+/// A hash of shares that does not depend on their order.
 fn digest<'a>(seats: impl Iterator<Item = &'a Seat>) -> u64 {
     seats.fold(0, |sum, seat| {
         let mut hasher = SipHasher13::new();
-        hasher.write(&seat.party.to_le_bytes());
-        hasher.write(&seat.claim.to_le_bytes());
+        hasher.write(&seat.node.to_le_bytes());
+        hasher.write(&seat.share.to_le_bytes());
         sum.wrapping_add(hasher.finish())
     })
 }

@@ -1,12 +1,12 @@
-//! The rounds of a hot key: when to start one, what to bid, and what to award.
+//! The rounds of a hot key: when to start one, what to ask for, and what to grant.
 
 use std::{sync::Arc, time::Duration};
 
 use super::HotKey;
 use crate::lb::{
     limits::escrow::{
-        message::{Award, Bid, Draw, PartyId, Portion, Position, Urgency},
-        peers::{OpenBid, PAUSE_MIN},
+        message::{Draw, LoanGrant, LoanRequest, NodeNumber, Portion, Position, Urgency},
+        peers::{OpenRequest, PAUSE_MIN},
         plan::LoanPlan,
         seats::Division,
         terms::{SLACK, TERM_MIN, covers},
@@ -38,12 +38,12 @@ impl HotKey {
         self.has_news |= self.has_uncovered_leases();
     }
 
-    /// Starts a round if one is due. Returns the peers that get a bid, and when to call again; never if the key has no
+    /// Starts a round if one is due. Returns the peers that get a loan request, and when to call again; never if the key has no
     /// more business with them.
-    pub(crate) fn tick(&mut self, division: &Division) -> (Vec<PartyId>, Option<Moment>) {
+    pub(crate) fn tick(&mut self, division: &Division) -> (Vec<NodeNumber>, Option<Moment>) {
         let (terms, now) = (*self.account.terms(), self.account.now());
         self.peers.refresh(&terms, division, now);
-        let is_gone = |party: &PartyId| !division.counts(*party, terms.limit.mode);
+        let is_gone = |node: &NodeNumber| !division.counts(*node, terms.limit.mode);
         for borrower in self.account.overdue().filter(is_gone).collect::<Vec<_>>() {
             self.account.take_back(borrower, Portion::NONE, 0.0, 0.0);
         }
@@ -53,7 +53,7 @@ impl HotKey {
             loans.iter().any(|(from, loan)| !(*loan - self.account.borrowed_from(*from)).is_none());
         let must_renew = self.account.is_borrowing()
             || self.has_uncovered_leases()
-            || self.account.overdue().any(|party| division.live.contains(&party));
+            || self.account.overdue().any(|node| division.live.contains(&node));
         let replan = is_off_plan.then(|| self.peers.next_round(self.pause));
         let renewal = must_renew.then(|| self.peers.next_round(self.pause_max()));
         match [self.round_due(), replan, renewal].into_iter().flatten().min() {
@@ -65,48 +65,48 @@ impl HotKey {
         }
     }
 
-    /// Writes the queued bid to a lender, and stops using the part of its loan that goes back.
-    pub(crate) fn bid(&mut self, lender: PartyId) -> Option<Bid> {
-        let open = self.peers.bid_to(lender)?;
+    /// Writes the queued loan request to a lender, and stops using the part of its loan that goes back.
+    pub(crate) fn loan_request(&mut self, lender: NodeNumber) -> Option<LoanRequest> {
+        let open = self.peers.request_to(lender)?;
         let returned = self.account.give_back(lender, open.wanted, self.demand.cost());
         open.stub = Some(self.account.stub());
-        let OpenBid { wanted, tokens, draw, .. } = *open;
+        let OpenRequest { wanted, tokens, draw, .. } = *open;
         let (key, limit) = (Arc::clone(&self.key), self.account.terms().limit);
         let (position, kept) = (self.position(), self.account.borrowed_from(lender));
-        Some(Bid { key, limit, position, kept, returned, wanted, tokens, draw })
+        Some(LoanRequest { key, limit, position, kept, returned, wanted, tokens, draw })
     }
 
-    /// Answers a peer's bid.
-    pub(crate) fn award(&mut self, borrower: PartyId, bid: &Bid, me: PartyId) -> Award {
-        self.hear(borrower, bid.position);
-        self.account.take_back(borrower, bid.kept, bid.position.debt(), bid.returned);
+    /// Answers a peer's loan request.
+    pub(crate) fn grant(&mut self, borrower: NodeNumber, request: &LoanRequest, me: NodeNumber) -> LoanGrant {
+        self.hear(borrower, request.position);
+        self.account.take_back(borrower, request.kept, request.position.debt(), request.returned);
         let (mut keep, capacity) = (self.plan(me).need_of(me), self.account.capacity());
         if self.peers.is_in_round(self.account.now()) && self.peers.expected() > 0.0 {
             keep.size = self.account.held().size; // tokens that find no room would be lost
         }
-        let (loan, displaced) = self.account.lend(borrower, bid.wanted, keep);
-        let room = bid.tokens + (capacity - self.account.capacity()) - displaced;
-        let tokens = displaced + self.account.withdraw(self.tokens_for(bid, borrower < me).min(room));
-        Award { position: self.position(), loan, tokens }
+        let (loan, displaced) = self.account.lend(borrower, request.wanted, keep);
+        let room = request.tokens + (capacity - self.account.capacity()) - displaced;
+        let tokens = displaced + self.account.withdraw(self.tokens_for(request, borrower < me).min(room));
+        LoanGrant { position: self.position(), loan, tokens }
     }
 
     /// Books a lender's answer, or that none came. Returns whether the plan should be looked at again.
-    pub(crate) fn settle(&mut self, lender: PartyId, award: Option<Award>) -> bool {
-        let stub = self.peers.close_bid(lender, self.account.now()).and_then(|bid| bid.stub);
-        if let Some((award, stub)) = award.zip(stub) {
-            self.account.borrow(lender, &award, stub);
+    pub(crate) fn settle(&mut self, lender: NodeNumber, grant: Option<LoanGrant>) -> bool {
+        let stub = self.peers.close_request(lender, self.account.now()).and_then(|request| request.stub);
+        if let Some((grant, stub)) = grant.zip(stub) {
+            self.account.borrow(lender, &grant, stub);
             let enough = WORTHWHILE * self.account.terms().rate * self.pause.as_secs_f64() / 2.0;
             let enough = enough.max(self.demand.cost());
-            if self.gained <= enough && self.gained + award.tokens > enough {
+            if self.gained <= enough && self.gained + grant.tokens > enough {
                 self.pause = (self.pause / 4).max(PAUSE_MIN);
             }
-            self.gained += award.tokens;
+            self.gained += grant.tokens;
         }
-        self.hear(lender, award.map(|award| award.position).unwrap_or_default());
+        self.hear(lender, grant.map(|grant| grant.position).unwrap_or_default());
         !self.peers.is_in_round(self.account.now())
     }
 
-    fn begin_round(&mut self, need: Portion, loans: &[(PartyId, Portion)]) -> Vec<PartyId> {
+    fn begin_round(&mut self, need: Portion, loans: &[(NodeNumber, Portion)]) -> Vec<NodeNumber> {
         let (terms, missing) = (self.account.terms(), self.waiting as f64 - self.account.level());
         let going: f64 =
             loans.iter().map(|(from, loan)| self.account.borrowed_from(*from).above(*loan).size).sum();
@@ -117,7 +117,7 @@ impl HotKey {
         let spare = |of: &Position| (of.level - of.floor).max(0.0) + SLACK;
         let all_spare: f64 = self.peers.positions().map(|(_, position)| spare(&position)).sum();
         let all_free = self.peers.sums().free.max(SLACK);
-        let bid = |((_, position), &(_, wanted)): ((_, Position), &(_, Portion))| {
+        let request = |((_, position), &(_, wanted)): ((_, Position), &(_, Portion))| {
             let (draw, tokens) = if self.is_pooled() {
                 (Draw::Even, room)
             } else if self.waiting > 0 && all_spare < 2.0 * missing {
@@ -127,21 +127,21 @@ impl HotKey {
             } else {
                 (Draw::Spare, 0.0)
             };
-            OpenBid { wanted, tokens, draw, stub: None }
+            OpenRequest { wanted, tokens, draw, stub: None }
         };
-        let bids = self.peers.positions().zip(loans).map(bid).collect();
+        let requests = self.peers.positions().zip(loans).map(request).collect();
         (self.wants_tokens, self.has_news, self.gained) = (false, false, 0.0);
         self.searches = self.searches.saturating_sub(1);
         self.pause = (self.pause * 2).min(self.pause_max());
-        self.peers.begin_round(bids, self.account.now())
+        self.peers.begin_round(requests, self.account.now())
     }
 
     /// The tokens that this node is willing to give. Of two nodes with waiting requests, one has `precedence`.
-    fn tokens_for(&self, bid: &Bid, precedence: bool) -> f64 {
-        let (own, theirs) = (self.position(), &bid.position);
+    fn tokens_for(&self, request: &LoanRequest, precedence: bool) -> f64 {
+        let (own, theirs) = (self.position(), &request.position);
         let own_rate = self.demand.rate().min(own.home * self.account.terms().rate);
         let reserve = (own_rate * RESERVE).min(self.account.capacity() / 2.0).max(own.floor);
-        match bid.draw {
+        match request.draw {
             Draw::Even => (own.level - theirs.level) * own.home,
             _ if own.urgency == Urgency::Waiting && !precedence => own.level - self.waiting as f64,
             Draw::Any => own.free(),
@@ -154,7 +154,7 @@ impl HotKey {
         }
     }
 
-    fn plan(&mut self, me: PartyId) -> LoanPlan {
+    fn plan(&mut self, me: NodeNumber) -> LoanPlan {
         if self.demand.update(self.account.now()) {
             self.revise();
         }
@@ -189,8 +189,8 @@ impl HotKey {
         }
     }
 
-    fn hear(&mut self, party: PartyId, position: Position) {
-        if self.peers.hear(party, position, self.account.now()) {
+    fn hear(&mut self, node: NodeNumber, position: Position) {
+        if self.peers.hear(node, position, self.account.now()) {
             self.pause = PAUSE_MIN;
         }
     }
@@ -206,7 +206,8 @@ impl HotKey {
 
     fn is_in_use(&self) -> bool {
         let now = self.account.now();
-        let has_business = self.account.has_loans() || self.peers.has_bids() || self.peers.sums().is_active;
+        let has_business =
+            self.account.has_loans() || self.peers.has_open_requests() || self.peers.sums().is_active;
         has_business || self.waiting > 0 || self.denials(now) > 0 || self.peers.age(now) < TERM_MIN
     }
 }

@@ -7,7 +7,7 @@ use crate::lb::limits::{
         broker::Broker,
         buckets::{Buckets, HOT_MAX},
         cold::{ColdKeys, ENTRIES_MAX},
-        message::{Bids, PartyId},
+        message::{LoanRequests, NodeNumber},
         seats::{Roster, Seating},
         terms::BucketTerms,
     },
@@ -17,7 +17,7 @@ use crate::lb::limits::{
 const NOW: Duration = Duration::from_secs(10);
 
 /// One of two nodes.
-fn node(me: PartyId, peer: PartyId) -> (Arc<Buckets>, Broker) {
+fn node(me: NodeNumber, peer: NodeNumber) -> (Arc<Buckets>, Broker) {
     let buckets = Arc::new(Buckets::new(16, [1, 2], Box::new(|| ())));
     let mut broker = Broker::new(Arc::clone(&buckets));
     let roster = Roster { live: vec![Seating::new(peer).seat()], is_synced: true, ..Roster::default() };
@@ -55,25 +55,26 @@ fn a_key_beyond_the_most_hot_keys_is_held_to_the_home_share() {
 }
 
 #[test]
-fn a_repeated_misdirected_or_invalid_bid_gets_nothing() {
+fn a_repeated_misdirected_or_invalid_loan_request_gets_nothing() {
     let (buckets, mut borrower) = node(1, 2);
     buckets.request("client", Rate::per_second(100).0, 40, false, NOW);
-    let bids = borrower.poll(NOW).remove(0);
-    let is_awarded =
-        |lender: &mut Broker, bids: &Bids| lender.answer(bids, NOW).0.iter().any(Option::is_some);
+    let requests = borrower.poll(NOW).remove(0);
+    let is_granted = |lender: &mut Broker, requests: &LoanRequests| {
+        lender.answer(requests, NOW).0.iter().any(Option::is_some)
+    };
     let (_, mut lender) = node(2, 1);
-    assert!(is_awarded(&mut lender, &bids) && !is_awarded(&mut lender, &bids));
-    let faults: [fn(&mut Bids); 6] = [
-        |bids| bids.to = 3,
-        |bids| bids.from = 3,
-        |bids| bids.items[0].returned = f64::NAN,
-        |bids| bids.items[0].kept.size = -1.0,
-        |bids| bids.items[0].limit.burst = 0,
-        |bids| bids.items[0].key = "k".repeat(513).into(),
+    assert!(is_granted(&mut lender, &requests) && !is_granted(&mut lender, &requests));
+    let faults: [fn(&mut LoanRequests); 6] = [
+        |requests| requests.to = 3,
+        |requests| requests.from = 3,
+        |requests| requests.items[0].returned = f64::NAN,
+        |requests| requests.items[0].kept.size = -1.0,
+        |requests| requests.items[0].limit.burst = 0,
+        |requests| requests.items[0].key = "k".repeat(513).into(),
     ];
     for spoil in faults {
-        let mut bids = bids.clone();
-        spoil(&mut bids);
-        assert!(!is_awarded(&mut node(2, 1).1, &bids), "{bids:?}");
+        let mut requests = requests.clone();
+        spoil(&mut requests);
+        assert!(!is_granted(&mut node(2, 1).1, &requests), "{requests:?}");
     }
 }

@@ -7,7 +7,7 @@ use crate::lb::limits::{
     escrow::{
         broker::{ANSWER_TIMEOUT, Broker},
         buckets::{Buckets, LimitStats},
-        message::{Awards, Bids, PartyId},
+        message::{LoanGrants, LoanRequests, NodeNumber},
         seats::{Roster, Seat, Seating},
     },
     rate::{Allowance, Decision, LimitMode},
@@ -28,8 +28,8 @@ struct Process {
 }
 
 enum Packet {
-    Bids(usize, Bids),
-    Awards { borrower: PartyId, lender: PartyId, sequence: u64, awards: Awards },
+    LoanRequests(usize, LoanRequests),
+    LoanGrants { borrower: NodeNumber, lender: NodeNumber, sequence: u64, grants: LoanGrants },
 }
 
 pub(super) struct EscrowWorld {
@@ -171,13 +171,16 @@ impl EscrowWorld {
             if self.rng.u8(..50) == 0 {
                 self.gossip(node);
             }
-            for bids in self.nodes.get_mut(&node).unwrap().broker.poll(now) {
+            for requests in self.nodes.get_mut(&node).unwrap().broker.poll(now) {
                 self.messages += 1;
                 let timeout = self.now + u64::try_from(ANSWER_TIMEOUT.as_millis()).unwrap();
-                self.packets.entry(timeout).or_default().push((node, answer(&bids, Awards::default())));
-                let to = self.nodes[&node].view.iter().find(|(_, (seat, _))| seat.party == bids.to);
+                self.packets
+                    .entry(timeout)
+                    .or_default()
+                    .push((node, answer(&requests, LoanGrants::default())));
+                let to = self.nodes[&node].view.iter().find(|(_, (seat, _))| seat.node == requests.to);
                 if let Some((&to, _)) = to {
-                    self.send(node, to, Packet::Bids(node, bids));
+                    self.send(node, to, Packet::LoanRequests(node, requests));
                 }
             }
         }
@@ -190,13 +193,13 @@ impl EscrowWorld {
             _ if process.paused_until > self.now => {
                 self.packets.entry(process.paused_until).or_default().push((to, packet));
             }
-            Packet::Bids(from, bids) => {
-                let awards = process.broker.answer(&bids, now);
-                self.send(to, from, answer(&bids, awards));
+            Packet::LoanRequests(from, requests) => {
+                let grants = process.broker.answer(&requests, now);
+                self.send(to, from, answer(&requests, grants));
             }
-            Packet::Awards { borrower, .. } if borrower != process.seating.seat().party => {}
-            Packet::Awards { lender, sequence, awards, .. } => {
-                process.broker.settle(lender, sequence, awards, now);
+            Packet::LoanGrants { borrower, .. } if borrower != process.seating.seat().node => {}
+            Packet::LoanGrants { lender, sequence, grants, .. } => {
+                process.broker.settle(lender, sequence, grants, now);
             }
         }
     }
@@ -249,6 +252,6 @@ impl EscrowWorld {
     }
 }
 
-const fn answer(to: &Bids, awards: Awards) -> Packet {
-    Packet::Awards { borrower: to.from, lender: to.to, sequence: to.sequence, awards }
+const fn answer(to: &LoanRequests, grants: LoanGrants) -> Packet {
+    Packet::LoanGrants { borrower: to.from, lender: to.to, sequence: to.sequence, grants }
 }
