@@ -11,8 +11,9 @@ const WINDOW_MIN: f64 = 0.02;
 const WINDOW_REQUESTS: f64 = 16.0;
 /// Time constants over which a steady demand is averaged.
 const STEADY_WINDOWS: f64 = 16.0;
-/// The range of the time after its last request for which a node expects another.
-const LINGER: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// The least and the most time after its last request for which a node expects another.
+const LINGER_MIN: Duration = Duration::from_secs(2);
+const LINGER_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Demand {
@@ -34,7 +35,7 @@ pub(super) struct Demand {
 impl Demand {
     /// Starts with the tokens that the key used while it was cold.
     pub(super) fn new(terms: &BucketTerms, used: f64, now: Moment) -> Self {
-        let linger = terms.fill_time().clamp(LINGER.0, LINGER.1);
+        let linger = terms.fill_time().clamp(LINGER_MIN, LINGER_MAX);
         Self { count: used, counted_at: now, linger, ..Self::default() }
     }
 
