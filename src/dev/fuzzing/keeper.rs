@@ -5,18 +5,18 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     NodeId,
     lb::limits::keeper::{
-        courier::Courier,
-        ledger::Ledger,
-        message::{Letter, Receipt},
-        posts::{Candidacy, Candidate, Candidates},
+        message::{KeeperMessage, TokenReply},
+        placement::{Candidacy, Candidate, Candidates},
+        protocol::KeeperProtocol,
+        store::BucketStore,
     },
 };
 
-/// Gives a letter twice to a keeper that has a deputy, and checks that all it then sends can be decoded.
+/// Gives a message twice to a keeper that has a deputy, and checks that all it then sends can be decoded.
 pub(super) fn keeper(input: &[u8]) {
-    let _ = Receipt::decode_all(input);
-    let Some(letter) = Letter::decode(input) else { return };
-    let mut courier = Courier::new(Arc::new(Ledger::new(64, 7, Box::new(|| ()))));
+    let _ = TokenReply::decode_all(input);
+    let Some(message) = KeeperMessage::decode(input) else { return };
+    let mut protocol = KeeperProtocol::new(Arc::new(BucketStore::new(64, 7, Box::new(|| ()))));
     let candidate = |run| Candidate {
         node: NodeId::new(format!("n{run}")).expect("the id is valid"),
         run,
@@ -25,18 +25,22 @@ pub(super) fn keeper(input: &[u8]) {
     };
     let candidates =
         Candidates { live: vec![candidate(1), candidate(2)], vacant: Vec::new(), is_complete: true };
-    courier.set_candidates(Some(1), candidates, Duration::ZERO);
+    protocol.set_candidates(Some(1), candidates, Duration::ZERO);
     for now in [1, 2].map(Duration::from_secs) {
-        let receipts = courier.answer(Some(2), letter.clone(), now);
-        assert_eq!(Receipt::decode_all(&Receipt::encode_all(&receipts)), Some(receipts));
-        for dispatch in courier.poll(now + Duration::from_millis(500)) {
-            assert!(Letter::decode(&dispatch.letter.encode()).is_some(), "{:?}", dispatch.letter);
-            courier.settle(dispatch.errand, Receipt::decode_all(input), now + Duration::from_millis(600));
+        let replies = protocol.answer(Some(2), message.clone(), now);
+        assert_eq!(TokenReply::decode_all(&TokenReply::encode_all(&replies)), Some(replies));
+        for call in protocol.poll(now + Duration::from_millis(500)) {
+            assert!(KeeperMessage::decode(&call.message.encode()).is_some(), "{:?}", call.message);
+            protocol.handle_reply(
+                call.pending,
+                TokenReply::decode_all(input),
+                now + Duration::from_millis(600),
+            );
         }
     }
 }
 
-/// One letter of each kind, about the bucket `5/min` of the key 7.
+/// One message of each kind, about the bucket `5/min` of the key 7.
 pub(super) fn letters() -> Vec<Vec<u8>> {
     const NAME: &[u8] = b"\x93\x07\x94\x05\xcd\xea\x60\x05\xa4fair\xc2";
     vec![
@@ -51,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letters_of_the_first_format_are_read() {
-        assert!(letters().iter().all(|letter| Letter::decode(letter).is_some()));
+    fn messages_of_the_first_format_are_read() {
+        assert!(letters().iter().all(|message| KeeperMessage::decode(message).is_some()));
     }
 }

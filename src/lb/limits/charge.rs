@@ -7,11 +7,11 @@ use siphasher::sip128::SipHasher13;
 use super::{
     escrow::message::KEY_LEN_MAX,
     keeper::{
-        message::{BucketName, CHANNEL, Letter, Receipt},
-        posts::Ranking,
+        message::{BucketName, CHANNEL, KeeperMessage, TokenReply},
+        placement::Ranking,
     },
     rate::Rate,
-    registrar::Registrar,
+    registry::SeatRegistry,
     terms::{BucketTerms, whole},
 };
 use crate::{Cluster, Error, NodeId};
@@ -71,16 +71,16 @@ pub struct LimitUsage {
 /// Asks a bucket's keeper for its state, and has it refill the bucket afterwards if `resets`.
 pub(super) async fn inspect(cluster: &Cluster, charge: &Charge, resets: bool) -> Result<LimitUsage, Error> {
     let (driver, name) = (cluster.driver(), charge.name());
-    let mut registrar = Registrar::default();
-    registrar.read(driver);
-    if registrar.has_old_seats() {
+    let mut registry = SeatRegistry::default();
+    registry.read(driver);
+    if registry.has_old_seats() {
         return Err(Error::NoKeeper { reason: "a node of an earlier version shares the limits; upgrade it" });
     }
-    let keeper = Ranking::new(&registrar.candidates().live).keeper(name.slot()).map(|of| of.node.clone());
+    let keeper = Ranking::new(&registry.candidates().live).keeper(name.slot()).map(|of| of.node.clone());
     let keeper = keeper.ok_or(Error::NoKeeper { reason: "no running node serves rate limits; start one" })?;
-    let letter = Letter::Inspect { name, resets }.encode().into();
-    let answer = driver.request(&keeper, CHANNEL, letter, INSPECT_WITHIN).await?;
-    let used = Receipt::decode_all(&answer).and_then(|receipts| receipts.first().map(Receipt::used));
+    let message = KeeperMessage::Inspect { name, resets }.encode().into();
+    let answer = driver.request(&keeper, CHANNEL, message, INSPECT_WITHIN).await?;
+    let used = TokenReply::decode_all(&answer).and_then(|replies| replies.first().map(TokenReply::used));
     let used = used.ok_or(Error::NoKeeper { reason: "its answer is malformed; see that node's log" })?;
     let terms = BucketTerms::of(charge.rate.0);
     let (remaining, debt) = (whole(terms.size - used), whole((used - terms.size).round()));

@@ -6,7 +6,7 @@ mod escrow;
 pub(crate) mod keeper;
 mod limited;
 mod rate;
-mod registrar;
+mod registry;
 pub(super) mod rules;
 mod service;
 mod terms;
@@ -25,9 +25,9 @@ use tokio::time::timeout;
 use self::{
     charge::shortened,
     keeper::{
-        ledger::{Pending, UNDECIDED},
         message::BucketName,
-        posts,
+        placement,
+        store::{Pending, UNDECIDED},
     },
     rate::Allowance,
     service::{LimitService, LimitState},
@@ -54,7 +54,7 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 /// A key and a limit together name a bucket. One key can thus have 10 a second and 100 a minute, and a changed limit
 /// starts with a full bucket unless the charge [keeps its use](Charge::keeping_use).
 ///
-/// A cheap handle; the node gives up its posts when the last clone and the last lease are dropped.
+/// A cheap handle; the node gives up its keys when the last clone and the last lease are dropped.
 ///
 /// # Examples
 /// ```
@@ -148,11 +148,11 @@ impl Limits {
     /// Outside a tokio runtime with timers.
     pub async fn check_all(&self, charges: &[Charge], wait: Duration) -> Vec<Decision> {
         let (state, now) = (self.state(), self.state().now());
-        let preview = |charge: &Charge| state.ledger.preview(&charge.name(), charge.cost, now);
+        let preview = |charge: &Charge| state.store.preview(&charge.name(), charge.cost, now);
         let mut decisions: Vec<_> = charges.iter().map(preview).collect();
         if !decisions.iter().all(Decision::is_allowed) {
             for (charge, denial) in charges.iter().zip(&decisions).filter(|(_, of)| !of.is_allowed()) {
-                _ = state.ledger.count(&charge.key, &charge.name(), charge.cost, *denial, now);
+                _ = state.store.count(&charge.key, &charge.name(), charge.cost, *denial, now);
             }
             return decisions;
         }
@@ -181,9 +181,9 @@ impl Limits {
     #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
     pub fn refund(&self, key: impl AsRef<str>, rate: Rate, cost: u64) {
         let (state, key) = (self.state(), key.as_ref());
-        state.ledger.draw(&BucketName::new(key, rate.0, false), -(cost as f64), state.now());
+        state.store.draw(&BucketName::new(key, rate.0, false), -(cost as f64), state.now());
         if self.needs_escrow(rate.0, Duration::ZERO) {
-            state.buckets.refund(self.fingerprint(key, rate.0), rate.0, cost, state.now());
+            state.escrow.refund(self.fingerprint(key, rate.0), rate.0, cost, state.now());
         }
     }
 
@@ -226,7 +226,7 @@ impl Limits {
         self.decide_within(key, limit.0, 1, wait).await.is_allowed().then(|| self.lease(key, limit))
     }
 
-    /// Whether this node has its posts, and its share of strict limits. Until then, and once it stops, strict leases and
+    /// Whether this node keeps its part of the keys, and has its share of strict limits. Until then, and once it stops, strict leases and
     /// strict requests that do not wait get only what it can borrow.
     #[must_use]
     pub fn is_ready(&self) -> bool {
@@ -244,13 +244,13 @@ impl Limits {
     /// The counts of this node.
     #[must_use]
     pub fn stats(&self) -> LimitStats {
-        let (escrow, ledger) = (self.state().buckets.stats(), self.state().ledger.counts());
+        let (escrow, store) = (self.state().escrow.stats(), self.state().store.counts());
         LimitStats {
-            allowed: escrow.allowed + ledger.allowed,
-            denied: escrow.denied + ledger.denied,
-            cold_keys: ledger.keys.saturating_sub(ledger.limited),
-            hot_keys: escrow.hot_keys + ledger.limited,
-            overflows: escrow.overflows + ledger.overflows,
+            allowed: escrow.allowed + store.allowed,
+            denied: escrow.denied + store.denied,
+            cold_keys: store.keys.saturating_sub(store.limited),
+            hot_keys: escrow.hot_keys + store.limited,
+            overflows: escrow.overflows + store.overflows,
             messages: self.state().messages.load(Relaxed),
             nodes: escrow.nodes,
         }
@@ -277,7 +277,7 @@ impl Limits {
             return self.check_by_escrow(key, limit, keeps_use, cost);
         }
         let (state, name) = (self.state(), BucketName::new(key, limit, keeps_use));
-        state.ledger.decide(key, &name, cost, state.clock.seconds())
+        state.store.decide(key, &name, cost, state.clock.seconds())
     }
 
     #[inline(never)] // keeps the path of fair limits short
@@ -303,7 +303,7 @@ impl Limits {
         if self.needs_escrow(limit, wait) {
             return self.denial_by_view(key, &name, cost).map(Pending::Decided);
         }
-        Some(state.ledger.request(key, &name, cost, wait, state.now()))
+        Some(state.store.request(key, &name, cost, wait, state.now()))
     }
 
     async fn finish(
@@ -324,18 +324,18 @@ impl Limits {
         answer.close(); // an answer after this is refunded
         let now = state.now();
         match in_time.or_else(|| answer.try_recv().ok()) {
-            Some(decision) => state.ledger.count(key, &name(), cost, decision, now),
+            Some(decision) => state.store.count(key, &name(), cost, decision, now),
             None if limit.mode == LimitMode::Strict && cost > 0 => {
-                state.ledger.count(key, &name(), cost, UNDECIDED, now)
+                state.store.count(key, &name(), cost, UNDECIDED, now)
             }
-            None => state.ledger.decide(key, &name(), cost, now.as_secs_f64()),
+            None => state.store.decide(key, &name(), cost, now.as_secs_f64()),
         }
     }
 
     fn denial_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
-        let (ledger, now) = (&self.state().ledger, self.state().now());
-        let denial = Some(ledger.preview(name, cost, now)).filter(|decision| !decision.is_allowed())?;
-        Some(ledger.count(key, name, cost, denial, now))
+        let (store, now) = (&self.state().store, self.state().now());
+        let denial = Some(store.preview(name, cost, now)).filter(|decision| !decision.is_allowed())?;
+        Some(store.count(key, name, cost, denial, now))
     }
 
     /// Reports a request that the escrow has allowed to its keeper, which knows better how many tokens remain.
@@ -344,21 +344,21 @@ impl Limits {
         if !decision.is_allowed() {
             return decision;
         }
-        let (ledger, now) = (&self.state().ledger, self.state().now());
-        ledger.draw(name, cost as f64, now);
-        ledger.preview(name, 0, now)
+        let (store, now) = (&self.state().store, self.state().now());
+        store.draw(name, cost as f64, now);
+        store.preview(name, 0, now)
     }
 
     fn decide(&self, key: &str, limit: Allowance, cost: u64) -> Decision {
         let state = self.state();
-        let decision = state.buckets.request(&shortened(key), limit, cost, false, state.now());
+        let decision = state.escrow.request(&shortened(key), limit, cost, false, state.now());
         decision.expect("a request that may not wait is decided")
     }
 
     async fn decide_within(&self, key: &str, limit: Allowance, cost: u64, wait: Duration) -> Decision {
         let state = self.state();
         let (mut progress, begun) = (state.progress.notified(), state.now());
-        if let Some(decision) = state.buckets.request(&shortened(key), limit, cost, !wait.is_zero(), begun) {
+        if let Some(decision) = state.escrow.request(&shortened(key), limit, cost, !wait.is_zero(), begun) {
             return decision;
         }
         let waiter = Waiter { state, fingerprint: self.fingerprint(key, limit), cost };
@@ -367,7 +367,7 @@ impl Limits {
             _ = timeout(end.saturating_sub(state.now()), progress).await;
             progress = state.progress.notified();
             let now = state.now();
-            if let Some(decision) = state.buckets.resume(waiter.fingerprint, cost, now < end, now) {
+            if let Some(decision) = state.escrow.resume(waiter.fingerprint, cost, now < end, now) {
                 std::mem::forget(waiter);
                 return decision;
             }
@@ -375,7 +375,7 @@ impl Limits {
     }
 
     fn fingerprint(&self, key: &str, limit: Allowance) -> u64 {
-        self.state().buckets.fingerprint(&shortened(key), limit)
+        self.state().escrow.fingerprint(&shortened(key), limit)
     }
 
     fn lease(&self, key: &str, limit: Concurrency) -> LimitLease {
@@ -399,7 +399,7 @@ impl Cluster {
     /// ```
     #[must_use]
     pub fn owner(&self, key: impl AsRef<str>) -> Option<NodeId> {
-        posts::owner(self.alive_nodes(), key.as_ref())
+        placement::owner(self.alive_nodes(), key.as_ref())
     }
 }
 
@@ -412,7 +412,7 @@ struct Waiter<'a> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.state.buckets.abandon(self.fingerprint, self.cost, self.state.now());
+        self.state.escrow.abandon(self.fingerprint, self.cost, self.state.now());
     }
 }
 
@@ -433,6 +433,6 @@ impl fmt::Debug for LimitLease {
 impl Drop for LimitLease {
     fn drop(&mut self) {
         let state = self.limits.state();
-        state.buckets.refund(self.fingerprint, self.limit.0, 1, state.now());
+        state.escrow.refund(self.fingerprint, self.limit.0, 1, state.now());
     }
 }

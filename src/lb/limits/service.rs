@@ -30,14 +30,14 @@ use super::{
         seats::Seating,
     },
     keeper::{
-        courier::{Courier, Dispatch, Errand},
-        ledger::Ledger,
-        message::{self, Letter, Receipt},
-        posts::{Candidate, RunId},
-        tally::TALLIES_MAX,
+        bucket::BUCKETS_MAX,
+        message::{self, KeeperMessage, TokenReply},
+        placement::{Candidate, RunId},
+        protocol::{KeeperCall, KeeperProtocol, PendingCall},
+        store::BucketStore,
     },
     limited,
-    registrar::{self, Registrar, seat_type},
+    registry::{self, SeatRegistry, seat_type},
 };
 use crate::{
     DirectMessage, DirectMessages, Error, StateStream,
@@ -58,8 +58,8 @@ const SEEDING_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state that requests and the service share.
 pub(super) struct LimitState {
-    pub(super) ledger: Arc<Ledger>,
-    pub(super) buckets: Arc<Buckets>,
+    pub(super) store: Arc<BucketStore>,
+    pub(super) escrow: Arc<Buckets>,
     /// Whether a node without keepers shares the limits, so that the escrow must decide every request.
     pub(super) has_old_peers: AtomicBool,
     /// The round trip to the farthest keeper, in microseconds.
@@ -71,7 +71,7 @@ pub(super) struct LimitState {
     pub(super) clock: LimitClock,
     driver: Weak<Driver>,
     wake: Arc<Notify>,
-    /// The channels of loan requests and of letters; `None` once detached. Locked while the seat is written, so that no write follows
+    /// The channels of loan requests and of keepers; `None` once detached. Locked while the seat is written, so that no write follows
     /// its withdrawal.
     inbox: Mutex<Option<[DirectMessages; 2]>>,
 }
@@ -109,8 +109,8 @@ impl LimitService {
             Box::new(move || wake.notify_one())
         };
         let state = Arc::new(LimitState {
-            ledger: Arc::new(Ledger::new(TALLIES_MAX, clock::entropy(), waker())),
-            buckets: Arc::new(Buckets::new(SHARDS, [clock::entropy(), clock::entropy()], waker())),
+            store: Arc::new(BucketStore::new(BUCKETS_MAX, clock::entropy(), waker())),
+            escrow: Arc::new(Buckets::new(SHARDS, [clock::entropy(), clock::entropy()], waker())),
             has_old_peers: AtomicBool::new(false),
             round_trip: AtomicU64::new(0),
             progress: Notify::new(),
@@ -145,7 +145,7 @@ impl Drop for LimitService {
         self.state.wake.notify_one();
         if let Some(driver) = self.state.driver.upgrade() {
             driver.threads().forget(self.job);
-            registrar::withdraw(&driver);
+            registry::withdraw(&driver);
             driver.detach(&[seat_type()]);
         }
     }
@@ -158,15 +158,15 @@ struct Worker {
     has_news: bool,
     next_reading: Moment,
     next_report: Moment,
-    registrar: Registrar,
+    registry: SeatRegistry,
     seating: Seating,
     broker: Broker,
     /// Each message's lender, sequence number and answer.
     answers: JoinSet<(NodeNumber, u64, LoanGrants)>,
-    courier: Courier,
+    keeper: KeeperProtocol,
     /// The run in which this node was seeded.
     seeded_run: Option<RunId>,
-    receipts: JoinSet<(Errand, Option<Vec<Receipt>>)>,
+    replies: JoinSet<(PendingCall, Option<Vec<TokenReply>>)>,
 }
 
 impl Worker {
@@ -176,13 +176,13 @@ impl Worker {
             has_news: false,
             next_reading: Moment::ZERO,
             next_report: limited::INTERVAL,
-            registrar: Registrar::default(),
+            registry: SeatRegistry::default(),
             seating: Seating::new(clock::entropy()),
-            broker: Broker::new(Arc::clone(&state.buckets)),
+            broker: Broker::new(Arc::clone(&state.escrow)),
             answers: JoinSet::new(),
-            courier: Courier::new(Arc::clone(&state.ledger)),
+            keeper: KeeperProtocol::new(Arc::clone(&state.store)),
             seeded_run: None,
-            receipts: JoinSet::new(),
+            replies: JoinSet::new(),
             state,
         };
         worker.read_seats(driver);
@@ -195,16 +195,16 @@ impl Worker {
         while let Some(next) = state.driver.upgrade().map(|driver| self.work(&driver)) {
             tokio::select! {
                 message = state.receive(0) => match message {
-                    Some(message) => self.answer(message),
+                    Some(message) => self.answer_loan_requests(message),
                     None => return,
                 },
                 message = state.receive(1) => match message {
-                    Some(message) => self.answer_letter(message),
+                    Some(message) => self.answer_keeper(message),
                     None => return,
                 },
-                Some(Ok((errand, receipts))) = self.receipts.join_next() => {
-                    self.courier.settle(errand, receipts, state.now());
-                    state.round_trip.store(self.courier.round_trip().as_micros().try_into().unwrap_or(0), Relaxed);
+                Some(Ok((pending, replies))) = self.replies.join_next() => {
+                    self.keeper.handle_reply(pending, replies, state.now());
+                    state.round_trip.store(self.keeper.round_trip().as_micros().try_into().unwrap_or(0), Relaxed);
                 }
                 news = poll_fn(|cx| self.news.poll_news(cx)) => match news {
                     Some(_) => self.has_news = true,
@@ -231,26 +231,26 @@ impl Worker {
             self.report(driver, now);
         }
         for requests in self.broker.poll(now) {
-            self.send(Arc::clone(driver), requests);
+            self.send_loan_requests(Arc::clone(driver), requests);
         }
-        for dispatch in self.courier.poll(now) {
-            self.send_letter(Arc::clone(driver), dispatch);
+        for call in self.keeper.poll(now) {
+            self.call_keeper(Arc::clone(driver), call);
         }
-        let timeouts = [self.reading_due(), self.broker.next_timeout(), self.courier.next_timeout()];
+        let timeouts = [self.reading_due(), self.broker.next_timeout(), self.keeper.next_timeout()];
         timeouts.into_iter().flatten().fold(self.next_report, Moment::min)
     }
 
     fn report(&mut self, driver: &Driver, now: Moment) {
-        let LimitState { buckets, ledger, .. } = &*self.state;
-        buckets.sweep(now);
-        ledger.sweep(now);
-        limited::publish(driver, [ledger.limited(now), buckets.limited(now)].concat());
+        let LimitState { escrow, store, .. } = &*self.state;
+        escrow.sweep(now);
+        store.sweep(now);
+        limited::publish(driver, [store.limited(now), escrow.limited(now)].concat());
         // No event tells that a path has become indirect, or direct again.
-        self.has_news |= self.courier.misses_a_peer() || self.registrar.candidacy(true).is_remote;
+        self.has_news |= self.keeper.misses_a_peer() || self.registry.candidacy(true).is_remote;
     }
 
     fn run_id(&self) -> Option<RunId> {
-        self.registrar.run(self.seating.seat().node)
+        self.registry.run(self.seating.seat().node)
     }
 
     fn is_seeded(&self) -> bool {
@@ -260,30 +260,27 @@ impl Worker {
     fn reading_due(&self) -> Option<Moment> {
         let news = self.has_news.then_some(self.next_reading);
         let seeding = (!self.is_seeded()).then(|| self.next_reading + SEEDING_PAUSE);
-        [news, seeding, self.seating.next_timeout(), self.registrar.next_timeout()]
-            .into_iter()
-            .flatten()
-            .min()
+        [news, seeding, self.seating.next_timeout(), self.registry.next_timeout()].into_iter().flatten().min()
     }
 
     fn read_seats(&mut self, driver: &Driver) {
-        let (roster, now) = (self.registrar.read(driver), self.state.now());
+        let (roster, now) = (self.registry.read(driver), self.state.now());
         self.has_news = false;
         self.next_reading = now + READING_PAUSE * u32::try_from(roster.members).unwrap_or(u32::MAX);
         let is_synced = roster.is_synced;
         self.broker.set_division(&self.seating.update(roster, now), now);
-        self.state.has_old_peers.store(self.registrar.has_old_seats(), Relaxed);
-        self.assign_posts(driver, is_synced, now);
-        let knows_peers = is_synced || self.courier.has_waited_for_peers(now);
-        if !self.is_seeded() && knows_peers && !self.seating.is_discovering() && self.courier.is_seeded(now) {
+        self.state.has_old_peers.store(self.registry.has_old_seats(), Relaxed);
+        self.update_candidates(driver, is_synced, now);
+        let knows_peers = is_synced || self.keeper.has_waited_for_peers(now);
+        if !self.is_seeded() && knows_peers && !self.seating.is_discovering() && self.keeper.is_seeded(now) {
             self.seeded_run = self.run_id();
-            self.assign_posts(driver, is_synced, now);
+            self.update_candidates(driver, is_synced, now);
         }
         if let Some(_attached) = &*lock(&self.state.inbox) {
-            self.registrar.publish(
+            self.registry.publish(
                 driver,
                 self.seating.seat(),
-                self.registrar.candidacy(self.is_seeded()),
+                self.registry.candidacy(self.is_seeded()),
                 now,
             );
         }
@@ -291,49 +288,49 @@ impl Worker {
         self.state.progress.notify_waiters();
     }
 
-    /// Gives the courier the candidates, with this node as it is and not as its record shows it.
-    fn assign_posts(&mut self, driver: &Driver, is_synced: bool, now: Moment) {
+    /// Gives the keeper protocol the candidates, with this node as it is and not as its record shows it.
+    fn update_candidates(&mut self, driver: &Driver, is_synced: bool, now: Moment) {
         let (mut candidates, node, config) =
-            (self.registrar.candidates().clone(), driver.node_id(), driver.config());
+            (self.registry.candidates().clone(), driver.node_id(), driver.config());
         let me = if config.enabled { self.run_id() } else { Some(0) };
-        let candidacy = self.registrar.candidacy(self.is_seeded());
+        let candidacy = self.registry.candidacy(self.is_seeded());
         candidates.is_complete = is_synced;
         candidates.live.retain(|candidate| candidate.node != node);
         candidates.live.extend(me.map(|run| Candidate { node, run, zone: config.zone.clone(), candidacy }));
-        self.courier.set_candidates(me, candidates, now);
+        self.keeper.set_candidates(me, candidates, now);
     }
 
-    fn send_letter(&mut self, driver: Arc<Driver>, Dispatch { letter, timeout, errand }: Dispatch) {
-        self.state.messages.fetch_add(u64::from(!letter.is_greeting()), Relaxed);
+    fn call_keeper(&mut self, driver: Arc<Driver>, KeeperCall { message, timeout, pending }: KeeperCall) {
+        self.state.messages.fetch_add(u64::from(!message.is_ping()), Relaxed);
         let node =
-            self.registrar.candidates().live.iter().find(|of| of.run == errand.to).map(|of| of.node.clone());
-        self.receipts.spawn(async move {
+            self.registry.candidates().live.iter().find(|of| of.run == pending.to).map(|of| of.node.clone());
+        self.replies.spawn(async move {
             let exchange = async {
                 let answer =
-                    driver.request(&node?, message::CHANNEL, letter.encode().into(), timeout).await.ok()?;
-                Receipt::decode_all(&answer)
+                    driver.request(&node?, message::CHANNEL, message.encode().into(), timeout).await.ok()?;
+                TokenReply::decode_all(&answer)
             };
-            (errand, exchange.await)
+            (pending, exchange.await)
         });
     }
 
-    fn answer_letter(&mut self, message: DirectMessage) {
+    fn answer_keeper(&mut self, message: DirectMessage) {
         if !message.wants_answer() {
             return; // its sender has given up, and sends it again or elsewhere
         }
-        let Some(letter) = Letter::decode(message.bytes()) else {
+        let Some(decoded) = KeeperMessage::decode(message.bytes()) else {
             return message.refuse("the message is not one for a keeper of limits");
         };
         let from =
-            self.registrar.candidates().live.iter().find(|of| of.node == *message.from()).map(|of| of.run);
+            self.registry.candidates().live.iter().find(|of| of.node == *message.from()).map(|of| of.run);
         let now = self.state.now();
-        message.answer(Receipt::encode_all(&self.courier.answer(from, letter, now)));
-        self.has_news |= !self.is_seeded() && self.courier.is_seeded(now);
+        message.answer(TokenReply::encode_all(&self.keeper.answer(from, decoded, now)));
+        self.has_news |= !self.is_seeded() && self.keeper.is_seeded(now);
     }
 
-    fn send(&mut self, driver: Arc<Driver>, requests: LoanRequests) {
+    fn send_loan_requests(&mut self, driver: Arc<Driver>, requests: LoanRequests) {
         self.state.messages.fetch_add(1, Relaxed);
-        let node = self.registrar.node_of(requests.to).cloned();
+        let node = self.registry.node_of(requests.to).cloned();
         self.answers.spawn(async move {
             let exchange = async {
                 let message = rmp_serde::to_vec(&requests).ok()?.into();
@@ -344,13 +341,13 @@ impl Worker {
         });
     }
 
-    fn answer(&mut self, message: DirectMessage) {
+    fn answer_loan_requests(&mut self, message: DirectMessage) {
         if !message.wants_answer() {
             return; // tokens in an answer that nobody reads would be lost
         }
         let requests = rmp_serde::from_slice::<LoanRequests>(message.bytes()).ok();
         let requests =
-            requests.filter(|requests| self.registrar.node_of(requests.from) == Some(message.from()));
+            requests.filter(|requests| self.registry.node_of(requests.from) == Some(message.from()));
         let grants = requests.map(|requests| self.broker.answer(&requests, self.state.now()));
         match grants.and_then(|grants| rmp_serde::to_vec(&grants).ok()) {
             Some(answer) => message.answer(answer),

@@ -1,5 +1,5 @@
-//! Carries the rounds of all hot keys. Each peer has one message on its way at most; loan requests that come up meanwhile form the
-//! next, so batches grow with the load.
+//! Carries the rounds of all hot keys. Each peer has one message on its way at most; loan requests that come up meanwhile
+//! form the next, so batches grow with the load.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,7 +19,7 @@ pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Keys by fingerprint. A hot key has one open loan request for each peer at most, which bounds the queue.
 #[derive(Default)]
-struct Line {
+struct PeerQueue {
     queued: VecDeque<u64>,
     /// The sequence number and the keys of the message that is on its way.
     sent: Option<(u64, Vec<u64>)>,
@@ -30,13 +30,13 @@ struct Line {
 pub(crate) struct Broker {
     buckets: Arc<Buckets>,
     division: Arc<Division>,
-    lines: BTreeMap<NodeNumber, Line>,
+    peers: BTreeMap<NodeNumber, PeerQueue>,
     sequence: u64,
 }
 
 impl Broker {
     pub(crate) fn new(buckets: Arc<Buckets>) -> Self {
-        Self { buckets, division: Arc::default(), lines: BTreeMap::new(), sequence: 0 }
+        Self { buckets, division: Arc::default(), peers: BTreeMap::new(), sequence: 0 }
     }
 
     pub(crate) fn set_division(&mut self, division: &Division, now: Moment) {
@@ -45,11 +45,11 @@ impl Broker {
         }
         self.division = Arc::new(division.clone());
         self.buckets.set_division(&self.division, now);
-        for (node, line) in self.lines.iter_mut().filter(|(node, _)| !division.live.contains(node)) {
-            let sent = line.sent.take().into_iter().flat_map(|(_, keys)| keys);
-            sent.chain(line.queued.drain(..)).for_each(|key| self.buckets.settle(key, *node, None, now));
+        for (node, peer) in self.peers.iter_mut().filter(|(node, _)| !division.live.contains(node)) {
+            let sent = peer.sent.take().into_iter().flat_map(|(_, keys)| keys);
+            sent.chain(peer.queued.drain(..)).for_each(|key| self.buckets.settle(key, *node, None, now));
         }
-        self.lines.retain(|node, _| division.live.contains(node) || division.silent.contains(node));
+        self.peers.retain(|node, _| division.live.contains(node) || division.silent.contains(node));
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {
@@ -61,18 +61,18 @@ impl Broker {
         for _ in 0..REQUESTS_MAX {
             let Some((_, key)) = self.buckets.next_timer().filter(|(due, _)| *due <= now) else { break };
             for lender in self.buckets.tick(key, now) {
-                self.lines.entry(lender).or_default().queued.push_back(key);
+                self.peers.entry(lender).or_default().queued.push_back(key);
             }
         }
         let mut messages = Vec::new();
-        for (&to, line) in
-            self.lines.iter_mut().filter(|(_, line)| line.sent.is_none() && !line.queued.is_empty())
+        for (&to, peer) in
+            self.peers.iter_mut().filter(|(_, peer)| peer.sent.is_none() && !peer.queued.is_empty())
         {
-            let keys = line.queued.drain(..line.queued.len().min(REQUESTS_MAX));
+            let keys = peer.queued.drain(..peer.queued.len().min(REQUESTS_MAX));
             let (keys, items) =
                 keys.filter_map(|key| Some((key, self.buckets.loan_request(key, to, now)?))).unzip();
             self.sequence += 1;
-            line.sent = Some((self.sequence, keys));
+            peer.sent = Some((self.sequence, keys));
             messages.push(LoanRequests { from: self.division.me, to, sequence: self.sequence, items });
         }
         messages
@@ -83,11 +83,11 @@ impl Broker {
         if message.to != self.division.me || !self.division.live.contains(&message.from) {
             return LoanGrants::default();
         }
-        let line = self.lines.entry(message.from).or_default();
-        if message.sequence <= line.received {
+        let peer = self.peers.entry(message.from).or_default();
+        if message.sequence <= peer.received {
             return LoanGrants::default();
         }
-        line.received = message.sequence;
+        peer.received = message.sequence;
         let grant = |request: &LoanRequest| {
             request.is_valid().then(|| self.buckets.grant(message.from, request, now))?
         };
@@ -96,10 +96,10 @@ impl Broker {
 
     /// Books the answer to a message.
     pub(crate) fn settle(&mut self, lender: NodeNumber, sequence: u64, grants: LoanGrants, now: Moment) {
-        let Some(line) = self.lines.get_mut(&lender) else { return };
-        let Some((_, mut keys)) = line.sent.take_if(|(sent, _)| *sent == sequence) else { return };
+        let Some(peer) = self.peers.get_mut(&lender) else { return };
+        let Some((_, mut keys)) = peer.sent.take_if(|(sent, _)| *sent == sequence) else { return };
         if grants.0.is_empty() {
-            keys.extend(line.queued.drain(..)); // so that their plans do not count on a silent peer
+            keys.extend(peer.queued.drain(..)); // so that their plans do not count on a silent peer
         }
         let mut grants = grants.0.into_iter();
         for key in keys {

@@ -46,9 +46,9 @@ pub(super) const fn slot_of(key: u64) -> usize {
     (key >> 54) as usize
 }
 
-/// A node's message to a keeper about one bucket.
+/// A node's request for tokens of one bucket, or its report of tokens that it has used.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct TokenDraft {
+pub(crate) struct TokenRequest {
     pub(super) name: BucketName,
     /// The tokens that the node has used without asking; negative for a refund.
     pub(super) spent: f64,
@@ -58,15 +58,15 @@ pub(crate) struct TokenDraft {
     pub(super) cost: Option<u64>,
 }
 
-impl TokenDraft {
+impl TokenRequest {
     pub(super) fn is_valid(&self) -> bool {
         self.name.is_valid() && is_amount(self.spent.abs()) && is_amount(self.age.into())
     }
 }
 
-/// A keeper's answer to a [`TokenDraft`].
+/// A keeper's answer to a [`TokenRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Receipt {
+pub(crate) struct TokenReply {
     pub(super) grant: Grant,
     pub(super) used: f64,
 }
@@ -81,16 +81,16 @@ pub(super) enum Grant {
     Withheld,
 }
 
-/// A tally for another node: a copy for the deputy, a seed for a new keeper, or the news that a bucket is empty.
+/// A bucket for another node: a copy for the deputy, a seed for a new keeper, or the news that a bucket is empty.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Reading {
+pub(crate) struct BucketSnapshot {
     pub(super) name: BucketName,
     pub(super) used: f64,
     /// Whether a refund or a reset has lowered the figure, so that it replaces a higher one.
     pub(super) is_lowered: bool,
 }
 
-impl Reading {
+impl BucketSnapshot {
     pub(super) fn is_valid(&self) -> bool {
         self.name.is_valid() && is_amount(self.used)
     }
@@ -106,37 +106,38 @@ pub(crate) enum StrictShare {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Letter {
-    Drafts(Vec<TokenDraft>),
-    Readings {
-        readings: Vec<Reading>,
-        /// The slots whose readings are now complete.
+pub(crate) enum KeeperMessage {
+    #[serde(rename = "Drafts")]
+    Requests(Vec<TokenRequest>),
+    #[serde(rename = "Readings")]
+    Snapshots {
+        snapshots: Vec<BucketSnapshot>,
+        /// The slots whose snapshots are now complete.
         shares: Vec<(u16, StrictShare)>,
-        /// The run of the receiver, once it has all that the sender owes it.
+        /// The run of the receiver, once it has all that the sender had queued for it.
         seeded: Option<u64>,
     },
     /// An operator's question, or order to refill the bucket.
-    Inspect {
-        name: BucketName,
-        resets: bool,
-    },
+    Inspect { name: BucketName, resets: bool },
 }
 
-impl Letter {
-    /// Whether the letter concerns no bucket.
-    pub(crate) fn is_greeting(&self) -> bool {
-        matches!(self, Self::Readings { readings, .. } if readings.is_empty())
+impl KeeperMessage {
+    /// Whether the message concerns no bucket.
+    pub(crate) fn is_ping(&self) -> bool {
+        matches!(self, Self::Snapshots { snapshots, .. } if snapshots.is_empty())
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec(self).expect("a letter has only numbers and lists")
+        rmp_serde::to_vec(self).expect("a message has only numbers and lists")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        rmp_serde::from_slice(bytes).ok().filter(|letter| match letter {
-            Self::Drafts(drafts) => drafts.len() <= ITEMS_MAX && drafts.iter().all(TokenDraft::is_valid),
-            Self::Readings { readings, shares, .. } => {
-                readings.iter().all(Reading::is_valid)
+        rmp_serde::from_slice(bytes).ok().filter(|message| match message {
+            Self::Requests(requests) => {
+                requests.len() <= ITEMS_MAX && requests.iter().all(TokenRequest::is_valid)
+            }
+            Self::Snapshots { snapshots, shares, .. } => {
+                snapshots.iter().all(BucketSnapshot::is_valid)
                     && shares.iter().all(|(slot, _)| usize::from(*slot) < SLOTS)
             }
             Self::Inspect { name, .. } => name.is_valid(),
@@ -144,14 +145,14 @@ impl Letter {
     }
 }
 
-impl Receipt {
-    pub(crate) fn encode_all(receipts: &[Self]) -> Vec<u8> {
-        rmp_serde::to_vec(receipts).expect("a receipt has only numbers")
+impl TokenReply {
+    pub(crate) fn encode_all(replies: &[Self]) -> Vec<u8> {
+        rmp_serde::to_vec(replies).expect("a reply has only numbers")
     }
 
     pub(crate) fn decode_all(bytes: &[u8]) -> Option<Vec<Self>> {
-        let receipts: Vec<Self> = rmp_serde::from_slice(bytes).ok()?;
-        receipts.iter().all(|receipt| is_amount(receipt.used)).then_some(receipts)
+        let replies: Vec<Self> = rmp_serde::from_slice(bytes).ok()?;
+        replies.iter().all(|reply| is_amount(reply.used)).then_some(replies)
     }
 
     pub(crate) const fn used(&self) -> f64 {

@@ -38,8 +38,8 @@ impl HotKey {
         self.has_news |= self.has_uncovered_leases();
     }
 
-    /// Starts a round if one is due. Returns the peers that get a loan request, and when to call again; never if the key has no
-    /// more business with them.
+    /// Starts a round if one is due. Returns the peers that get a loan request, and when to call again; never if the key
+    /// has no more business with them.
     pub(crate) fn tick(&mut self, division: &Division) -> (Vec<NodeNumber>, Option<Moment>) {
         let (terms, now) = (*self.account.terms(), self.account.now());
         self.peers.refresh(&terms, division, now);

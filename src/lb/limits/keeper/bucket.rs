@@ -1,4 +1,4 @@
-//! One node's count of one bucket, and the bounded tables of such counts.
+//! One node's copy of one bucket, and the bounded tables of such copies.
 
 use std::{
     collections::BTreeMap,
@@ -19,14 +19,14 @@ use crate::{
     util::sync::{read, write},
 };
 
-/// The most tallies of a node. A limit stops growing at as many as are still free, so one alone gets half, and a limit with
+/// The most buckets of a node. A limit stops growing at as many as are still free, so one alone gets half, and a limit with
 /// few keys always finds room (Choudhury and Hahne, *Dynamic Queue Length Thresholds*, 1998).
-pub(crate) const TALLIES_MAX: usize = 3_000_000;
+pub(crate) const BUCKETS_MAX: usize = 3_000_000;
 
 /// Below [`AMOUNT_MAX`], so that every report is a valid message.
 const UNSENT_MAX: f32 = 1e29;
 
-/// The chore that is queued for a tally.
+/// The task that is queued for a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Queued {
     No,
@@ -35,7 +35,7 @@ pub(super) enum Queued {
 }
 
 #[derive(Debug)]
-pub(super) struct BucketTally {
+pub(super) struct LocalBucket {
     key: u64,
     /// Shared by all keys of the limit, so its count of references is their number.
     pub(super) terms: Arc<BucketTerms>,
@@ -54,7 +54,7 @@ pub(super) struct BucketTally {
     pub(super) was_empty: bool,
 }
 
-impl BucketTally {
+impl LocalBucket {
     pub(super) fn name(&self) -> BucketName {
         BucketName { key: self.key, limit: self.terms.limit, keeps_use: self.keeps_use }
     }
@@ -86,23 +86,23 @@ impl BucketTally {
     }
 }
 
-/// The limits that are in use at a node, and the number of its tallies.
+/// The limits that are in use at a node, and the number of its buckets.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct BucketBudget {
     limits: RwLock<BTreeMap<Allowance, Arc<BucketTerms>>>,
-    tallies: AtomicUsize,
-    tallies_max: usize,
+    buckets: AtomicUsize,
+    buckets_max: usize,
     /// An odd secret. Keys hash alike in every fleet, so a client could otherwise crowd one place of a table.
     multiplier: u64,
 }
 
-impl Room {
-    pub(super) fn new(tallies_max: usize, secret: u64) -> Self {
-        Self { limits: RwLock::default(), tallies: 0.into(), tallies_max, multiplier: secret | 1 }
+impl BucketBudget {
+    pub(super) fn new(buckets_max: usize, secret: u64) -> Self {
+        Self { limits: RwLock::default(), buckets: 0.into(), buckets_max, multiplier: secret | 1 }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.tallies.load(Relaxed)
+        self.buckets.load(Relaxed)
     }
 
     pub(super) fn forget_unused_limits(&self) {
@@ -117,7 +117,7 @@ impl Room {
     }
 
     fn is_full_for(&self, terms: &Arc<BucketTerms>) -> bool {
-        Arc::strong_count(terms) + self.len() >= self.tallies_max
+        Arc::strong_count(terms) + self.len() >= self.buckets_max
     }
 
     #[expect(clippy::cast_possible_truncation, reason = "folds the halves of the product")]
@@ -128,48 +128,53 @@ impl Room {
     }
 }
 
-/// The tallies of one slot. A full bucket needs none.
+/// The buckets of one slot. A full bucket needs no entry.
 #[derive(Debug, Default)]
-pub(super) struct Tallies {
-    table: HashTable<BucketTally>,
+pub(super) struct BucketTable {
+    table: HashTable<LocalBucket>,
     /// The keys that were evicted or refused for lack of room.
     pub(super) overflows: u64,
 }
 
-impl Tallies {
-    pub(super) fn iter(&mut self) -> impl Iterator<Item = &mut BucketTally> {
+impl BucketTable {
+    pub(super) fn iter(&mut self) -> impl Iterator<Item = &mut LocalBucket> {
         self.table.iter_mut()
     }
 
     #[inline]
-    pub(super) fn find(&mut self, name: &BucketName, room: &Room) -> Option<&mut BucketTally> {
-        let is_named = |tally: &BucketTally| tally.key == name.key && tally.terms.limit == name.limit;
-        self.table.find_mut(room.place(name.key), is_named)
+    pub(super) fn find(&mut self, name: &BucketName, budget: &BucketBudget) -> Option<&mut LocalBucket> {
+        let is_named = |bucket: &LocalBucket| bucket.key == name.key && bucket.terms.limit == name.limit;
+        self.table.find_mut(budget.place(name.key), is_named)
     }
 
-    /// Finds or makes a bucket's tally. Returns `None` if there is no room.
-    pub(super) fn open(&mut self, name: &BucketName, room: &Room, now: f64) -> Option<&mut BucketTally> {
-        let (place, terms) = match self.find(name, room) {
-            Some(tally) => {
-                tally.keeps_use |= name.keeps_use;
-                return self.find(name, room);
+    /// Finds or makes a bucket. Returns `None` if there is no room.
+    pub(super) fn open(
+        &mut self,
+        name: &BucketName,
+        budget: &BucketBudget,
+        now: f64,
+    ) -> Option<&mut LocalBucket> {
+        let (place, terms) = match self.find(name, budget) {
+            Some(bucket) => {
+                bucket.keeps_use |= name.keeps_use;
+                return self.find(name, budget);
             }
-            None => (room.place(name.key), room.terms(name.limit)),
+            None => (budget.place(name.key), budget.terms(name.limit)),
         };
-        let is_former = |tally: &BucketTally| name.keeps_use && tally.key == name.key;
-        if let Some(tally) = self.table.find_mut(place, is_former) {
-            tally.refill(now);
+        let is_former = |bucket: &LocalBucket| name.keeps_use && bucket.key == name.key;
+        if let Some(bucket) = self.table.find_mut(place, is_former) {
+            bucket.refill(now);
             // A lowered limit is used up, and not in debt: its requests were within the limit of their time.
-            tally.used = tally.used.min(terms.size);
-            (tally.terms, tally.keeps_use, tally.queued) = (terms, true, Queued::No);
-            return self.find(name, room);
+            bucket.used = bucket.used.min(terms.size);
+            (bucket.terms, bucket.keeps_use, bucket.queued) = (terms, true, Queued::No);
+            return self.find(name, budget);
         }
-        if room.is_full_for(&terms) && !self.evict(&terms, room, now) {
+        if budget.is_full_for(&terms) && !self.evict(&terms, budget, now) {
             self.overflows += 1;
             return None;
         }
-        room.tallies.fetch_add(1, Relaxed);
-        let tally = BucketTally {
+        budget.buckets.fetch_add(1, Relaxed);
+        let bucket = LocalBucket {
             key: name.key,
             terms,
             used: 0.0,
@@ -180,48 +185,48 @@ impl Tallies {
             is_drawn_unasked: false,
             was_empty: false,
         };
-        Some(self.table.insert_unique(place, tally, |tally| room.place(tally.key)).into_mut())
+        Some(self.table.insert_unique(place, bucket, |bucket| budget.place(bucket.key)).into_mut())
     }
 
-    /// Drops the tallies of full buckets that have nothing to send, and frees their memory.
-    pub(super) fn sweep(&mut self, room: &Room, now: f64) {
-        self.retain(room, |tally| {
-            tally.refill(now);
-            tally.used > 0.0 || tally.unsent != 0.0
+    /// Drops the full buckets that have nothing to send, and frees their memory.
+    pub(super) fn sweep(&mut self, budget: &BucketBudget, now: f64) {
+        self.retain(budget, |bucket| {
+            bucket.refill(now);
+            bucket.used > 0.0 || bucket.unsent != 0.0
         });
-        self.table.shrink_to(self.table.len() * 5 / 4, |tally| room.place(tally.key));
+        self.table.shrink_to(self.table.len() * 5 / 4, |bucket| budget.place(bucket.key));
     }
 
     /// Drops the quarter of a fair limit's keys that is farthest from the limit, so that a flood of new keys does not free a
     /// limited one. A strict limit loses no key. Returns whether any was dropped.
-    fn evict(&mut self, terms: &Arc<BucketTerms>, room: &Room, now: f64) -> bool {
+    fn evict(&mut self, terms: &Arc<BucketTerms>, budget: &BucketBudget, now: f64) -> bool {
         if terms.limit.mode == LimitMode::Strict {
             return false;
         }
-        let is_own = |tally: &BucketTally| Arc::ptr_eq(&tally.terms, terms);
-        let refilled = |tally: &mut BucketTally| {
-            tally.refill(now);
-            tally.used
+        let is_own = |bucket: &LocalBucket| Arc::ptr_eq(&bucket.terms, terms);
+        let refilled = |bucket: &mut LocalBucket| {
+            bucket.refill(now);
+            bucket.used
         };
-        let mut used: Vec<_> = self.iter().filter(|tally| is_own(tally)).map(refilled).collect();
+        let mut used: Vec<_> = self.iter().filter(|bucket| is_own(bucket)).map(refilled).collect();
         if used.is_empty() {
             return false;
         }
         let mut left = used.len().div_ceil(4);
         let most = *used.select_nth_unstable_by(left - 1, f64::total_cmp).1;
         self.overflows += left as u64;
-        self.retain(room, |tally| {
-            let goes = left > 0 && is_own(tally) && tally.used <= most;
+        self.retain(budget, |bucket| {
+            let goes = left > 0 && is_own(bucket) && bucket.used <= most;
             left -= usize::from(goes);
             !goes
         });
         true
     }
 
-    fn retain(&mut self, room: &Room, stays: impl FnMut(&mut BucketTally) -> bool) {
+    fn retain(&mut self, budget: &BucketBudget, stays: impl FnMut(&mut LocalBucket) -> bool) {
         let before = self.table.len();
         self.table.retain(stays);
-        room.tallies.fetch_sub(before - self.table.len(), Relaxed);
+        budget.buckets.fetch_sub(before - self.table.len(), Relaxed);
     }
 }
 
@@ -233,22 +238,23 @@ mod tests {
     #[test]
     fn a_flood_of_keys_under_one_limit_frees_no_limited_key_and_leaves_room_for_other_limits() {
         for flooded in [Rate::per_hour(100), Rate::per_hour(100).strict()] {
-            let (room, mut tallies) = (Room::new(200, 0x9e37_79b9_7f4a_7c15), Tallies::default());
+            let (budget, mut buckets) =
+                (BucketBudget::new(200, 0x9e37_79b9_7f4a_7c15), BucketTable::default());
             let mut draw = |key: &str, rate: Rate, tokens| {
-                let tally = tallies.open(&BucketName::new(key, rate.0, false), &room, 0.0)?;
-                tally.used += tokens;
-                Some(tally.used)
+                let bucket = buckets.open(&BucketName::new(key, rate.0, false), &budget, 0.0)?;
+                bucket.used += tokens;
+                Some(bucket.used)
             };
             assert_eq!(draw("eve", flooded, 100.0), Some(100.0));
             assert_eq!(draw("ann", Rate::per_minute(5), 1.0), Some(1.0));
             let admitted = (0..1_000).filter_map(|key| draw(&key.to_string(), flooded, 2.0)).count();
             assert_eq!(admitted == 1_000, flooded.mode() == LimitMode::Fair);
-            assert!(room.len() <= 101);
+            assert!(budget.len() <= 101);
             assert_eq!(draw("eve", flooded, 0.0), Some(100.0));
             assert_eq!(draw("ann", Rate::per_minute(5), 1.0), Some(2.0));
             assert_eq!(draw("bob", Rate::per_minute(5).strict(), 1.0), Some(1.0));
-            tallies.sweep(&room, 3_601.0);
-            assert_eq!(room.len(), 0);
+            buckets.sweep(&budget, 3_601.0);
+            assert_eq!(budget.len(), 0);
         }
     }
 }

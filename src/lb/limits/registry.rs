@@ -12,7 +12,7 @@ use super::{
         message::NodeNumber,
         seats::{Roster, Seat},
     },
-    keeper::posts::{Candidacy, Candidate, Candidates, RunId},
+    keeper::placement::{Candidacy, Candidate, Candidates, RunId},
 };
 use crate::{
     Error, NodeId, NodeStatus, Options, StateType, Value,
@@ -49,7 +49,7 @@ impl Record {
 }
 
 #[derive(Default)]
-pub(super) struct Registrar {
+pub(super) struct SeatRegistry {
     roster: Roster,
     nodes: BTreeMap<NodeNumber, NodeId>,
     /// This node's epoch, and its record as the store has it; `None` while the node does not run.
@@ -63,7 +63,7 @@ pub(super) struct Registrar {
     has_warned: bool,
 }
 
-impl Registrar {
+impl SeatRegistry {
     pub(super) fn node_of(&self, number: NodeNumber) -> Option<&NodeId> {
         self.nodes.get(&number)
     }

@@ -1,6 +1,6 @@
-//! A node's tallies, in one shard for each slot that the threads of requests lock briefly.
+//! A node's buckets, in one shard for each slot that the threads of requests lock briefly.
 //!
-//! A shard is locked before the chores, and never with another shard.
+//! A shard is locked before the tasks, and never with another shard.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -11,8 +11,8 @@ use hashbrown::HashTable;
 use tokio::sync::oneshot;
 
 use super::{
-    message::{AMOUNT_MAX, BucketName, Grant, Reading, Receipt, SLOTS, TokenDraft},
-    tally::{BucketTally, Queued, Room, Tallies},
+    bucket::{BucketBudget, BucketTable, LocalBucket, Queued},
+    message::{AMOUNT_MAX, BucketName, BucketSnapshot, Grant, SLOTS, TokenReply, TokenRequest},
 };
 use crate::{
     lb::{
@@ -51,12 +51,12 @@ pub(super) enum SlotRoute {
     Peer(Duration),
 }
 
-/// Work for the courier.
+/// Work for the protocol.
 #[derive(Debug)]
-pub(super) enum Chore {
+pub(super) enum KeeperTask {
     /// A request waits for the keeper.
     Ask(WaitingRequest),
-    /// A tally has had something to send since `since`.
+    /// A bucket has had something to send since `since`.
     Send { name: BucketName, since: Moment, due: Moment },
 }
 
@@ -74,10 +74,10 @@ pub(crate) enum Pending {
     Asked(oneshot::Receiver<Decision>),
 }
 
-/// The unsent part of a tally, taken out for a report or a copy.
+/// The unsent part of a bucket, taken out for a report or a copy.
 pub(super) struct Unsent {
     pub(super) tokens: f64,
-    /// Whether all nodes should get the tally, since it has just become empty or stopped being so.
+    /// Whether all nodes should get the bucket, since it has just become empty or stopped being so.
     pub(super) is_news: bool,
 }
 
@@ -92,15 +92,15 @@ struct Denials {
 struct Shard {
     route: SlotRoute,
     nodes: f64,
-    tallies: Tallies,
+    buckets: BucketTable,
     limited: HashTable<Denials>,
     allowed: u64,
     denied: u64,
 }
 
-/// The counts of a ledger.
+/// The counts of a store.
 #[derive(Default)]
-pub(crate) struct LedgerCounts {
+pub(crate) struct BucketCounts {
     pub(crate) allowed: u64,
     pub(crate) denied: u64,
     pub(crate) keys: u64,
@@ -108,31 +108,31 @@ pub(crate) struct LedgerCounts {
     pub(crate) overflows: u64,
 }
 
-pub(crate) struct Ledger {
+pub(crate) struct BucketStore {
     shards: Box<[Mutex<Shard>]>,
-    room: Room,
-    chores: Mutex<Vec<Chore>>,
-    /// Called when there is a first chore.
+    budget: BucketBudget,
+    tasks: Mutex<Vec<KeeperTask>>,
+    /// Called when there is a first task.
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
 /// The path of requests.
-impl Ledger {
-    pub(crate) fn new(tallies_max: usize, secret: u64, wake: Box<dyn Fn() + Send + Sync>) -> Self {
+impl BucketStore {
+    pub(crate) fn new(buckets_max: usize, secret: u64, wake: Box<dyn Fn() + Send + Sync>) -> Self {
         let shards = std::iter::repeat_with(Mutex::default).take(SLOTS).collect();
-        Self { shards, room: Room::new(tallies_max, secret), chores: Mutex::default(), wake }
+        Self { shards, budget: BucketBudget::new(buckets_max, secret), tasks: Mutex::default(), wake }
     }
 
     /// Decides a request by the view alone, and counts it.
     #[inline]
     pub(crate) fn decide(&self, key: &str, name: &BucketName, cost: u64, seconds: f64) -> Decision {
         let shard = &mut *self.shard(name);
-        let tally = match shard.tallies.find(name, &self.room) {
-            None => shard.tallies.open(name, &self.room, seconds),
+        let bucket = match shard.buckets.find(name, &self.budget) {
+            None => shard.buckets.open(name, &self.budget, seconds),
             found => found,
         };
-        let decision = match tally {
-            Some(tally) => self.take(tally, cost, (shard.route, shard.nodes), seconds),
+        let decision = match bucket {
+            Some(bucket) => self.take(bucket, cost, (shard.route, shard.nodes), seconds),
             None => without_room(name.limit, cost),
         };
         shard.count(key, name, cost, decision, seconds)
@@ -149,30 +149,30 @@ impl Ledger {
     ) -> Pending {
         let (shard, seconds) = (&mut *self.shard(name), now.as_secs_f64());
         let (route, nodes, is_strict) = (shard.route, shard.nodes, name.limit.mode == LimitMode::Strict);
-        let Some(tally) = shard.tallies.open(name, &self.room, seconds) else {
+        let Some(bucket) = shard.buckets.open(name, &self.budget, seconds) else {
             return Pending::Decided(shard.count(key, name, cost, without_room(name.limit, cost), seconds));
         };
-        tally.refill(seconds);
-        let unsent = f64::from(tally.unsent) + cost as f64;
+        bucket.refill(seconds);
+        let unsent = f64::from(bucket.unsent) + cost as f64;
         let is_paid = cost > 0 && unsent <= 0.0;
         let needs_keeper = match route {
-            _ if is_paid || !preview(tally, cost).is_allowed() => false,
+            _ if is_paid || !preview(bucket, cost).is_allowed() => false,
             SlotRoute::Closed | SlotRoute::Alone => false,
             SlotRoute::Here => is_strict,
             SlotRoute::Peer(_) if is_strict => true,
             // All nodes together stay under a quarter of what is left, and of a second's refill.
             SlotRoute::Peer(trip) => {
-                trip <= wait && unsent.max(1.0) * 4.0 * nodes > tally.level().min(tally.terms.rate)
+                trip <= wait && unsent.max(1.0) * 4.0 * nodes > bucket.level().min(bucket.terms.rate)
             }
         };
         if needs_keeper {
             let (answer, answered) = oneshot::channel();
-            self.queue(Chore::Ask(WaitingRequest { name: *name, cost, answer }));
+            self.queue(KeeperTask::Ask(WaitingRequest { name: *name, cost, answer }));
             return Pending::Asked(answered);
         }
-        let decision = match preview(tally, cost) {
+        let decision = match preview(bucket, cost) {
             Decision::Allowed { .. } if is_strict && route == SlotRoute::Closed && cost > 0 => UNDECIDED,
-            _ => self.take(tally, cost, (route, nodes), seconds),
+            _ => self.take(bucket, cost, (route, nodes), seconds),
         };
         Pending::Decided(shard.count(key, name, cost, decision, seconds))
     }
@@ -180,11 +180,11 @@ impl Ledger {
     /// The decision of the view, which is neither charged nor counted.
     pub(crate) fn preview(&self, name: &BucketName, cost: u64, now: Moment) -> Decision {
         let shard = &mut *self.shard(name);
-        shard.tallies.open(name, &self.room, now.as_secs_f64()).map_or(
+        shard.buckets.open(name, &self.budget, now.as_secs_f64()).map_or(
             without_room(name.limit, cost),
-            |tally| {
-                tally.refill(now.as_secs_f64());
-                preview(tally, cost)
+            |bucket| {
+                bucket.refill(now.as_secs_f64());
+                preview(bucket, cost)
             },
         )
     }
@@ -203,10 +203,10 @@ impl Ledger {
 
     /// Takes tokens that were allowed elsewhere, or puts tokens back.
     pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
-        self.with(name, now, |tally, place| {
-            tally.draw(tokens);
-            tally.is_drawn_unasked |= tokens > 0.0;
-            self.note(tally, place, now.as_secs_f64());
+        self.with(name, now, |bucket, place| {
+            bucket.draw(tokens);
+            bucket.is_drawn_unasked |= tokens > 0.0;
+            self.note(bucket, place, now.as_secs_f64());
         });
     }
 
@@ -226,13 +226,13 @@ impl Ledger {
         limited
     }
 
-    pub(crate) fn counts(&self) -> LedgerCounts {
-        let mut counts = LedgerCounts { keys: self.room.len() as u64, ..LedgerCounts::default() };
+    pub(crate) fn counts(&self) -> BucketCounts {
+        let mut counts = BucketCounts { keys: self.budget.len() as u64, ..BucketCounts::default() };
         for shard in self.shards.iter().map(lock) {
             counts.allowed += shard.allowed;
             counts.denied += shard.denied;
             counts.limited += shard.limited.len() as u64;
-            counts.overflows += shard.tallies.overflows;
+            counts.overflows += shard.buckets.overflows;
         }
         counts
     }
@@ -240,15 +240,15 @@ impl Ledger {
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
     pub(crate) fn sweep(&self, now: Moment) {
         for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
-            shard.tallies.sweep(&self.room, now.as_secs_f64());
-            let is_due = |tally: &&mut BucketTally| tally.used <= 0.0 && tally.queued == Queued::No;
+            shard.buckets.sweep(&self.budget, now.as_secs_f64());
+            let is_due = |bucket: &&mut LocalBucket| bucket.used <= 0.0 && bucket.queued == Queued::No;
             shard
-                .tallies
+                .buckets
                 .iter()
                 .filter(is_due)
-                .for_each(|tally| self.send(tally, Queued::Batched, BATCH, now));
+                .for_each(|bucket| self.send(bucket, Queued::Batched, BATCH, now));
         }
-        self.room.forget_unused_limits();
+        self.budget.forget_unused_limits();
     }
 
     #[inline]
@@ -256,65 +256,65 @@ impl Ledger {
         lock(&self.shards[name.slot()])
     }
 
-    /// Calls `change` with a refilled tally, and with its slot's route and the number of nodes.
+    /// Calls `change` with a refilled bucket, and with its slot's route and the number of nodes.
     fn with<R>(
         &self,
         name: &BucketName,
         now: Moment,
-        change: impl FnOnce(&mut BucketTally, (SlotRoute, f64)) -> R,
+        change: impl FnOnce(&mut LocalBucket, (SlotRoute, f64)) -> R,
     ) -> Option<R> {
         let shard = &mut *self.shard(name);
-        let tally = shard.tallies.open(name, &self.room, now.as_secs_f64())?;
-        tally.refill(now.as_secs_f64());
-        Some(change(tally, (shard.route, shard.nodes)))
+        let bucket = shard.buckets.open(name, &self.budget, now.as_secs_f64())?;
+        bucket.refill(now.as_secs_f64());
+        Some(change(bucket, (shard.route, shard.nodes)))
     }
 
     #[inline]
-    fn take(&self, tally: &mut BucketTally, cost: u64, place: (SlotRoute, f64), seconds: f64) -> Decision {
-        tally.refill(seconds);
-        let decision = preview(tally, cost);
+    fn take(&self, bucket: &mut LocalBucket, cost: u64, place: (SlotRoute, f64), seconds: f64) -> Decision {
+        bucket.refill(seconds);
+        let decision = preview(bucket, cost);
         if decision.is_allowed() && cost > 0 {
-            tally.draw(cost as f64);
-            self.note(tally, place, seconds);
+            bucket.draw(cost as f64);
+            self.note(bucket, place, seconds);
         }
         decision
     }
 
-    /// Queues what a tally has to send: at once near the limit, in a batch far from it.
+    /// Queues what a bucket has to send: at once near the limit, in a batch far from it.
     #[inline]
-    fn note(&self, tally: &mut BucketTally, (route, nodes): (SlotRoute, f64), seconds: f64) {
+    fn note(&self, bucket: &mut LocalBucket, (route, nodes): (SlotRoute, f64), seconds: f64) {
         let now = || Moment::from_secs_f64(seconds.max(0.0));
-        let unsent = f64::from(tally.unsent);
+        let unsent = f64::from(bucket.unsent);
         if matches!(route, SlotRoute::Closed | SlotRoute::Alone) {
-            tally.unsent = 0.0; // a later keeper is seeded with the whole tally
-        } else if unsent < 0.0 || unsent * 4.0 * nodes > tally.level() {
-            self.send(tally, Queued::Urgent, Duration::ZERO, now());
-        } else if tally.queued == Queued::No && unsent * 1_000.0 * nodes > tally.terms.size {
-            self.send(tally, Queued::Batched, BATCH, now()); // less than this waits for the sweep
+            bucket.unsent = 0.0; // a later keeper is seeded with the whole bucket
+        } else if unsent < 0.0 || unsent * 4.0 * nodes > bucket.level() {
+            self.send(bucket, Queued::Urgent, Duration::ZERO, now());
+        } else if bucket.queued == Queued::No && unsent * 1_000.0 * nodes > bucket.terms.size {
+            self.send(bucket, Queued::Batched, BATCH, now()); // less than this waits for the sweep
         }
     }
 
-    fn send(&self, tally: &mut BucketTally, urgency: Queued, after: Duration, now: Moment) {
-        if tally.queued < urgency {
-            tally.queued = urgency;
-            self.queue(Chore::Send { name: tally.name(), since: now, due: now + after });
+    fn send(&self, bucket: &mut LocalBucket, urgency: Queued, after: Duration, now: Moment) {
+        if bucket.queued < urgency {
+            bucket.queued = urgency;
+            self.queue(KeeperTask::Send { name: bucket.name(), since: now, due: now + after });
         }
     }
 
-    fn queue(&self, chore: Chore) {
-        let mut chores = lock(&self.chores);
-        chores.push(chore);
-        if chores.len() == 1 {
-            drop(chores);
+    fn queue(&self, task: KeeperTask) {
+        let mut tasks = lock(&self.tasks);
+        tasks.push(task);
+        if tasks.len() == 1 {
+            drop(tasks);
             (self.wake)();
         }
     }
 }
 
-/// The courier's side.
-impl Ledger {
-    pub(super) fn take_chores(&self) -> Vec<Chore> {
-        std::mem::take(&mut *lock(&self.chores))
+/// The protocol's side.
+impl BucketStore {
+    pub(super) fn take_tasks(&self) -> Vec<KeeperTask> {
+        std::mem::take(&mut *lock(&self.tasks))
     }
 
     pub(super) fn set_route(&self, slot: usize, route: SlotRoute, nodes: usize) {
@@ -324,61 +324,66 @@ impl Ledger {
 
     pub(super) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
         let shard = &mut *self.shard(name);
-        let tally = shard.tallies.find(name, &self.room)?;
-        tally.refill(now.as_secs_f64());
-        tally.queued = Queued::No;
-        let tokens = f64::from(std::mem::take(&mut tally.unsent));
+        let bucket = shard.buckets.find(name, &self.budget)?;
+        bucket.refill(now.as_secs_f64());
+        bucket.queued = Queued::No;
+        let tokens = f64::from(std::mem::take(&mut bucket.unsent));
         // A token that comes within 20 ms would overtake the news.
-        let is_empty = !covers(tally.level() + tally.terms.rate * 0.02, 1.0);
-        let is_watched = tally.is_drawn_unasked || name.limit.mode == LimitMode::Strict;
-        let is_news = if tokens < 0.0 { tally.was_empty } else { tokens > 0.0 && is_empty && is_watched };
-        tally.was_empty = is_empty || (tally.was_empty && !is_news);
+        let is_empty = !covers(bucket.level() + bucket.terms.rate * 0.02, 1.0);
+        let is_watched = bucket.is_drawn_unasked || name.limit.mode == LimitMode::Strict;
+        let is_news = if tokens < 0.0 { bucket.was_empty } else { tokens > 0.0 && is_empty && is_watched };
+        bucket.was_empty = is_empty || (bucket.was_empty && !is_news);
         Some(Unsent { tokens, is_news })
     }
 
     /// Notes tokens as unsent again, after their report got no answer.
     #[expect(clippy::cast_possible_truncation, reason = "the figure came from this field")]
     pub(super) fn put_back(&self, name: &BucketName, tokens: f64, now: Moment) {
-        self.with(name, now, |tally, _| {
-            tally.unsent += tokens as f32;
-            self.send(tally, Queued::Urgent, Duration::ZERO, now);
+        self.with(name, now, |bucket, _| {
+            bucket.unsent += tokens as f32;
+            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
         });
     }
 
-    /// Books a draft. A request is granted at `price` times its cost, or gets the other answer.
-    pub(super) fn honour(&self, draft: &TokenDraft, price: Result<f64, Grant>, now: Moment) -> Receipt {
-        let shard = &mut *self.shard(&draft.name);
+    /// Applies a token request. A waiting request is granted at `price` times its cost, or gets the other answer.
+    pub(super) fn apply_request(
+        &self,
+        request: &TokenRequest,
+        price: Result<f64, Grant>,
+        now: Moment,
+    ) -> TokenReply {
+        let shard = &mut *self.shard(&request.name);
         let place = (shard.route, shard.nodes);
-        let Some(tally) = shard.tallies.open(&draft.name, &self.room, now.as_secs_f64()) else {
-            let is_fair = draft.name.limit.mode == LimitMode::Fair;
-            return Receipt { grant: if is_fair { Grant::Granted } else { Grant::Withheld }, used: 0.0 };
+        let Some(bucket) = shard.buckets.open(&request.name, &self.budget, now.as_secs_f64()) else {
+            let is_fair = request.name.limit.mode == LimitMode::Fair;
+            return TokenReply { grant: if is_fair { Grant::Granted } else { Grant::Withheld }, used: 0.0 };
         };
         // Reported requests are past: tokens that have overflowed since then would have paid for them.
-        let overflow = tally.refill(now.as_secs_f64()).min(f64::from(draft.age) * tally.terms.rate);
-        tally.draw(draft.spent - overflow.min(draft.spent.max(0.0)));
-        tally.is_drawn_unasked |= draft.spent > 0.0;
-        let grant = match price.map(|price| price * draft.cost.unwrap_or(0) as f64) {
+        let overflow = bucket.refill(now.as_secs_f64()).min(f64::from(request.age) * bucket.terms.rate);
+        bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
+        bucket.is_drawn_unasked |= request.spent > 0.0;
+        let grant = match price.map(|price| price * request.cost.unwrap_or(0) as f64) {
             Err(grant) => grant,
-            Ok(tokens) if tokens > 0.0 && !covers(tally.level(), tokens) => Grant::Refused,
+            Ok(tokens) if tokens > 0.0 && !covers(bucket.level(), tokens) => Grant::Refused,
             Ok(tokens) => {
-                tally.draw(tokens);
+                bucket.draw(tokens);
                 Grant::Granted
             }
         };
-        if draft.name.limit.mode == LimitMode::Strict && tally.unsent > 0.0 {
-            self.send(tally, Queued::Urgent, Duration::ZERO, now);
+        if request.name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
+            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
         }
-        self.note(tally, place, now.as_secs_f64());
-        Receipt { grant, used: tally.used }
+        self.note(bucket, place, now.as_secs_f64());
+        TokenReply { grant, used: bucket.used }
     }
 
-    /// Merges another node's figure into a tally, or lets it replace the tally. Returns whether the tally rose.
-    pub(super) fn hear(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
-        let merge = |tally: &mut BucketTally, _| {
-            let (before, used) = (tally.used, (used + f64::from(tally.unsent)).clamp(0.0, AMOUNT_MAX));
-            tally.used = if replaces { used } else { before.max(used) };
-            tally.was_empty |= !covers(tally.level(), 1.0);
-            tally.used > before
+    /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether its use rose.
+    pub(super) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
+        let merge = |bucket: &mut LocalBucket, _| {
+            let (before, used) = (bucket.used, (used + f64::from(bucket.unsent)).clamp(0.0, AMOUNT_MAX));
+            bucket.used = if replaces { used } else { before.max(used) };
+            bucket.was_empty |= !covers(bucket.level(), 1.0);
+            bucket.used > before
         };
         self.with(name, now, merge).unwrap_or(false)
     }
@@ -386,38 +391,38 @@ impl Ledger {
     /// Takes back tokens that were granted to a request that no longer waits. A strict retry may use them for a while.
     pub(super) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
         let after = if name.limit.mode == LimitMode::Strict { SPARE_FOR } else { Duration::ZERO };
-        self.with(name, now, |tally, _| {
-            tally.draw(-(cost as f64));
-            self.send(tally, Queued::Urgent, after, now);
+        self.with(name, now, |bucket, _| {
+            bucket.draw(-(cost as f64));
+            self.send(bucket, Queued::Urgent, after, now);
         });
     }
 
     /// The tokens that a bucket lacks.
     pub(super) fn used(&self, name: &BucketName, now: Moment) -> f64 {
-        self.with(name, now, |tally, _| tally.used).unwrap_or(0.0)
+        self.with(name, now, |bucket, _| bucket.used).unwrap_or(0.0)
     }
 
     pub(super) fn reset(&self, name: &BucketName, now: Moment) {
-        self.with(name, now, |tally, _| (tally.used, tally.unsent) = (0.0, 0.0));
+        self.with(name, now, |bucket, _| (bucket.used, bucket.unsent) = (0.0, 0.0));
     }
 
-    pub(super) fn reading(&self, name: BucketName, is_lowered: bool, now: Moment) -> Option<Reading> {
+    pub(super) fn snapshot(&self, name: BucketName, is_lowered: bool, now: Moment) -> Option<BucketSnapshot> {
         let shard = &mut *self.shard(&name);
-        let used = shard.tallies.find(&name, &self.room).map(|tally| {
-            tally.refill(now.as_secs_f64());
-            tally.sent()
+        let used = shard.buckets.find(&name, &self.budget).map(|bucket| {
+            bucket.refill(now.as_secs_f64());
+            bucket.sent()
         });
-        used.or(is_lowered.then_some(0.0)).map(|used| Reading { name, used, is_lowered })
+        used.or(is_lowered.then_some(0.0)).map(|used| BucketSnapshot { name, used, is_lowered })
     }
 
     /// The buckets of a slot that have been used: all of them, or only the empty ones.
     pub(super) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
         let shard = &mut *lock(&self.shards[slot]);
-        let name = |tally: &mut BucketTally| {
-            tally.refill(now.as_secs_f64());
-            (tally.sent() > 0.0 && !(only_empty && covers(tally.level(), 1.0))).then(|| tally.name())
+        let name = |bucket: &mut LocalBucket| {
+            bucket.refill(now.as_secs_f64());
+            (bucket.sent() > 0.0 && !(only_empty && covers(bucket.level(), 1.0))).then(|| bucket.name())
         };
-        shard.tallies.iter().filter_map(name).collect()
+        shard.buckets.iter().filter_map(name).collect()
     }
 }
 
@@ -450,13 +455,13 @@ const fn listed_hash(name: &BucketName) -> u64 {
 }
 
 #[inline]
-fn preview(tally: &BucketTally, cost: u64) -> Decision {
-    judge(&tally.terms, tally.used, cost)
+fn preview(bucket: &LocalBucket, cost: u64) -> Decision {
+    decision_of(&bucket.terms, bucket.used, cost)
 }
 
 /// The decision of a bucket that lacks `used` tokens.
 #[inline]
-pub(super) fn judge(terms: &BucketTerms, used: f64, cost: u64) -> Decision {
+pub(super) fn decision_of(terms: &BucketTerms, used: f64, cost: u64) -> Decision {
     let (level, tokens) = (terms.size - used, cost as f64);
     if cost == 0 || covers(level, tokens) {
         allowed(level - tokens)
@@ -471,6 +476,6 @@ fn without_room(limit: Allowance, cost: u64) -> Decision {
     if limit.mode == LimitMode::Strict && cost > 0 {
         UNDECIDED
     } else {
-        judge(&BucketTerms::of(limit), 0.0, cost)
+        decision_of(&BucketTerms::of(limit), 0.0, cost)
     }
 }

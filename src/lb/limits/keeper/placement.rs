@@ -1,7 +1,7 @@
 //! Names the keeper and the deputy of each slot, and the share of its strict limits that they may use.
 //!
-//! A node that starts is a *learner* of the slots that it will hold, and takes its posts once it has been seeded. A node that
-//! reaches some peers only through others takes no post while there is a node that reaches all.
+//! A node that starts is a *learner* of the slots that it will hold, and takes its roles once it has been seeded. A node that
+//! reaches some peers only through others takes no role while there is a node that reaches all.
 //!
 //! A silent node may be alive behind a partition, so the keeper and the deputy each own half of a slot's strict limits: one
 //! without the other uses half, and a node that was seeded by neither uses nothing. This lasts as long as the *vacancy*: until
@@ -46,14 +46,15 @@ pub(crate) struct Candidates {
     pub(crate) is_complete: bool,
 }
 
+/// The nodes that hold the buckets of one slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Post {
+pub(super) struct SlotReplicas {
     pub(super) keeper: Option<RunId>,
     pub(super) deputy: Option<RunId>,
     pub(super) learners: Vec<RunId>,
 }
 
-impl Post {
+impl SlotReplicas {
     /// The nodes that get the keeper's copies.
     pub(super) fn followers(&self) -> impl Iterator<Item = RunId> {
         self.deputy.into_iter().chain(self.learners.iter().copied())
@@ -63,7 +64,7 @@ impl Post {
         self.keeper == Some(run) || self.followers().any(|follower| follower == run)
     }
 
-    /// The strict share of the node `me` once this post has become `next`.
+    /// The strict share of the node `me` once these replicas have become `next`.
     pub(super) fn share_after(
         &self,
         next: &Self,
@@ -106,14 +107,14 @@ impl<'a> Ranking<'a> {
         fitting.max_by_key(|(node, _)| rank(*node, slot)).map(|(_, of)| *of)
     }
 
-    pub(super) fn post(&self, slot: usize) -> Post {
+    pub(super) fn replicas(&self, slot: usize) -> SlotReplicas {
         let [keeper, deputy] = pair(&self.holders.iter(), slot);
         let is_due = |learner: &&(u64, &Candidate)| {
             pair(&self.holders.iter().chain([*learner]), slot).contains(&Some(learner.1.run))
         };
         // A fleet that starts as a whole has nothing to hand over.
         let learners = self.learners.iter().filter(|_| keeper.is_some()).filter(is_due);
-        Post { keeper, deputy, learners: learners.map(|(_, of)| of.run).collect() }
+        SlotReplicas { keeper, deputy, learners: learners.map(|(_, of)| of.run).collect() }
     }
 }
 
@@ -159,9 +160,9 @@ mod tests {
     #[test]
     fn every_node_keeps_about_its_part_and_its_deputies_are_in_other_zones() {
         let (fleet, mut kept) = (fleet(), [0; 6]);
-        for post in (0..SLOTS).map(|slot| Ranking::new(&fleet).post(slot)) {
+        for replicas in (0..SLOTS).map(|slot| Ranking::new(&fleet).replicas(slot)) {
             let [keeper, deputy] =
-                [post.keeper, post.deputy].map(|run| usize::try_from(run.unwrap()).unwrap());
+                [replicas.keeper, replicas.deputy].map(|run| usize::try_from(run.unwrap()).unwrap());
             assert_ne!(keeper % 3, deputy % 3);
             kept[keeper] += 1;
         }
