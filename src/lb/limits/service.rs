@@ -31,9 +31,10 @@ use super::{
     },
     keeper::{
         bucket::BUCKETS_MAX,
+        call::{KeeperCall, PendingCall},
         message::{self, KeeperMessage, TokenReply},
         placement::{Candidate, RunId},
-        protocol::{KeeperCall, KeeperProtocol, PendingCall},
+        protocol::KeeperProtocol,
         store::BucketStore,
     },
     limited,

@@ -15,6 +15,7 @@
 #![expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
 
 pub(super) mod bucket;
+pub(crate) mod call;
 pub(crate) mod message;
 mod peer;
 pub(crate) mod placement;

@@ -1,23 +1,26 @@
 //! A node's buckets, in one shard for each slot that the threads of requests lock briefly.
 //!
 //! A shard is locked before the tasks, and never with another shard.
+//! This file decides requests; [`replication`] serves the protocol.
+
+mod denials;
+mod replication;
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
-use hashbrown::HashTable;
 use tokio::sync::oneshot;
 
+use self::denials::DeniedKeys;
 use super::{
     bucket::{BucketBudget, BucketTable, LocalBucket, Queued},
-    message::{AMOUNT_MAX, BucketName, BucketSnapshot, Grant, SLOTS, TokenReply, TokenRequest},
+    message::{BucketName, SLOTS},
 };
 use crate::{
     lb::{
         limits::{
-            charge::shortened,
             rate::{Allowance, Decision, LimitMode, PERIOD_MAX},
             terms::{BucketTerms, allowed, covers, denied},
         },
@@ -28,14 +31,8 @@ use crate::{
 
 /// The time for which requests far from their limit are collected for one report.
 const BATCH: Duration = Duration::from_millis(100);
-/// The time for which a node keeps tokens that came after their strict request gave up: a client retries after a second.
-const SPARE_FOR: Duration = Duration::from_millis(1_500);
 /// The denial of a strict request whose bucket is out of reach.
 pub(crate) const UNDECIDED: Decision = Decision::Denied { retry_after: Duration::from_secs(1) };
-/// The time after its last denial for which a key counts as limited, in seconds.
-const LIMITED_FOR: f64 = 5.0;
-/// The most limited keys that a shard lists.
-const LIMITED_MAX: usize = 32;
 
 /// The place where the requests of a slot are decided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,26 +71,12 @@ pub(crate) enum Pending {
     Asked(oneshot::Receiver<Decision>),
 }
 
-/// The unsent part of a bucket, taken out for a report or a copy.
-pub(super) struct Unsent {
-    pub(super) tokens: f64,
-    /// Whether all nodes should get the bucket, since it has just become empty or stopped being so.
-    pub(super) is_news: bool,
-}
-
-struct Denials {
-    name: BucketName,
-    key: Arc<str>,
-    count: u64,
-    last: f64,
-}
-
 #[derive(Default)]
 struct Shard {
     route: SlotRoute,
     nodes: f64,
     buckets: BucketTable,
-    limited: HashTable<Denials>,
+    limited: DeniedKeys,
     allowed: u64,
     denied: u64,
 }
@@ -116,7 +99,6 @@ pub(crate) struct BucketStore {
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
-/// The path of requests.
 impl BucketStore {
     pub(crate) fn new(buckets_max: usize, secret: u64, wake: Box<dyn Fn() + Send + Sync>) -> Self {
         let shards = std::iter::repeat_with(Mutex::default).take(SLOTS).collect();
@@ -179,14 +161,8 @@ impl BucketStore {
 
     /// The decision of the view, which is neither charged nor counted.
     pub(crate) fn preview(&self, name: &BucketName, cost: u64, now: Moment) -> Decision {
-        let shard = &mut *self.shard(name);
-        shard.buckets.open(name, &self.budget, now.as_secs_f64()).map_or(
-            without_room(name.limit, cost),
-            |bucket| {
-                bucket.refill(now.as_secs_f64());
-                preview(bucket, cost)
-            },
-        )
+        self.with(name, now, |bucket, _| preview(bucket, cost))
+            .unwrap_or_else(|| without_room(name.limit, cost))
     }
 
     /// Counts a decision that was made elsewhere.
@@ -212,18 +188,7 @@ impl BucketStore {
 
     /// The keys that are being limited, with their denials.
     pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
-        let mut limited = Vec::new();
-        for mut shard in self.shards.iter().map(lock).filter(|shard| !shard.limited.is_empty()) {
-            shard.limited.retain(|denials| now.as_secs_f64() < denials.last + LIMITED_FOR);
-            limited.extend(shard.limited.iter().map(|of| (of.count, Arc::clone(&of.key), of.name.limit)));
-            if shard.limited.len() == LIMITED_MAX {
-                let mut listed: Vec<_> = shard.limited.drain().collect();
-                listed.sort_by_key(|denials| std::cmp::Reverse((denials.count, denials.name)));
-                listed.truncate(LIMITED_MAX / 2); // room for a key that is denied more than these
-                listed.into_iter().for_each(|denials| shard.list(denials));
-            }
-        }
-        limited
+        self.shards.iter().flat_map(|shard| lock(shard).limited.report(now.as_secs_f64())).collect()
     }
 
     pub(crate) fn counts(&self) -> BucketCounts {
@@ -311,121 +276,6 @@ impl BucketStore {
     }
 }
 
-/// The protocol's side.
-impl BucketStore {
-    pub(super) fn take_tasks(&self) -> Vec<KeeperTask> {
-        std::mem::take(&mut *lock(&self.tasks))
-    }
-
-    pub(super) fn set_route(&self, slot: usize, route: SlotRoute, nodes: usize) {
-        let shard = &mut *lock(&self.shards[slot]);
-        (shard.route, shard.nodes) = (route, nodes as f64);
-    }
-
-    pub(super) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
-        let shard = &mut *self.shard(name);
-        let bucket = shard.buckets.find(name, &self.budget)?;
-        bucket.refill(now.as_secs_f64());
-        bucket.queued = Queued::No;
-        let tokens = f64::from(std::mem::take(&mut bucket.unsent));
-        // A token that comes within 20 ms would overtake the news.
-        let is_empty = !covers(bucket.level() + bucket.terms.rate * 0.02, 1.0);
-        let is_watched = bucket.is_drawn_unasked || name.limit.mode == LimitMode::Strict;
-        let is_news = if tokens < 0.0 { bucket.was_empty } else { tokens > 0.0 && is_empty && is_watched };
-        bucket.was_empty = is_empty || (bucket.was_empty && !is_news);
-        Some(Unsent { tokens, is_news })
-    }
-
-    /// Notes tokens as unsent again, after their report got no answer.
-    #[expect(clippy::cast_possible_truncation, reason = "the figure came from this field")]
-    pub(super) fn put_back(&self, name: &BucketName, tokens: f64, now: Moment) {
-        self.with(name, now, |bucket, _| {
-            bucket.unsent += tokens as f32;
-            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
-        });
-    }
-
-    /// Applies a token request. A waiting request is granted at `price` times its cost, or gets the other answer.
-    pub(super) fn apply_request(
-        &self,
-        request: &TokenRequest,
-        price: Result<f64, Grant>,
-        now: Moment,
-    ) -> TokenReply {
-        let shard = &mut *self.shard(&request.name);
-        let place = (shard.route, shard.nodes);
-        let Some(bucket) = shard.buckets.open(&request.name, &self.budget, now.as_secs_f64()) else {
-            let is_fair = request.name.limit.mode == LimitMode::Fair;
-            return TokenReply { grant: if is_fair { Grant::Granted } else { Grant::Withheld }, used: 0.0 };
-        };
-        // Reported requests are past: tokens that have overflowed since then would have paid for them.
-        let overflow = bucket.refill(now.as_secs_f64()).min(f64::from(request.age) * bucket.terms.rate);
-        bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
-        bucket.is_drawn_unasked |= request.spent > 0.0;
-        let grant = match price.map(|price| price * request.cost.unwrap_or(0) as f64) {
-            Err(grant) => grant,
-            Ok(tokens) if tokens > 0.0 && !covers(bucket.level(), tokens) => Grant::Refused,
-            Ok(tokens) => {
-                bucket.draw(tokens);
-                Grant::Granted
-            }
-        };
-        if request.name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
-            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
-        }
-        self.note(bucket, place, now.as_secs_f64());
-        TokenReply { grant, used: bucket.used }
-    }
-
-    /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether its use rose.
-    pub(super) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
-        let merge = |bucket: &mut LocalBucket, _| {
-            let (before, used) = (bucket.used, (used + f64::from(bucket.unsent)).clamp(0.0, AMOUNT_MAX));
-            bucket.used = if replaces { used } else { before.max(used) };
-            bucket.was_empty |= !covers(bucket.level(), 1.0);
-            bucket.used > before
-        };
-        self.with(name, now, merge).unwrap_or(false)
-    }
-
-    /// Takes back tokens that were granted to a request that no longer waits. A strict retry may use them for a while.
-    pub(super) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
-        let after = if name.limit.mode == LimitMode::Strict { SPARE_FOR } else { Duration::ZERO };
-        self.with(name, now, |bucket, _| {
-            bucket.draw(-(cost as f64));
-            self.send(bucket, Queued::Urgent, after, now);
-        });
-    }
-
-    /// The tokens that a bucket lacks.
-    pub(super) fn used(&self, name: &BucketName, now: Moment) -> f64 {
-        self.with(name, now, |bucket, _| bucket.used).unwrap_or(0.0)
-    }
-
-    pub(super) fn reset(&self, name: &BucketName, now: Moment) {
-        self.with(name, now, |bucket, _| (bucket.used, bucket.unsent) = (0.0, 0.0));
-    }
-
-    pub(super) fn snapshot(&self, name: BucketName, is_lowered: bool, now: Moment) -> Option<BucketSnapshot> {
-        let shard = &mut *self.shard(&name);
-        let used = shard.buckets.find(&name, &self.budget).map(|bucket| {
-            bucket.refill(now.as_secs_f64());
-            bucket.sent()
-        });
-        used.or(is_lowered.then_some(0.0)).map(|used| BucketSnapshot { name, used, is_lowered })
-    }
-
-    /// The buckets of a slot that have been used: all of them, or only the empty ones.
-    pub(super) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
-        let shard = &mut *lock(&self.shards[slot]);
-        let name = |bucket: &mut LocalBucket| {
-            bucket.refill(now.as_secs_f64());
-            (bucket.sent() > 0.0 && !(only_empty && covers(bucket.level(), 1.0))).then(|| bucket.name())
-        };
-        shard.buckets.iter().filter_map(name).collect()
-    }
-}
-
 impl Shard {
     #[inline]
     fn count(&mut self, key: &str, name: &BucketName, cost: u64, decision: Decision, now: f64) -> Decision {
@@ -434,24 +284,9 @@ impl Shard {
             return decision;
         }
         self.denied += 1;
-        let is_named = |of: &Denials| of.name.key == name.key && of.name.limit == name.limit;
-        if let Some(denials) = self.limited.find_mut(listed_hash(name), is_named) {
-            (denials.count, denials.last) = (denials.count + 1, now);
-        } else if self.limited.len() < LIMITED_MAX {
-            self.list(Denials { name: *name, key: shortened(key).into(), count: 1, last: now });
-        }
+        self.limited.count(key, name, now);
         decision
     }
-
-    #[cold]
-    fn list(&mut self, denials: Denials) {
-        self.limited.insert_unique(listed_hash(&denials.name), denials, |of| listed_hash(&of.name));
-    }
-}
-
-/// The keys of a shard share their highest bits, which a table compares first. It is too small to be flooded.
-const fn listed_hash(name: &BucketName) -> u64 {
-    name.key.rotate_left(32)
 }
 
 #[inline]

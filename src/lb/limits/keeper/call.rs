@@ -1,0 +1,67 @@
+//! Packs what is queued for a peer into messages, and remembers their contents until the answer comes.
+
+use std::time::Duration;
+
+use super::{
+    message::{BucketSnapshot, ITEMS_MAX, KeeperMessage, StrictShare},
+    peer::{KeeperPeer, OpenTokenRequest, SNAPSHOTS_TIMEOUT},
+    placement::RunId,
+    store::BucketStore,
+};
+use crate::lb::live_nodes::Moment;
+
+/// A message to send. Its answer, or the lack of one, goes to `KeeperProtocol::handle_reply` with `pending`.
+pub(crate) struct KeeperCall {
+    pub(crate) message: KeeperMessage,
+    pub(crate) timeout: Duration,
+    pub(crate) pending: PendingCall,
+}
+
+pub(crate) struct PendingCall {
+    pub(crate) to: RunId,
+    pub(super) sent: Moment,
+    pub(super) contents: CallContents,
+}
+
+pub(super) enum CallContents {
+    Requests(Vec<OpenTokenRequest>),
+    Snapshots(Vec<BucketSnapshot>, Vec<usize>),
+}
+
+pub(super) fn pack_requests(to: RunId, peer: &mut KeeperPeer, now: Moment) -> KeeperCall {
+    let requests: Vec<_> = peer.requests.drain(..peer.requests.len().min(ITEMS_MAX)).collect();
+    peer.note_requests_sent(now);
+    let message = KeeperMessage::Requests(requests.iter().map(|(request, _)| *request).collect());
+    KeeperCall {
+        message,
+        timeout: peer.timeout(),
+        pending: PendingCall { to, sent: now, contents: CallContents::Requests(requests) },
+    }
+}
+
+/// Packs the snapshots that are queued for a peer. A peer that is down gets an empty message until it answers.
+pub(super) fn pack_snapshots(
+    to: RunId,
+    peer: &mut KeeperPeer,
+    store: &BucketStore,
+    share_of: impl Fn(usize) -> StrictShare,
+    now: Moment,
+) -> KeeperCall {
+    let (items_max, mut seeded_slots) = (if peer.is_down { 0 } else { ITEMS_MAX }, Vec::new());
+    while peer.snapshots.len() < items_max
+        && let Some((slot, only_empty)) = peer.seeds.pop_first()
+    {
+        store.names(slot, only_empty, now).into_iter().for_each(|name| peer.queue_snapshot(name, false));
+        seeded_slots.extend((!only_empty && share_of(slot) != StrictShare::Nothing).then_some(slot));
+    }
+    // The last slot goes whole unless it is huge, so that its share does not arrive before its buckets.
+    let queued = std::iter::from_fn(|| peer.snapshots.pop_first()).take(4 * items_max);
+    let snapshots: Vec<_> =
+        queued.filter_map(|(name, is_lowered)| store.snapshot(name, is_lowered, now)).collect();
+    let shares = seeded_slots.iter().filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))));
+    let seeded = (peer.seeds.is_empty() && peer.snapshots.is_empty()).then_some(to);
+    peer.note_snapshots_sent(now);
+    let message = KeeperMessage::Snapshots { snapshots: snapshots.clone(), shares: shares.collect(), seeded };
+    let pending = PendingCall { to, sent: now, contents: CallContents::Snapshots(snapshots, seeded_slots) };
+    KeeperCall { message, timeout: SNAPSHOTS_TIMEOUT, pending }
+}

@@ -1,0 +1,231 @@
+//! Carries a node's requests and reports to their keepers, and a keeper's snapshots to its deputy and to new keepers.
+//!
+//! This file sends and receives. [`routes`] follows the membership, and [`requests`] serves the requests that wait.
+
+mod requests;
+mod routes;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use super::{
+    call::{CallContents, KeeperCall, PendingCall, pack_requests, pack_snapshots},
+    message::{
+        BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, StrictShare, TokenReply, TokenRequest,
+    },
+    peer::KeeperPeer,
+    placement::{Candidates, RunId, SlotReplicas},
+    store::{BucketStore, KeeperTask, SlotRoute},
+};
+use crate::lb::live_nodes::Moment;
+
+/// The time without a seed after which a new node stops waiting for peers that it may be unable to reach.
+const SEEDING_STALLED: Duration = Duration::from_secs(3);
+/// The time after which a node that is not synced keeps fair limits with the peers that it knows.
+const SYNC_WITHIN: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Default)]
+struct SlotState {
+    replicas: SlotReplicas,
+    share: StrictShare,
+    /// The node with the highest rank that answers; `None` while no node is seeded.
+    decider: Option<RunId>,
+    /// The route and the number of nodes, as the store has them.
+    route: (SlotRoute, usize),
+}
+
+pub(crate) struct KeeperProtocol {
+    store: Arc<BucketStore>,
+    /// `None` while the node does not run.
+    me: Option<RunId>,
+    candidates: Candidates,
+    slots: Vec<SlotState>,
+    peers: BTreeMap<RunId, KeeperPeer>,
+    /// The tasks that wait, by the time at which they are due.
+    later: BTreeMap<Moment, Vec<KeeperTask>>,
+    /// The time of the start, or of the last seed.
+    seeded_at: Moment,
+}
+
+impl KeeperProtocol {
+    pub(crate) fn new(store: Arc<BucketStore>) -> Self {
+        Self {
+            store,
+            me: None,
+            candidates: Candidates::default(),
+            slots: vec![SlotState::default(); SLOTS],
+            peers: BTreeMap::new(),
+            later: BTreeMap::new(),
+            seeded_at: Moment::ZERO,
+        }
+    }
+
+    /// Whether this node has the buckets of the slots that it would take, or has waited for them long enough.
+    pub(crate) fn is_seeded(&self, now: Moment) -> bool {
+        self.peers.values().all(|peer| peer.has_seeded_us) || now >= self.seeded_at + SEEDING_STALLED
+    }
+
+    /// Whether this node has waited long enough to be synced. The first node of a cluster is synced only after seconds.
+    pub(crate) fn has_waited_for_peers(&self, now: Moment) -> bool {
+        self.me.is_some() && now >= self.seeded_at + SYNC_WITHIN
+    }
+
+    pub(crate) fn misses_a_peer(&self) -> bool {
+        self.peers.values().any(|peer| peer.is_down)
+    }
+
+    /// The round trip to the farthest peer that answers.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.peers.values().filter(|peer| !peer.is_down).map(KeeperPeer::round_trip).max().unwrap_or_default()
+    }
+
+    pub(crate) fn next_timeout(&self) -> Option<Moment> {
+        let due = self.peers.values().flat_map(|peer| [peer.requests_due(), peer.snapshots_due()]);
+        due.flatten().chain(self.later.keys().next().copied()).min()
+    }
+
+    /// Runs the tasks that are due, and returns the messages to send.
+    pub(crate) fn poll(&mut self, now: Moment) -> Vec<KeeperCall> {
+        let mut tasks = Vec::new();
+        while let Some(due) = self.later.first_entry().filter(|due| *due.key() <= now) {
+            tasks.extend(due.remove());
+        }
+        for task in tasks.into_iter().chain(self.store.take_tasks()) {
+            match task {
+                KeeperTask::Ask(waiting) => self.ask(waiting, now),
+                KeeperTask::Send { due, .. } if due > now => self.postpone(task, due, 50),
+                KeeperTask::Send { name, since, .. } => self.send(name, since, now),
+            }
+        }
+        let is_due = |due: Option<Moment>| due.is_some_and(|due| due <= now);
+        let mut calls = Vec::new();
+        for (&to, peer) in &mut self.peers {
+            if is_due(peer.requests_due()) {
+                calls.push(pack_requests(to, peer, now));
+            }
+            if is_due(peer.snapshots_due()) {
+                calls.push(pack_snapshots(to, peer, &self.store, |slot| self.slots[slot].share, now));
+            }
+        }
+        calls
+    }
+
+    /// Answers a member's message. `from` is its run, if it has a seat.
+    pub(crate) fn answer(
+        &mut self,
+        from: Option<RunId>,
+        message: KeeperMessage,
+        now: Moment,
+    ) -> Vec<TokenReply> {
+        match message {
+            KeeperMessage::Requests(requests) => {
+                requests.iter().map(|request| self.apply_request(request, now)).collect()
+            }
+            KeeperMessage::Snapshots { snapshots, shares, seeded } => {
+                if !shares.is_empty() {
+                    self.seeded_at = now;
+                }
+                for snapshot in &snapshots {
+                    self.apply_snapshot(snapshot, from, now);
+                }
+                for (slot, share) in shares {
+                    let slot = &mut self.slots[usize::from(slot)];
+                    if slot.replicas.keeper != self.me || slot.share == StrictShare::Nothing {
+                        slot.share = share;
+                    }
+                }
+                if let Some(peer) = from.and_then(|from| self.peers.get_mut(&from)) {
+                    peer.has_seeded_us |= seeded == self.me;
+                }
+                Vec::new()
+            }
+            KeeperMessage::Inspect { name, resets } => {
+                let used = self.store.used(&name, now);
+                if resets {
+                    self.store.reset(&name, now);
+                    self.peers.values_mut().for_each(|peer| peer.queue_snapshot(name, true));
+                }
+                vec![TokenReply { grant: Grant::Granted, used }]
+            }
+        }
+    }
+
+    /// Handles the answer to a message; `None` if none came.
+    pub(crate) fn handle_reply(
+        &mut self,
+        pending: PendingCall,
+        replies: Option<Vec<TokenReply>>,
+        now: Moment,
+    ) {
+        let PendingCall { to, sent, contents } = pending;
+        let count = if let CallContents::Requests(requests) = &contents { requests.len() } else { 0 };
+        let replies = replies.filter(|replies| replies.len() == count);
+        let mut gone = KeeperPeer::default();
+        let peer = self.peers.get_mut(&to).unwrap_or(&mut gone);
+        let before = (peer.is_down, peer.round_trip().as_millis());
+        match replies {
+            Some(_) => peer.note_answer(now.saturating_sub(sent)),
+            None => peer.note_failure(now),
+        }
+        let has_changed = before != (peer.is_down, peer.round_trip().as_millis());
+        match (contents, replies) {
+            (CallContents::Snapshots(..), Some(_)) => peer.snapshots_sent = None,
+            (CallContents::Snapshots(snapshots, slots), None) => {
+                peer.snapshots_sent = None;
+                for snapshot in &snapshots {
+                    peer.queue_snapshot(snapshot.name, snapshot.is_lowered);
+                }
+                peer.seeds.extend(slots.into_iter().map(|slot| (slot, false)));
+            }
+            (CallContents::Requests(requests), Some(replies)) => {
+                peer.requests_open = peer.requests_open.saturating_sub(1);
+                // A reply knows nothing of the token requests that were sent after its own.
+                let is_latest = peer.requests_open == 0 && peer.requests.is_empty();
+                self.apply_replies(requests, &replies, is_latest, now.saturating_sub(sent), now);
+            }
+            (CallContents::Requests(mut requests), None) => {
+                peer.requests_open = peer.requests_open.saturating_sub(1);
+                requests.extend(peer.requests.drain(..));
+                self.retry_elsewhere(requests, now);
+            }
+        }
+        if has_changed {
+            self.update_routes();
+        }
+    }
+
+    /// Lets a task wait until `due`, rounded up to a multiple of `step` milliseconds so that tasks form batches.
+    fn postpone(&mut self, task: KeeperTask, due: Moment, step: u128) {
+        let due = u64::try_from(due.as_millis().next_multiple_of(step)).unwrap_or(u64::MAX);
+        self.later.entry(Duration::from_millis(due + 1)).or_default().push(task);
+    }
+
+    /// Reports a bucket's unsent tokens to the keeper, or copies the keeper's bucket to its followers.
+    fn send(&mut self, name: BucketName, since: Moment, now: Moment) {
+        let Some(unsent) = self.store.take_unsent(&name, now).filter(|of| of.tokens != 0.0) else { return };
+        let slot = &self.slots[name.slot()];
+        if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
+            let age = (now.saturating_sub(since) + peer.round_trip() / 2).as_secs_f32();
+            peer.requests.push_back((TokenRequest { name, spent: unsent.tokens, age, cost: None }, None));
+        } else if unsent.is_news {
+            self.peers
+                .values_mut()
+                .filter(|peer| !peer.is_down)
+                .for_each(|peer| peer.queue_snapshot(name, unsent.tokens < 0.0));
+        } else {
+            self.copy(name, unsent.tokens < 0.0, None);
+        }
+    }
+
+    fn copy(&mut self, name: BucketName, is_lowered: bool, except: Option<RunId>) {
+        for follower in self.slots[name.slot()].replicas.followers().filter(|run| Some(*run) != except) {
+            self.peers.entry(follower).and_modify(|peer| peer.queue_snapshot(name, is_lowered));
+        }
+    }
+
+    fn apply_snapshot(&mut self, snapshot: &BucketSnapshot, from: Option<RunId>, now: Moment) {
+        let has_risen = self.store.merge(&snapshot.name, snapshot.used, snapshot.is_lowered, now);
+        if has_risen && self.slots[snapshot.name.slot()].replicas.keeper == self.me {
+            self.copy(snapshot.name, false, from);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! The store's methods for the protocol: what to send to peers, and what their messages change.
+
+use std::time::Duration;
+
+use super::{BucketStore, KeeperTask, SlotRoute};
+use crate::{
+    lb::{
+        limits::{
+            keeper::{
+                bucket::{LocalBucket, Queued},
+                message::{AMOUNT_MAX, BucketName, BucketSnapshot, Grant, TokenReply, TokenRequest},
+            },
+            rate::LimitMode,
+            terms::covers,
+        },
+        live_nodes::Moment,
+    },
+    sync::lock,
+};
+
+/// The time for which a node keeps tokens that came after their strict request gave up: a client retries after a second.
+const SPARE_FOR: Duration = Duration::from_millis(1_500);
+
+/// The unsent part of a bucket, taken out for a report or a copy.
+pub(in super::super) struct Unsent {
+    pub(in super::super) tokens: f64,
+    /// Whether all nodes should get the bucket, since it has just become empty or stopped being so.
+    pub(in super::super) is_news: bool,
+}
+
+impl BucketStore {
+    pub(in super::super) fn take_tasks(&self) -> Vec<KeeperTask> {
+        std::mem::take(&mut *lock(&self.tasks))
+    }
+
+    pub(in super::super) fn set_route(&self, slot: usize, route: SlotRoute, nodes: usize) {
+        let shard = &mut *lock(&self.shards[slot]);
+        (shard.route, shard.nodes) = (route, nodes as f64);
+    }
+
+    pub(in super::super) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
+        let shard = &mut *self.shard(name);
+        let bucket = shard.buckets.find(name, &self.budget)?;
+        bucket.refill(now.as_secs_f64());
+        bucket.queued = Queued::No;
+        let tokens = f64::from(std::mem::take(&mut bucket.unsent));
+        // A token that comes within 20 ms would overtake the news.
+        let is_empty = !covers(bucket.level() + bucket.terms.rate * 0.02, 1.0);
+        let is_watched = bucket.is_drawn_unasked || name.limit.mode == LimitMode::Strict;
+        let is_news = if tokens < 0.0 { bucket.was_empty } else { tokens > 0.0 && is_empty && is_watched };
+        bucket.was_empty = is_empty || (bucket.was_empty && !is_news);
+        Some(Unsent { tokens, is_news })
+    }
+
+    /// Notes tokens as unsent again, after their report got no answer.
+    #[expect(clippy::cast_possible_truncation, reason = "the figure came from this field")]
+    pub(in super::super) fn put_back(&self, name: &BucketName, tokens: f64, now: Moment) {
+        self.with(name, now, |bucket, _| {
+            bucket.unsent += tokens as f32;
+            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
+        });
+    }
+
+    /// Applies a token request. A waiting request is granted at `price` times its cost, or gets the other answer.
+    pub(in super::super) fn apply_request(
+        &self,
+        request: &TokenRequest,
+        price: Result<f64, Grant>,
+        now: Moment,
+    ) -> TokenReply {
+        let shard = &mut *self.shard(&request.name);
+        let place = (shard.route, shard.nodes);
+        let Some(bucket) = shard.buckets.open(&request.name, &self.budget, now.as_secs_f64()) else {
+            let is_fair = request.name.limit.mode == LimitMode::Fair;
+            return TokenReply { grant: if is_fair { Grant::Granted } else { Grant::Withheld }, used: 0.0 };
+        };
+        // Reported requests are past: tokens that have overflowed since then would have paid for them.
+        let overflow = bucket.refill(now.as_secs_f64()).min(f64::from(request.age) * bucket.terms.rate);
+        bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
+        bucket.is_drawn_unasked |= request.spent > 0.0;
+        let grant = match price.map(|price| price * request.cost.unwrap_or(0) as f64) {
+            Err(grant) => grant,
+            Ok(tokens) if tokens > 0.0 && !covers(bucket.level(), tokens) => Grant::Refused,
+            Ok(tokens) => {
+                bucket.draw(tokens);
+                Grant::Granted
+            }
+        };
+        if request.name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
+            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
+        }
+        self.note(bucket, place, now.as_secs_f64());
+        TokenReply { grant, used: bucket.used }
+    }
+
+    /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether its use rose.
+    pub(in super::super) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
+        let merge = |bucket: &mut LocalBucket, _| {
+            let (before, used) = (bucket.used, (used + f64::from(bucket.unsent)).clamp(0.0, AMOUNT_MAX));
+            bucket.used = if replaces { used } else { before.max(used) };
+            bucket.was_empty |= !covers(bucket.level(), 1.0);
+            bucket.used > before
+        };
+        self.with(name, now, merge).unwrap_or(false)
+    }
+
+    /// Takes back tokens that were granted to a request that no longer waits. A strict retry may use them for a while.
+    pub(in super::super) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
+        let after = if name.limit.mode == LimitMode::Strict { SPARE_FOR } else { Duration::ZERO };
+        self.with(name, now, |bucket, _| {
+            bucket.draw(-(cost as f64));
+            self.send(bucket, Queued::Urgent, after, now);
+        });
+    }
+
+    /// The tokens that a bucket lacks.
+    pub(in super::super) fn used(&self, name: &BucketName, now: Moment) -> f64 {
+        self.with(name, now, |bucket, _| bucket.used).unwrap_or(0.0)
+    }
+
+    pub(in super::super) fn reset(&self, name: &BucketName, now: Moment) {
+        self.with(name, now, |bucket, _| (bucket.used, bucket.unsent) = (0.0, 0.0));
+    }
+
+    pub(in super::super) fn snapshot(
+        &self,
+        name: BucketName,
+        is_lowered: bool,
+        now: Moment,
+    ) -> Option<BucketSnapshot> {
+        let shard = &mut *self.shard(&name);
+        let used = shard.buckets.find(&name, &self.budget).map(|bucket| {
+            bucket.refill(now.as_secs_f64());
+            bucket.sent()
+        });
+        used.or(is_lowered.then_some(0.0)).map(|used| BucketSnapshot { name, used, is_lowered })
+    }
+
+    /// The buckets of a slot that have been used: all of them, or only the empty ones.
+    pub(in super::super) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
+        let shard = &mut *lock(&self.shards[slot]);
+        let name = |bucket: &mut LocalBucket| {
+            bucket.refill(now.as_secs_f64());
+            (bucket.sent() > 0.0 && !(only_empty && covers(bucket.level(), 1.0))).then(|| bucket.name())
+        };
+        shard.buckets.iter().filter_map(name).collect()
+    }
+}
