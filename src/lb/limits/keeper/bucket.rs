@@ -141,7 +141,7 @@ impl BucketTable {
         self.table.iter_mut()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn find(&mut self, name: &BucketName, budget: &BucketBudget) -> Option<&mut LocalBucket> {
         let is_named = |bucket: &LocalBucket| bucket.key == name.key && bucket.terms.limit == name.limit;
         self.table.find_mut(budget.place(name.key), is_named)

@@ -1,8 +1,8 @@
 //! The messages between nodes and keepers. Their fields go by position, so another format takes another channel.
 
 use serde::{Deserialize, Serialize};
-use siphasher::sip::SipHasher13;
 
+use super::hash::hash;
 use crate::lb::limits::rate::Allowance;
 
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
@@ -23,7 +23,7 @@ pub(crate) struct BucketName {
 }
 
 impl BucketName {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn new(key: &str, limit: Allowance, keeps_use: bool) -> Self {
         Self { key: hash(key), limit, keeps_use }
     }
@@ -35,11 +35,6 @@ impl BucketName {
     fn is_valid(&self) -> bool {
         self.limit.is_rate()
     }
-}
-
-#[inline]
-pub(super) fn hash(text: &str) -> u64 {
-    SipHasher13::new_with_keys(0x7068_616c_616e_7801, 0x6b70).hash(text.as_bytes())
 }
 
 pub(super) const fn slot_of(key: u64) -> usize {

@@ -13,9 +13,11 @@
 //! can be repeated. Only a refund or a reset lowers a copy, and says so.
 
 #![expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
+#![expect(clippy::inline_always, reason = "the path of a check, measured with `benches/limits.rs`")]
 
 pub(super) mod bucket;
 pub(crate) mod call;
+mod hash;
 pub(crate) mod message;
 mod peer;
 pub(crate) mod placement;

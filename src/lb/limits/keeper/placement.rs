@@ -11,7 +11,10 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::message::{SLOTS, StrictShare, hash, slot_of};
+use super::{
+    hash::hash,
+    message::{SLOTS, StrictShare, slot_of},
+};
 use crate::NodeId;
 
 /// A number that names one run of a node with `Limits`.

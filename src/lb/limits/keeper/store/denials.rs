@@ -26,13 +26,13 @@ impl DeniedKeys {
         self.0.len()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn count(&mut self, key: &str, name: &BucketName, now: f64) {
         let is_named = |of: &Denials| of.name.key == name.key && of.name.limit == name.limit;
         if let Some(denials) = self.0.find_mut(hash(name), is_named) {
             (denials.count, denials.last) = (denials.count + 1, now);
         } else if self.len() < LIMITED_MAX {
-            self.insert(Denials { name: *name, key: shortened(key).into(), count: 1, last: now });
+            self.add(key, *name, now);
         }
     }
 
@@ -50,6 +50,10 @@ impl DeniedKeys {
     }
 
     #[cold]
+    fn add(&mut self, key: &str, name: BucketName, now: f64) {
+        self.insert(Denials { name, key: shortened(key).into(), count: 1, last: now });
+    }
+
     fn insert(&mut self, denials: Denials) {
         self.0.insert_unique(hash(&denials.name), denials, |of| hash(&of.name));
     }

@@ -234,7 +234,7 @@ impl BucketStore {
         Some(change(bucket, (shard.route, shard.nodes)))
     }
 
-    #[inline]
+    #[inline(always)]
     fn take(&self, bucket: &mut LocalBucket, cost: u64, place: (SlotRoute, f64), seconds: f64) -> Decision {
         bucket.refill(seconds);
         let decision = preview(bucket, cost);
@@ -246,7 +246,7 @@ impl BucketStore {
     }
 
     /// Queues what a bucket has to send: at once near the limit, in a batch far from it.
-    #[inline]
+    #[inline(always)]
     fn note(&self, bucket: &mut LocalBucket, (route, nodes): (SlotRoute, f64), seconds: f64) {
         let now = || Moment::from_secs_f64(seconds.max(0.0));
         let unsent = f64::from(bucket.unsent);
@@ -277,7 +277,7 @@ impl BucketStore {
 }
 
 impl Shard {
-    #[inline]
+    #[inline(always)]
     fn count(&mut self, key: &str, name: &BucketName, cost: u64, decision: Decision, now: f64) -> Decision {
         if decision.is_allowed() {
             self.allowed += u64::from(cost > 0);
