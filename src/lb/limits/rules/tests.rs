@@ -144,6 +144,7 @@ fn a_typed_pattern_is_normalised() {
         ("e/path=/a%20b?q=*/user=a%3D", "e/path=/a%2520b?q%3D*/user=a%3D"),
         ("own%key=*", "own%key=*"),
         (" e/* ", "e/*"),
+        ("e/remote_address=1:2:3:4:*", "e/remote_address=1:2:3:4:*"),
         ("e/remote_address=10.0.*.1", "e/remote_address=10.0.*.1"),
         ("e/remote_address=2001:db8:0:*::/64", "e/remote_address=2001:db8:0:*::/64"),
     ] {
@@ -153,8 +154,18 @@ fn a_typed_pattern_is_normalised() {
 
 #[test]
 fn a_pattern_that_can_never_match_is_refused_and_one_that_only_a_program_can_match_has_a_warning() {
-    let wildcards =
-        ["192.0.*/24", "10.0.0.0/8/*", "192.256.*", "192.000.*", "10..*", "2001:0db8:*", "*.cafe.de"];
+    let wildcards = [
+        "192.0.*/24",
+        "10.0.0.0/8/*",
+        "192.256.*",
+        "192.000.*",
+        "10..*",
+        "1.2.3.4.*",
+        "2001:db8::1*",
+        "1:2:3:4:5:*",
+        "2001:0db8:*",
+        "*.cafe.de",
+    ];
     for address in ["192.0.2.0/33", "192.0.2.256", "192.0.2", "example.com", ""].iter().chain(&wildcards) {
         assert!(typed::pattern(&format!("e/remote_address={address}")).is_err(), "{address}");
     }

@@ -91,7 +91,11 @@ fn is_wildcard(text: &str) -> bool {
         _ => u32::from_str_radix(part, radix)
             .is_ok_and(|it| it <= max && (part == "0" || !part.starts_with('0'))),
     };
+    // An IPv6 client is a /64: up to four groups, and `::` only at the end.
+    let (start, end) = text.split_once("::").unwrap_or((text, ""));
     text.contains('*')
+        && start.split(separator).count() <= if separator == ':' { 5 } else { 4 }
+        && end.chars().all(|c| c == '*')
         && text.chars().all(|c| c.is_ascii_hexdigit() || c == separator || c == '*')
         && text.split(separator).all(is_part)
 }
