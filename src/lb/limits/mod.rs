@@ -106,6 +106,8 @@ impl fmt::Debug for Limits {
 impl Limits {
     /// Makes this node a keeper of its part of the keys.
     ///
+    /// The first call in a process calibrates a clock. That takes under a millisecond, or up to 200 ms on a busy host.
+    ///
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
