@@ -108,16 +108,24 @@ impl BucketStore {
     /// Decides a request by the view alone, and counts it.
     #[inline]
     pub(crate) fn decide(&self, key: &str, name: &BucketName, cost: u64, seconds: f64) -> Decision {
-        let shard = &mut *self.shard(name);
+        let mut guard = self.shard(name);
+        let shard = &mut *guard;
         let bucket = match shard.buckets.find(name, &self.budget) {
             None => shard.buckets.open(name, &self.budget, seconds),
             found => found,
         };
-        let decision = match bucket {
-            Some(bucket) => self.take(bucket, cost, (shard.route, shard.nodes), seconds),
-            None => without_room(name.limit, cost),
+        let Some(bucket) = bucket else {
+            return shard.count(key, name, cost, without_room(name.limit, cost), seconds);
         };
-        shard.count(key, name, cost, decision, seconds)
+        bucket.refill(seconds);
+        if cost == 0 || covers(bucket.level(), cost as f64) {
+            let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
+            return shard.count(key, name, cost, decision, seconds);
+        }
+        let (terms, used) = (*bucket.terms, bucket.used);
+        shard.count_denial(key, name, seconds);
+        drop(guard); // the time of a retry takes a division, for which no other thread should wait
+        decision_of(&terms, used, cost)
     }
 
     /// Decides a request that may `wait`, and counts it; or else asks the keeper.
@@ -234,9 +242,9 @@ impl BucketStore {
         Some(change(bucket, (shard.route, shard.nodes)))
     }
 
+    /// Decides a request by a refilled bucket, and charges it.
     #[inline(always)]
     fn take(&self, bucket: &mut LocalBucket, cost: u64, place: (SlotRoute, f64), seconds: f64) -> Decision {
-        bucket.refill(seconds);
         let decision = preview(bucket, cost);
         if decision.is_allowed() && cost > 0 {
             bucket.draw(cost as f64);
@@ -281,11 +289,16 @@ impl Shard {
     fn count(&mut self, key: &str, name: &BucketName, cost: u64, decision: Decision, now: f64) -> Decision {
         if decision.is_allowed() {
             self.allowed += u64::from(cost > 0);
-            return decision;
+        } else {
+            self.count_denial(key, name, now);
         }
+        decision
+    }
+
+    #[inline(always)]
+    fn count_denial(&mut self, key: &str, name: &BucketName, now: f64) {
         self.denied += 1;
         self.limited.count(key, name, now);
-        decision
     }
 }
 
