@@ -1,11 +1,14 @@
 //! Tools for developers of phalanx: the simulator, fuzz targets and benchmark rigs. Not stable API.
 
 #[cfg(feature = "bench")]
+#[doc(hidden)]
 pub mod bench;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod cases;
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
+#[doc(hidden)]
 pub mod fuzzing;
 #[cfg(any(test, feature = "sim"))]
 #[cfg_attr(not(all(test, feature = "sim")), allow(dead_code, reason = "what experiments leave, tests use"))]
+#[doc(hidden)]
 pub mod sim;

@@ -219,18 +219,18 @@ impl Protocol {
             Part::NeedsHelp => self.spreader.help_requests.note(&mut self.members, from, now),
             Part::Gone => self.sync_early(from, now),
             Part::NeedChain(need) => {
-                self.signatures.chains.on_need_chain(&mut self.io, &self.members, from, need)
+                self.signatures.chains.on_need_chain(&mut self.io, &self.members, from, need);
             }
             Part::Chain(chain) => self.on_chain(from, &chain, false, now),
             Part::SeenAt(seen) => {
-                self.members.on_seen_at(&mut self.io, &mut self.swim.report_limit, from, seen, now)
+                self.members.on_seen_at(&mut self.io, &mut self.swim.report_limit, from, seen, now);
             }
             Part::Synced(synced) => self.on_synced(from, synced),
             Part::HandingOver => {
-                self.swim.ports.distrust(&mut self.io, &mut self.members, &mut self.swim.prober, from)
+                self.swim.ports.distrust(&mut self.io, &mut self.members, &mut self.swim.prober, from);
             }
             Part::Lists(heads) => {
-                self.lists.on_heads(&mut self.io, &self.members, &*self.crypto, from, &heads, now)?
+                self.lists.on_heads(&mut self.io, &self.members, &*self.crypto, from, &heads, now)?;
             }
             Part::NeedList(need) => self.lists.on_need_list(&mut self.io, &self.members, from, need, now),
             Part::NeedPiece(need) => self.lists.on_need_piece(&mut self.io, &self.members, from, need, now),
@@ -257,7 +257,7 @@ impl Protocol {
             Part::Records(batch) => drop(self.take_records(from, batch, now)),
             Part::Forget(forget) => drop(self.forget_member(&forget, now)),
             Part::Conflict(conflict) => {
-                self.members.on_conflict(&mut self.io, &mut self.swim.report_limit, from, &conflict, now)
+                self.members.on_conflict(&mut self.io, &mut self.swim.report_limit, from, &conflict, now);
             }
             Part::PortClosed(report) => self.on_port_closed(from, &report, now),
             Part::Unknown => self.io.counters.parts_skipped += 1,

@@ -31,11 +31,13 @@ pub(crate) fn one_line(text: &str) -> String {
 }
 
 /// A value, quoted and escaped.
+#[must_use]
 pub fn quoted(text: &str) -> String {
     brief(text, |text| format!("{text:?}"))
 }
 
 /// A value escaped but not quoted, for use in a suggested command or line.
+#[must_use]
 pub fn bare(text: &str) -> String {
     brief(text, |text| text.escape_debug().to_string())
 }
@@ -58,6 +60,7 @@ pub(crate) fn beginning(text: &str, max: usize) -> String {
 }
 
 /// The whole text, unless it may be a key.
+#[must_use]
 pub fn whole(text: String) -> String {
     if may_be_key(&text) { HIDDEN.into() } else { text }
 }
@@ -116,6 +119,7 @@ fn hex_runs(text: &str) -> Vec<Vec<u8>> {
 }
 
 /// Whether a text is PEM of any kind, or a bare private key.
+#[must_use]
 pub fn is_pem(text: &str) -> bool {
     text.contains("-----BEGIN ") || is_key(text)
 }

@@ -41,7 +41,7 @@ pub(super) fn keeper(input: &[u8]) {
 }
 
 /// One message of each kind, about the bucket `5/min` of the key 7.
-pub(super) fn letters() -> Vec<Vec<u8>> {
+pub(super) fn messages() -> Vec<Vec<u8>> {
     const NAME: &[u8] = b"\x93\x07\x94\x05\xcd\xea\x60\x05\xa4fair\xc2";
     vec![
         [b"\x81\xa6Drafts\x91\x94", NAME, b"\x02\x00\x01"].concat(),
@@ -56,6 +56,6 @@ mod tests {
 
     #[test]
     fn messages_of_the_first_format_are_read() {
-        assert!(letters().iter().all(|message| KeeperMessage::decode(message).is_some()));
+        assert!(messages().iter().all(|message| KeeperMessage::decode(message).is_some()));
     }
 }

@@ -32,7 +32,7 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
         "direct" => [&b"\0purge"[..], b"\x01config/reload", "\x01é".as_bytes(), b"\x02later"]
             .map(<[u8]>::to_vec)
             .into(),
-        "keeper" => super::keeper::letters(),
+        "keeper" => super::keeper::messages(),
         "value" => values(),
         "script" => scripts(),
         "config" => configs(),

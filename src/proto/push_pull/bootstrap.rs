@@ -153,9 +153,9 @@ impl Protocol {
         let remaining = self.bootstrap.remaining_peers(&self.members);
         for id in &remaining {
             if self.members.is_linked(id) {
-                self.begin_exchange(id, now)
+                self.begin_exchange(id, now);
             } else {
-                self.io.dial(&self.members, id)
+                self.io.dial(&self.members, id);
             }
         }
         let will_meet = |id: &NodeId| self.swim.overlay.may_keep(&self.members, &self.config, id);

@@ -239,7 +239,7 @@ impl Protocol {
         }
         // The coverage goes with the last slice, so that nothing changes in between.
         part.add_covers(&self.store, packet, |vectors, packet| {
-            self.store.add_spent(&part.of, vectors, packet)
+            self.store.add_spent(&part.of, vectors, packet);
         })
     }
 

@@ -19,7 +19,9 @@ use std::{
     process::ExitCode,
 };
 
-pub(crate) use phalanx::control::{json, protocol};
+#[cfg(feature = "ui")]
+pub(crate) use phalanx::control::json;
+pub(crate) use phalanx::control::protocol;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::{connection::Agent, options::Ask, protocol::Request};

@@ -73,8 +73,8 @@ impl Members {
         count: usize,
         except: &BTreeSet<NodeId>,
     ) -> Vec<NodeId> {
-        let ring = self.take_ring();
-        let nodes = &ring[part];
+        let places = self.take_ring();
+        let nodes = &places[part];
         let mut some: Vec<NodeId> = Vec::new();
         let fits = |some: &[NodeId], id: &NodeId, linked: bool| {
             self.get(id).is_some_and(|m| m.status == NodeStatus::Alive && m.is_direct() == linked)
@@ -97,7 +97,7 @@ impl Members {
             let drawn = rng.choose_multiple(rest, count - some.len());
             some.extend(drawn.into_iter().cloned());
         }
-        self.put_ring(ring);
+        self.put_ring(places);
         some
     }
 }

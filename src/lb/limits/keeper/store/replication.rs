@@ -15,7 +15,7 @@ use crate::{
         },
         live_nodes::Moment,
     },
-    sync::lock,
+    util::sync::lock,
 };
 
 /// The time for which a node keeps tokens that came after their strict request gave up: a client retries after a second.
