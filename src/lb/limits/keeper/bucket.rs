@@ -34,6 +34,29 @@ pub(super) enum Queued {
     Urgent,
 }
 
+/// The news of a bucket that other nodes need. One byte, so that a bucket takes 40.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Watchers(u8);
+
+impl Watchers {
+    /// A node has allowed a request of this key without asking, and so should hear when the bucket is empty.
+    pub(super) const OF_EMPTYING: u8 = 1;
+    /// Other nodes may believe that the bucket is empty, and so should hear of a refund.
+    pub(super) const OF_REFUNDS: u8 = 2;
+
+    pub(super) fn has(self, news: u8) -> bool {
+        self.0 & news != 0
+    }
+
+    pub(super) fn add_if(&mut self, news: u8, is_needed: bool) {
+        self.0 |= news * u8::from(is_needed);
+    }
+
+    pub(super) fn remove(&mut self, news: u8) {
+        self.0 &= !news;
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct LocalBucket {
     key: u64,
@@ -48,10 +71,9 @@ pub(super) struct LocalBucket {
     pub(super) unsent: f32,
     pub(super) queued: Queued,
     keeps_use: bool,
-    /// Whether a node has allowed a request of this key without asking, and so should hear when the bucket is empty.
-    pub(super) is_drawn_unasked: bool,
-    /// Whether other nodes may believe that the bucket is empty, and so should hear of a refund.
-    pub(super) was_empty: bool,
+    pub(super) watchers: Watchers,
+    /// 0, or 1 more than the denials that the key's entry in the list of limited keys lacks.
+    pub(super) denials: u8,
 }
 
 impl LocalBucket {
@@ -166,7 +188,7 @@ impl BucketTable {
             bucket.refill(now);
             // A lowered limit is used up, and not in debt: its requests were within the limit of their time.
             bucket.used = bucket.used.min(terms.size);
-            (bucket.terms, bucket.keeps_use, bucket.queued) = (terms, true, Queued::No);
+            (bucket.terms, bucket.keeps_use, bucket.queued, bucket.denials) = (terms, true, Queued::No, 0);
             return self.find(name, budget);
         }
         if budget.is_full_for(&terms) && !self.evict(&terms, budget, now) {
@@ -182,8 +204,8 @@ impl BucketTable {
             unsent: 0.0,
             queued: Queued::No,
             keeps_use: name.keeps_use,
-            is_drawn_unasked: false,
-            was_empty: false,
+            watchers: Watchers::default(),
+            denials: 0,
         };
         Some(self.table.insert_unique(place, bucket, |bucket| budget.place(bucket.key)).into_mut())
     }

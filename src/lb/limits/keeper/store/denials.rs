@@ -4,7 +4,14 @@ use std::{cmp::Reverse, sync::Arc};
 
 use hashbrown::HashTable;
 
-use crate::lb::limits::{charge::shortened, keeper::message::BucketName, rate::Allowance};
+use crate::lb::limits::{
+    charge::shortened,
+    keeper::{
+        bucket::{BucketBudget, BucketTable, LocalBucket},
+        message::BucketName,
+    },
+    rate::Allowance,
+};
 
 /// The time after its last denial for which a key counts as limited, in seconds.
 const LIMITED_FOR: f64 = 5.0;
@@ -26,18 +33,41 @@ impl DeniedKeys {
         self.0.len()
     }
 
+    /// Counts a denial. A listed key's further denials gather in its bucket, which spares each check a second look-up.
     #[inline(always)]
-    pub(super) fn count(&mut self, key: &str, name: &BucketName, now: f64) {
-        let is_named = |of: &Denials| of.name.key == name.key && of.name.limit == name.limit;
-        if let Some(denials) = self.0.find_mut(hash(name), is_named) {
-            (denials.count, denials.last) = (denials.count + 1, now);
-        } else if self.len() < LIMITED_MAX {
-            self.add(key, *name, now);
-        }
+    pub(super) fn count_in(&mut self, bucket: &mut LocalBucket, key: &str, name: &BucketName, now: f64) {
+        bucket.denials = match bucket.denials {
+            gathered @ (0 | u8::MAX) => self.count(key, name, gathered.max(1).into(), now).into(),
+            gathered => gathered + 1,
+        };
     }
 
-    /// Returns the keys that are still limited, with their denials, and forgets the others.
-    pub(super) fn report(&mut self, now: f64) -> Vec<(u64, Arc<str>, Allowance)> {
+    /// Counts denials, and returns whether the key is listed.
+    pub(super) fn count(&mut self, key: &str, name: &BucketName, count: u64, now: f64) -> bool {
+        let is_named = |of: &Denials| of.name.key == name.key && of.name.limit == name.limit;
+        if let Some(denials) = self.0.find_mut(hash(name), is_named) {
+            (denials.count, denials.last) = (denials.count + count, now);
+        } else if self.len() < LIMITED_MAX {
+            self.insert(Denials { name: *name, key: shortened(key).into(), count, last: now });
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Returns the keys that are still limited, with their denials, and forgets the others. Called once a second.
+    pub(super) fn report(
+        &mut self,
+        buckets: &mut BucketTable,
+        budget: &BucketBudget,
+        now: f64,
+    ) -> Vec<(u64, Arc<str>, Allowance)> {
+        for denials in &mut self.0 {
+            let gathered = buckets.find(&denials.name, budget).map(|of| std::mem::take(&mut of.denials));
+            if let Some(gathered @ 2..) = gathered {
+                (denials.count, denials.last) = (denials.count + u64::from(gathered - 1), now);
+            }
+        }
         self.0.retain(|denials| now < denials.last + LIMITED_FOR);
         let report = self.0.iter().map(|of| (of.count, Arc::clone(&of.key), of.name.limit)).collect();
         if self.len() == LIMITED_MAX {
@@ -49,11 +79,6 @@ impl DeniedKeys {
         report
     }
 
-    #[cold]
-    fn add(&mut self, key: &str, name: BucketName, now: f64) {
-        self.insert(Denials { name, key: shortened(key).into(), count: 1, last: now });
-    }
-
     fn insert(&mut self, denials: Denials) {
         self.0.insert_unique(hash(&denials.name), denials, |of| hash(&of.name));
     }
@@ -62,4 +87,26 @@ impl DeniedKeys {
 /// The keys of a shard share their highest bits, which a table compares first. It is too small to be flooded.
 const fn hash(name: &BucketName) -> u64 {
     name.key.rotate_left(32)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::super::BucketStore;
+    use crate::lb::limits::{Rate, keeper::message::BucketName};
+
+    #[test]
+    fn every_denial_is_reported_once_and_a_quiet_key_is_forgotten() {
+        let store = BucketStore::new(100, 1, Box::new(|| ()));
+        let name = BucketName::new("key", Rate::per_hour(1).0, false);
+        assert!(store.decide("key", &name, 1, 0.0).is_allowed());
+        let mut total = 0;
+        for (second, denials) in (1..).zip([1, 2, 254, 255, 256, 1_000]) {
+            (0..denials).for_each(|_| assert!(!store.decide("key", &name, 1, 0.0).is_allowed()));
+            total += denials;
+            assert_eq!(store.limited(Duration::from_secs(second))[0].0, total);
+        }
+        assert!(store.limited(Duration::from_secs(20)).is_empty());
+    }
 }

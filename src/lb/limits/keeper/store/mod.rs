@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use self::denials::DeniedKeys;
 use super::{
-    bucket::{BucketBudget, BucketTable, LocalBucket, Queued},
+    bucket::{BucketBudget, BucketTable, LocalBucket, Queued, Watchers},
     message::{BucketName, SLOTS},
 };
 use crate::{
@@ -123,7 +123,8 @@ impl BucketStore {
             return shard.count(key, name, cost, decision, seconds);
         }
         let (terms, used) = (*bucket.terms, bucket.used);
-        shard.count_denial(key, name, seconds);
+        shard.denied += 1;
+        shard.limited.count_in(bucket, key, name, seconds);
         drop(guard); // the time of a retry takes a division, for which no other thread should wait
         decision_of(&terms, used, cost)
     }
@@ -189,14 +190,18 @@ impl BucketStore {
     pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
         self.with(name, now, |bucket, place| {
             bucket.draw(tokens);
-            bucket.is_drawn_unasked |= tokens > 0.0;
+            bucket.watchers.add_if(Watchers::OF_EMPTYING, tokens > 0.0);
             self.note(bucket, place, now.as_secs_f64());
         });
     }
 
     /// The keys that are being limited, with their denials.
     pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
-        self.shards.iter().flat_map(|shard| lock(shard).limited.report(now.as_secs_f64())).collect()
+        let report = |shard| {
+            let Shard { limited, buckets, .. } = &mut *lock(shard);
+            limited.report(buckets, &self.budget, now.as_secs_f64())
+        };
+        self.shards.iter().flat_map(report).collect()
     }
 
     pub(crate) fn counts(&self) -> BucketCounts {
@@ -290,15 +295,10 @@ impl Shard {
         if decision.is_allowed() {
             self.allowed += u64::from(cost > 0);
         } else {
-            self.count_denial(key, name, now);
+            self.denied += 1;
+            self.limited.count(key, name, 1, now);
         }
         decision
-    }
-
-    #[inline(always)]
-    fn count_denial(&mut self, key: &str, name: &BucketName, now: f64) {
-        self.denied += 1;
-        self.limited.count(key, name, now);
     }
 }
 
