@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     NodeId, Options, StateType, Value,
-    dev::sim::{World, Zones, fault_kinds::Trouble, micros},
+    dev::sim::{WALL_BASE_MS, World, Zones, fault_kinds::Trouble, micros},
 };
 
 const SHORT_DAY: Duration = Duration::from_secs(30);
@@ -18,6 +18,11 @@ const LEASE: Duration = Duration::from_secs(10 * 3_600);
 const KEYS: usize = 8;
 /// A value of this length takes seconds on a slow link.
 const LARGE: usize = 40_000;
+/// Only a clock that is years ahead begins an epoch this long after the start of the run.
+const REFUSED_FROM_MS: u64 = 365 * 86_400_000;
+/// A clock that has gone back further is set right in the end. With a boot 12 h ahead, it would exceed the day by which
+/// clocks may differ.
+const BEHIND_MAX_MS: i64 = 8 * 3_600_000;
 const AGREE_WITHIN: Duration = Duration::from_secs(300);
 /// Kinds that make a node write its records again under new dots, or leave clocks apart by many short days. Behind a cut
 /// that outlasts a tombstone, either is allowed to bring a key back.
@@ -32,15 +37,18 @@ pub(crate) struct KeyLedger {
     /// Keys that were removed, and that it still has.
     removed: BTreeSet<String>,
     pub(crate) deleted: BTreeSet<String>,
+    /// Keys that it removed while peers refused its epoch. A restart loses such writes, so either outcome is right.
+    undecided: BTreeSet<String>,
 }
 
 impl KeyLedger {
     /// Takes note of the witness's keys. It may lack `excused` ones for the moment.
     pub(crate) fn see(
         &mut self,
-        held: BTreeSet<String>,
+        mut held: BTreeSet<String>,
         is_excused: impl Fn(&str) -> bool,
     ) -> Result<(), String> {
+        held.retain(|key| !self.undecided.contains(key));
         if let Some(key) = held.intersection(&self.deleted).next() {
             return Err(format!("the deleted key {key} has returned"));
         }
@@ -88,7 +96,7 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyL
     world.joins_left = 2;
     let (mut ledger, end) = (KeyLedger::default(), world.now + micros(span));
     while world.now < end {
-        write(world, &mut ledger);
+        write(world, &witness, &mut ledger);
         for _ in 0..world.rng.u32(1..8) {
             world.run(Duration::from_millis(500));
             look(world, &witness, &mut ledger, |key| key.starts_with("lease"));
@@ -101,6 +109,11 @@ pub(crate) fn keep_keys(world: &mut World, nodes: usize, span: Duration) -> KeyL
         }
     }
     world.run(Duration::from_secs(10)); // until the last clock is set back
+    for (node, offset) in world.wall_offsets.clone() {
+        if offset < -BEHIND_MAX_MS {
+            world.jump_clock(&node, -offset);
+        }
+    }
     world.run_to_agreement(AGREE_WITHIN);
     look(world, &witness, &mut ledger, |_| false);
     ledger
@@ -113,7 +126,7 @@ fn look(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger, is_excused:
     world.require(witness.as_str(), seen);
 }
 
-fn write(world: &mut World, ledger: &mut KeyLedger) {
+fn write(world: &mut World, witness: &NodeId, ledger: &mut KeyLedger) {
     let live = world.live();
     let Some(writer) = world.rng.choice(live) else { return };
     if ledger.kept.len() > KEYS {
@@ -121,7 +134,9 @@ fn write(world: &mut World, ledger: &mut KeyLedger) {
             && world.remove(&writer, &routes(), &key).is_some()
         {
             ledger.kept.remove(&key);
-            ledger.removed.insert(key);
+            let (epoch, _) = world.process(&writer).core.epoch_and_clock();
+            let is_refused = writer == *witness && epoch > WALL_BASE_MS + REFUSED_FROM_MS;
+            if is_refused { &mut ledger.undecided } else { &mut ledger.removed }.insert(key);
         }
         return;
     }
