@@ -36,9 +36,9 @@ pub(super) enum Queued {
 
 /// The news of a bucket that other nodes need. One byte, so that a bucket takes 40.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Watchers(u8);
+pub(super) struct BucketWatchers(u8);
 
-impl Watchers {
+impl BucketWatchers {
     /// A node has allowed a request of this key without asking, and so should hear when the bucket is empty.
     pub(super) const OF_EMPTYING: u8 = 1;
     /// Other nodes may believe that the bucket is empty, and so should hear of a refund.
@@ -71,7 +71,7 @@ pub(super) struct LocalBucket {
     pub(super) unsent: f32,
     pub(super) queued: Queued,
     keeps_use: bool,
-    pub(super) watchers: Watchers,
+    pub(super) watchers: BucketWatchers,
     /// 0, or 1 more than the denials that the key's entry in the list of limited keys lacks.
     pub(super) denials: u8,
 }
@@ -204,7 +204,7 @@ impl BucketTable {
             unsent: 0.0,
             queued: Queued::No,
             keeps_use: name.keeps_use,
-            watchers: Watchers::default(),
+            watchers: BucketWatchers::default(),
             denials: 0,
         };
         Some(self.table.insert_unique(place, bucket, |bucket| budget.place(bucket.key)).into_mut())

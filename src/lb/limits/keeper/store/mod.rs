@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use self::denials::DeniedKeys;
 use super::{
-    bucket::{BucketBudget, BucketTable, LocalBucket, Queued, Watchers},
+    bucket::{BucketBudget, BucketTable, BucketWatchers, LocalBucket, Queued},
     message::{BucketName, SLOTS},
 };
 use crate::{
@@ -190,7 +190,7 @@ impl BucketStore {
     pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
         self.with(name, now, |bucket, place| {
             bucket.draw(tokens);
-            bucket.watchers.add_if(Watchers::OF_EMPTYING, tokens > 0.0);
+            bucket.watchers.add_if(BucketWatchers::OF_EMPTYING, tokens > 0.0);
             self.note(bucket, place, now.as_secs_f64());
         });
     }

@@ -7,7 +7,7 @@ use crate::{
     lb::{
         limits::{
             keeper::{
-                bucket::{LocalBucket, Queued, Watchers},
+                bucket::{BucketWatchers, LocalBucket, Queued},
                 message::{AMOUNT_MAX, BucketName, BucketSnapshot, Grant, TokenReply, TokenRequest},
             },
             rate::LimitMode,
@@ -46,16 +46,17 @@ impl BucketStore {
         let tokens = f64::from(std::mem::take(&mut bucket.unsent));
         // A token that comes within 20 ms would overtake the news.
         let is_empty = !covers(bucket.level() + bucket.terms.rate * 0.02, 1.0);
-        let is_watched = bucket.watchers.has(Watchers::OF_EMPTYING) || name.limit.mode == LimitMode::Strict;
+        let is_watched =
+            bucket.watchers.has(BucketWatchers::OF_EMPTYING) || name.limit.mode == LimitMode::Strict;
         let is_news = if tokens < 0.0 {
-            bucket.watchers.has(Watchers::OF_REFUNDS)
+            bucket.watchers.has(BucketWatchers::OF_REFUNDS)
         } else {
             tokens > 0.0 && is_empty && is_watched
         };
         if is_news {
-            bucket.watchers.remove(Watchers::OF_REFUNDS);
+            bucket.watchers.remove(BucketWatchers::OF_REFUNDS);
         }
-        bucket.watchers.add_if(Watchers::OF_REFUNDS, is_empty);
+        bucket.watchers.add_if(BucketWatchers::OF_REFUNDS, is_empty);
         Some(Unsent { tokens, is_news })
     }
 
@@ -84,7 +85,7 @@ impl BucketStore {
         // Reported requests are past: tokens that have overflowed since then would have paid for them.
         let overflow = bucket.refill(now.as_secs_f64()).min(f64::from(request.age) * bucket.terms.rate);
         bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
-        bucket.watchers.add_if(Watchers::OF_EMPTYING, request.spent > 0.0);
+        bucket.watchers.add_if(BucketWatchers::OF_EMPTYING, request.spent > 0.0);
         let grant = match price.map(|price| price * request.cost.unwrap_or(0) as f64) {
             Err(grant) => grant,
             Ok(tokens) if tokens > 0.0 && !covers(bucket.level(), tokens) => Grant::Refused,
@@ -105,7 +106,7 @@ impl BucketStore {
         let merge = |bucket: &mut LocalBucket, _| {
             let (before, used) = (bucket.used, (used + f64::from(bucket.unsent)).clamp(0.0, AMOUNT_MAX));
             bucket.used = if replaces { used } else { before.max(used) };
-            bucket.watchers.add_if(Watchers::OF_REFUNDS, !covers(bucket.level(), 1.0));
+            bucket.watchers.add_if(BucketWatchers::OF_REFUNDS, !covers(bucket.level(), 1.0));
             bucket.used > before
         };
         self.with(name, now, merge).unwrap_or(false)
