@@ -152,12 +152,12 @@ impl PushPull {
         now: Now,
     ) {
         let Some(exchange) = self.exchanges.get_mut(&stream) else { return };
-        let digests: BTreeMap<_, _> = exchange.opened.iter().flat_map(|open| open.types.clone()).collect();
+        let Some(open) = &exchange.opened else { return };
         for (name, theirs) in leases.types.iter().take(limits::TYPES_MAX) {
             let of = StateType::from(name);
             if !of.is_per_node()
-                && digests.get(name) == Some(&store.digest(&of))
                 && store.lease_hash(&of, now.time + STILL).is_some_and(|mine| mine != *theirs)
+                && open.types.iter().any(|(listed, digest)| listed == name && *digest == store.digest(&of))
             {
                 io.counters.digests_unexplained += 1;
                 self.divergence.noticed.insert((of.clone(), exchange.peer.clone()));
