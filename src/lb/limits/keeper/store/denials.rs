@@ -103,9 +103,11 @@ mod tests {
         assert!(store.decide("key", &name, 1, 0.0).is_allowed());
         let mut total = 0;
         for (second, denials) in (1..).zip([1, 2, 254, 255, 256, 1_000]) {
-            (0..denials).for_each(|_| assert!(!store.decide("key", &name, 1, 0.0).is_allowed()));
+            let now = Duration::from_secs(second);
+            (0..denials)
+                .for_each(|_| assert!(!store.decide("key", &name, 1, now.as_secs_f64()).is_allowed()));
             total += denials;
-            assert_eq!(store.limited(Duration::from_secs(second))[0].0, total);
+            assert_eq!(store.limited(now)[0].0, total);
         }
         assert!(store.limited(Duration::from_secs(20)).is_empty());
     }
