@@ -113,10 +113,10 @@ mod wire;
 #[cfg(feature = "bench")]
 #[doc(hidden)]
 pub use self::dev::bench;
-#[cfg(feature = "fuzzing")]
+#[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 #[doc(hidden)]
 pub use self::dev::fuzzing;
-#[cfg(feature = "sim")]
+#[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
 pub use self::dev::sim;
 #[cfg(feature = "authority")]
