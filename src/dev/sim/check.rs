@@ -258,6 +258,7 @@ impl Checker {
         let removed = if record.deleted { " (removed)" } else { "" };
         let what = format!("{state_type}/{key} of {source_node}, version {version}{removed},");
         let write = self.write_of(record, source_node, *version).or_else(|| self.repeated_write(record));
+        let write = write.or_else(|| self.rewritten(record));
         let dropped = state_type.is_per_node() && self.years_ahead.contains(source_node);
         let bygone = record.deleted
             && write.is_none()
@@ -342,6 +343,23 @@ impl Checker {
     fn repeated_write(&self, record: &SyncableState) -> Option<Write> {
         let version = record.version.checked_sub(1).filter(|_| !record.state_type.is_per_node())?;
         self.years_ahead.iter().find_map(|writer| self.write_of(record, writer, version))
+    }
+
+    /// The write that the record's source has repeated with a higher version, to supersede one of its earlier run.
+    fn rewritten(&self, record: &SyncableState) -> Option<Write> {
+        let written = self.written.get(&write_key(record)).filter(|_| !record.deleted)?;
+        let values = || written.iter().filter_map(|(value, write)| Some((value.as_ref()?, *write)));
+        let is_beaten = |version: u64, write: Write| {
+            values().any(|((_, other), earlier)| {
+                earlier.writer != write.writer
+                    && earlier.number < write.number
+                    && (version..record.version).contains(other)
+            })
+        };
+        let same = values().filter(|((value, _), _)| value[..] == *record.value.as_bytes());
+        same.filter(|((_, version), write)| is_beaten(*version, *write))
+            .map(|(_, write)| write)
+            .max_by_key(|write| write.number)
     }
 
     /// The latest epoch under which a write can have been published.
