@@ -22,6 +22,7 @@ mod plot;
 mod report;
 mod restart_storm;
 mod restarts;
+mod rules;
 mod scale;
 mod table;
 mod ticks;
@@ -59,6 +60,7 @@ const COMMANDS: &[Command] = &[
     load::COMMAND,
     partition::COMMAND,
     restart_storm::COMMAND,
+    rules::COMMAND,
     scale::COMMAND,
     zones::COMMAND,
 ];

@@ -49,7 +49,7 @@ impl Members {
 
 impl Protocol {
     pub(in crate::proto) fn measure_path(&mut self, id: &NodeId, pings: u32, now: Now) {
-        if self.members.seems_far(id) && !self.swim.leave.has_begun() {
+        if self.config.has(Rule::Remeasure) && self.members.seems_far(id) && !self.swim.leave.has_begun() {
             self.ask_sign_of_life(id, now);
             self.members.plan_measurement(&mut self.io, id, pings + 1, now);
         }

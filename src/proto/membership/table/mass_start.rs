@@ -10,7 +10,8 @@ use super::members::{Member, Members};
 use crate::{
     NodeId, NodeStatus,
     proto::{
-        Now, Protocol, ProtocolConfig, Time, io::Io, membership::Swim, sync_state::SyncState, timers::Timer,
+        Now, Protocol, ProtocolConfig, Rule, Time, io::Io, membership::Swim, sync_state::SyncState,
+        timers::Timer,
     },
     wire::{codec::Packet, message::kind},
 };
@@ -65,13 +66,15 @@ impl Members {
         sync_state: &SyncState,
         now: Now,
     ) -> bool {
-        is_settling(self.me(), now) || !sync_state.is_synced() && !self.is_meshed(config)
+        config.has(Rule::PatientDials)
+            && (is_settling(self.me(), now) || !sync_state.is_synced() && !self.is_meshed(config))
     }
 
     /// Whether a member is too new to have the connections of a relay.
     pub(in crate::proto) fn is_new_relay(&self, config: &ProtocolConfig, member: &Member, now: Now) -> bool {
-        now.wall_ms.abs_diff(member.body.epoch)
-            < if self.is_meshed(config) { SETTLING_MS } else { CONNECTING_MS }
+        config.has(Rule::SpareNewRelays)
+            && now.wall_ms.abs_diff(member.body.epoch)
+                < if self.is_meshed(config) { SETTLING_MS } else { CONNECTING_MS }
     }
 }
 
@@ -92,7 +95,7 @@ impl MassStart {
         members: &Members,
         config: &ProtocolConfig,
     ) -> bool {
-        !members.is_meshed(config) && self.ends.is_some_and(|ends| io.entered < ends)
+        config.has(Rule::Hub) && !members.is_meshed(config) && self.ends.is_some_and(|ends| io.entered < ends)
     }
 
     /// Whether planned dials must wait, because members are still joining or the last handshakes caused an overload.
@@ -164,7 +167,9 @@ impl Protocol {
     /// Spreads the claim of a node that has entered the cluster here, since no other member may know it.
     pub(in crate::proto) fn announce_joiner(&mut self, id: &NodeId, has_restarted: bool, now: Now) {
         let (others, is_first) = (new_peers(&self.members, now), self.swim.mass_start.joiners.is_empty());
-        let is_gathered = (!is_first || others.len() >= JOINERS_MIN) && !self.swim.leave.has_begun();
+        let is_gathered = (!is_first || others.len() >= JOINERS_MIN)
+            && !self.swim.leave.has_begun()
+            && self.config.has(Rule::GatherJoiners);
         // A restart cannot wait, or peers would go on to suspect the previous epoch.
         if has_restarted || !is_gathered {
             let claim = pack_claims(&self.members, &mut [id].into_iter());
