@@ -51,7 +51,7 @@ pub(crate) struct ProtocolConfig {
     pub(crate) max_connections: usize,
     /// The mean degree of the overlay. Up to twice as many nodes form a full mesh.
     pub(crate) kept_connections: usize,
-    /// Types that this node neither publishes nor stores.
+    /// Types that this node neither publishes nor stores at its start. From then on the store has the set.
     pub(crate) disabled: BTreeSet<StateType>,
     /// Types whose records must be signed.
     pub(crate) signed: Signed,

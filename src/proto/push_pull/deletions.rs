@@ -11,9 +11,9 @@ use std::{
 
 use super::{ENTRIES_MAX, Exchange, PushPull};
 use crate::{
-    NodeId, StateChange, StateType,
+    NodeId, StateType,
     proto::{
-        Now, Output, Protocol,
+        Now, Protocol,
         io::Io,
         membership::table::members::Members,
         records::expiry_guesses::ExpiryGuesses,
@@ -292,12 +292,11 @@ impl Protocol {
                 }
                 let (dropped, next) = self.store.drop_bygone(&of, (&source, epoch), (lo, hi), by_owner);
                 looked_at += if next.is_some() { MOST } else { 1 + dropped.len() };
-                for old in dropped {
-                    self.io.counters.records_bygone += 1;
+                if !dropped.is_empty() {
                     self.sync_state.note_change(now.time);
-                    self.io.outputs.push_back(Output::Apply(old.gone()));
-                    self.emit_dropped(StateChange::Removed { old }, epoch);
                 }
+                self.io.counters.records_bygone += dropped.len() as u64;
+                self.emit_deleted(dropped.into_iter().map(|old| (old, epoch)));
                 if next.is_some() {
                     rest = next;
                     break;

@@ -6,9 +6,9 @@
 
 use super::Exchange;
 use crate::{
-    NodeId, StateChange, StateType,
+    NodeId, StateType,
     proto::{
-        Now, Output, Protocol,
+        Now, Protocol,
         membership::table::claims::is_future,
         store::{EntryKey, Store, Vector},
     },
@@ -64,11 +64,9 @@ impl Protocol {
             self.perform_effects(effects);
             let is_gone = |other: &NodeId, of_other| (other, of_other) == (source, *epoch);
             self.restored.guesses.forget(of, is_gone);
-            for (old, epoch) in self.store.drop_entries(of, is_gone) {
-                self.io.counters.records_bygone += 1;
-                self.io.outputs.push_back(Output::Apply(old.gone()));
-                self.emit_dropped(StateChange::Removed { old }, epoch);
-            }
+            let dropped = self.store.drop_entries(of, is_gone);
+            self.io.counters.records_bygone += dropped.len() as u64;
+            self.emit_deleted(dropped);
         }
     }
 }

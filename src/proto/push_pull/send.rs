@@ -131,7 +131,7 @@ impl Protocol {
                 .take(limits::TYPES_MAX)
                 .map(|state_type| (state_type.into(), self.store.digest(state_type)))
                 .collect(),
-            disabled: self.config.disabled.iter().map(Into::into).collect(),
+            disabled: self.store.disabled_types(),
         };
         let mut packet = Packet::new();
         packet.push(kind::OPEN, &open);

@@ -7,7 +7,7 @@ use super::{ENTRIES_MAX, Exchange, REFUSED_MAX};
 use crate::{
     NodeId, StateType,
     proto::{
-        Protocol, ProtocolConfig,
+        Protocol,
         io::Io,
         membership::table::members::{MEMBERS_MAX, Members},
         records::expiry_guesses::ExpiryGuesses,
@@ -56,7 +56,7 @@ impl Protocol {
     pub(super) fn send_wants(&mut self, stream: StreamId) {
         let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
         let disabled = self.members.get(&exchange.peer).map(|member| &member.notes().disabled);
-        let mut types = exchange.differing_types(&self.config, &self.store, &self.restored.guesses);
+        let mut types = exchange.differing_types(&self.store, &self.restored.guesses);
         types.retain(|of| {
             disabled.is_none_or(|disabled| !disabled.contains(of))
                 && self.members.signs_alike(&self.config, of, &exchange.peer)
@@ -91,19 +91,14 @@ impl Protocol {
 
 impl Exchange {
     /// The types, local or the peer's, in which the peer may have something that this node lacks.
-    fn differing_types(
-        &self,
-        config: &ProtocolConfig,
-        store: &Store,
-        guesses: &ExpiryGuesses,
-    ) -> Vec<StateType> {
+    fn differing_types(&self, store: &Store, guesses: &ExpiryGuesses) -> Vec<StateType> {
         let digests = self.opened.iter().flat_map(|open| &open.types);
         let theirs: BTreeMap<_, _> = digests.map(|(name, digest)| (StateType::from(name), *digest)).collect();
         let mut types = store.types();
         types.truncate(limits::TYPES_MAX);
         // Stay within the type limit, since the peer may have invented types.
         let room = limits::TYPES_MAX - types.len();
-        let new = theirs.keys().filter(|of| !types.contains(of) && !config.disabled.contains(*of));
+        let new = theirs.keys().filter(|of| !types.contains(of) && store.is_kept(of));
         types.extend(new.take(room).cloned().collect::<Vec<_>>());
         types.retain(|of| {
             store.digest(of) != theirs.get(of).copied().unwrap_or(0)

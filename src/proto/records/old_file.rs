@@ -10,9 +10,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::retirement::Retirement;
 use crate::{
-    NodeId, StateChange, StateType,
+    NodeId, StateType,
     proto::{
-        AHEAD_MAX_MS, Now, Output, Protocol,
+        AHEAD_MAX_MS, Now, Protocol,
         io::Io,
         store::{Store, Vector, ranges::Ranges},
         sync_state::SyncState,
@@ -162,11 +162,9 @@ impl Protocol {
             is_retired(source, epoch) && !theirs.contains_key(&(source.clone(), epoch))
         };
         self.restored.guesses.forget(of, is_gone);
-        for (old, epoch) in self.store.drop_entries(of, is_gone) {
-            self.io.counters.records_bygone += 1;
-            self.io.outputs.push_back(Output::Apply(old.gone()));
-            self.emit_dropped(StateChange::Removed { old }, epoch);
-        }
+        let dropped = self.store.drop_entries(of, is_gone);
+        self.io.counters.records_bygone += dropped.len() as u64;
+        self.emit_deleted(dropped);
     }
 
     /// Adopts a peer's memory after a complete exchange, for the types of which this node has all that the peer has.

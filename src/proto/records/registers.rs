@@ -70,9 +70,8 @@ impl Protocol {
 impl Protocol {
     pub(in crate::proto) fn set_kept(&mut self, state_type: &StateType, on: bool, now: Now) {
         if on {
-            self.config.disabled.remove(state_type);
             self.store.set_kept(state_type, true);
-            for (new, epoch) in self.store.of_source(state_type, &self.me.clone()) {
+            for (new, epoch) in self.store.of_source(state_type, &self.me) {
                 if self.is_visible(state_type, &self.me, epoch) {
                     self.io.outputs.push_back(Output::Change(StateChange::Put { new, old: None }));
                 }
@@ -81,11 +80,10 @@ impl Protocol {
         }
         if state_type.stops_counting_at_death() {
             // Otherwise this node's observations would go stale but stay in effect on peers.
-            for (own, _) in self.store.of_source(state_type, &self.me.clone()) {
+            for (own, _) in self.store.of_source(state_type, &self.me) {
                 self.remove(state_type, &own.key, now);
             }
         }
-        self.config.disabled.insert(state_type.clone());
         self.store.set_kept(state_type, false);
     }
 
@@ -94,21 +92,26 @@ impl Protocol {
         self.enter(now);
         let (page, _) = self.store.page(state_type, first);
         for (old, epoch) in page {
-            self.emit_dropped(StateChange::Removed { old }, epoch);
+            self.emit_dropped(old, epoch);
         }
         self.store.drop_page(state_type, first)
     }
 
-    /// Reports a dropped record to the tables, and to readers if it was visible.
-    pub(in crate::proto) fn emit_dropped(&mut self, change: StateChange, epoch: u64) {
-        if change.record().is_some_and(|record| record.state_type.stops_counting_at_death()) {
-            self.io.outputs.push_back(Output::Stored(change.clone(), epoch));
+    /// Reports records that went without a tombstone, each with its epoch, to their provider and as dropped.
+    pub(in crate::proto) fn emit_deleted(&mut self, dropped: impl IntoIterator<Item = (SyncableState, u64)>) {
+        for (old, epoch) in dropped {
+            self.io.outputs.push_back(Output::Apply(old.gone()));
+            self.emit_dropped(old, epoch);
         }
-        let counted = change
-            .record()
-            .is_some_and(|record| self.is_visible(&record.state_type, &record.source_node, epoch));
-        if counted {
-            self.io.outputs.push_back(Output::Change(change));
+    }
+
+    /// Reports a dropped record to the tables, and to readers if it was visible.
+    fn emit_dropped(&mut self, old: SyncableState, epoch: u64) {
+        if old.state_type.stops_counting_at_death() {
+            self.io.outputs.push_back(Output::Stored(StateChange::Removed { old: old.clone() }, epoch));
+        }
+        if self.is_visible(&old.state_type, &old.source_node, epoch) {
+            self.io.outputs.push_back(Output::Change(StateChange::Removed { old }));
         }
     }
 }

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use crate::{
-    NodeId, NodeStatus, StateChange,
+    NodeId, NodeStatus,
     proto::{
-        AHEAD_MAX_MS, Now, Output, Protocol, Time,
+        AHEAD_MAX_MS, Now, Protocol, Time,
         membership::table::members::Members,
         store::{Attendance, Store},
     },
@@ -107,10 +107,8 @@ impl Protocol {
         let member =
             |id: &NodeId| members.get(id).map(|member| (member.body.epoch, member.is_live() || id == me));
         let is_complete = self.retirement.founded.is_none_or(|at| now.time.since(at) >= STRAGGLERS.min(wait));
-        for (old, epoch) in self.store.retire(&Attendance { member: &member, absence_ms, is_complete }, now) {
-            self.io.outputs.push_back(Output::Apply(old.gone()));
-            self.emit_dropped(StateChange::Removed { old }, epoch);
-        }
+        let dropped = self.store.retire(&Attendance { member: &member, absence_ms, is_complete }, now);
+        self.emit_deleted(dropped);
     }
 
     /// Retires ahead of the next sweep if a round has begun, so that digests agree with those of quicker peers.

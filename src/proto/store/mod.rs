@@ -347,6 +347,11 @@ impl Store {
         self.config.disabled.is_empty() || !self.config.disabled.contains(state_type)
     }
 
+    /// The names of the types that are not replicated here.
+    pub(crate) fn disabled_types(&self) -> Vec<TypeName> {
+        self.config.disabled.iter().map(Into::into).collect()
+    }
+
     /// Decodes a type name; `None` if it is invalid or the type is not replicated here.
     pub(crate) fn kept_type(&self, name: &TypeName) -> Option<StateType> {
         let state_type = StateType::from(name);

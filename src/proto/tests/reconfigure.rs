@@ -77,5 +77,5 @@ fn reconfiguration_keeps_the_nodes_identity() {
     reconfigured(&mut a, 1, |new| (new.epoch, new.cluster) = (7, "other".into()));
     assert_eq!(a.local_node(), before);
     assert_eq!((&*a.config.cluster, a.config.epoch), ("edge", config("a").epoch));
-    assert!(a.config.disabled.contains(&crate::StateType::HEALTH));
+    assert!(!a.store.is_kept(&crate::StateType::HEALTH));
 }

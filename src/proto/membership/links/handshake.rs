@@ -36,7 +36,7 @@ impl Protocol {
         let core = CoreHello {
             claim,
             clock: self.store.clock(),
-            disabled: self.config.disabled.iter().map(Into::into).collect(),
+            disabled: self.store.disabled_types(),
             signed: self.config.signed.clone(),
         };
         Introduction {
