@@ -13,7 +13,7 @@ use crate::{
         Now, Protocol, ProtocolConfig,
         membership::table::{chains::chain_hash, claims::is_future},
         records::expiry_guesses::ExpiryGuesses,
-        store::{Effect, Store, Vector, ranges::Ranges},
+        store::{Effect, EntryKey, Store, Vector, ranges::Ranges},
     },
     wire::{
         codec::{self, Malformed, Packet},
@@ -46,7 +46,7 @@ pub(crate) enum Slice {
 /// The parts of a snapshot that could not be restored.
 #[derive(Default)]
 pub(crate) struct Refused {
-    dots: BTreeMap<(StateType, NodeId, u64), Ranges>,
+    dots: BTreeMap<EntryKey, Ranges>,
     /// A slice was unreadable. Later coverage may include its records, which would then count as deleted.
     is_incomplete: bool,
 }
@@ -76,10 +76,7 @@ impl Refused {
         let mut effects = Vec::new();
         left.extend(store.merge(&batch, now, &mut effects).refused);
         if !left.is_empty() {
-            let unknown = self.dots.entry((of, batch.source, batch.epoch)).or_default();
-            for seq in left {
-                unknown.insert(seq);
-            }
+            self.dots.entry(batch.entry_key()).or_default().union(&left.into_iter().collect());
         }
         Some(effects)
     }
@@ -93,11 +90,10 @@ impl Refused {
             let Some((of, known)) = store.kept_dots(dots).filter(|(of, _)| !wrong.contains(of)) else {
                 continue;
             };
-            let place = (of, dots.source.clone(), dots.epoch);
-            let known = self.dots.get(&place).map_or(known.clone(), |refused| known.minus(refused));
-            let (of, source, epoch) = place;
-            store.cover(&of, &Vector::from([((source.clone(), epoch), known)]), now);
-            store.raise_floor(&of, &source, epoch, *floor);
+            let known =
+                self.dots.get(&dots.entry_key()).map_or(known.clone(), |refused| known.minus(refused));
+            store.cover(&of, &Vector::from([((dots.source.clone(), dots.epoch), known)]), now);
+            store.raise_floor(&of, &dots.source, dots.epoch, *floor);
         }
         store.take_spent(&covers.vectors, spent, now);
     }
@@ -108,7 +104,7 @@ fn coverage(store: &Store, of: &StateType) -> Covers {
     let mut covers = Covers::default();
     for ((source, epoch), ranges) in store.vector(of) {
         covers.floors.push(store.floor(of, &source, epoch));
-        covers.vectors.push(Dots { state_type: of.into(), source, epoch, ranges: ranges.to_wire() });
+        covers.vectors.push(Dots::new(of, &source, epoch, ranges.to_wire()));
     }
     covers
 }
@@ -152,9 +148,8 @@ impl Protocol {
         let mut packet = Packet::new();
         for batch in &batches {
             // Gaps below the last record were superseded by records in this snapshot.
-            let mut until = Ranges::default();
-            until.insert_range(1, batch.records.last().map_or(1, |record| record.seq));
-            let known = self.store.ranges(of, &batch.source, batch.epoch).intersection(&until);
+            let last = batch.records.last().map_or(1, |record| record.seq);
+            let known = self.store.ranges(of, &batch.source, batch.epoch).within(1, last);
             written.dots.entry((batch.source.clone(), batch.epoch)).or_default().union(&known);
             self.signatures.chains.add_all(
                 &self.config,

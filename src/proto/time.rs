@@ -89,5 +89,10 @@ pub(crate) fn wall_time(wall_ms: u64) -> SystemTime {
 
 /// Milliseconds since 1970; zero for earlier times.
 pub(crate) fn wall_ms(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    time.duration_since(UNIX_EPOCH).map_or(0, millis)
+}
+
+/// The whole milliseconds of a span, saturating.
+pub(crate) fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }

@@ -6,14 +6,14 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 
 use crate::{
-    NodeId, StateType,
+    NodeId,
     proto::{
         CoreCrypto, Now, Protocol, ProtocolConfig, Time,
         io::Io,
         membership::table::{chains::chain_hash, claims::signed_message},
         store::{EntryKey, ranges::Ranges},
     },
-    wire::message::{ClaimBody, RecordBatch, SignedClaim, Wants},
+    wire::message::{ClaimBody, SignedClaim, Wants},
 };
 
 /// The most entries in each map. Data beyond that is counted each time it arrives.
@@ -61,19 +61,6 @@ impl UnknownRoots {
         is_unknown
     }
 
-    /// Remembers a refused record, and counts it the first time.
-    pub(super) fn refuse_record(
-        &mut self,
-        io: &mut Io,
-        from: &NodeId,
-        batch: &RecordBatch,
-        seq: u64,
-        now: Now,
-    ) {
-        let place = (StateType::from(&batch.state_type), batch.source.clone(), batch.epoch);
-        io.counters.records_unknown += u64::from(self.note_record(from, place, seq, now.time));
-    }
-
     /// Notes a chain and returns whether it is new.
     pub(super) fn note_chain(&mut self, place: (NodeId, u64), now: Time) -> bool {
         if self.chains.len() >= REMEMBERED_MAX && !self.chains.contains_key(&place) {
@@ -89,7 +76,7 @@ impl UnknownRoots {
     }
 
     /// Notes a refused record and returns whether it is new.
-    fn note_record(&mut self, peer: &NodeId, place: EntryKey, seq: u64, now: Time) -> bool {
+    pub(super) fn note_record(&mut self, peer: &NodeId, place: EntryKey, seq: u64, now: Time) -> bool {
         let sent = (peer.clone(), place.clone());
         if self.refused.len() < REMEMBERED_MAX || self.refused.contains_key(&sent) {
             let fresh = || Refused { dots: Ranges::default(), since: now, stays: None };
@@ -118,7 +105,7 @@ impl UnknownRoots {
             return;
         }
         for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
-            let place = (StateType::from(&dots.state_type), dots.source.clone(), dots.epoch);
+            let place = dots.entry_key();
             if let Some(refused) = self.refused.get_mut(&(peer.clone(), place)) {
                 refused.stays = Some(*stays);
             }
@@ -150,7 +137,7 @@ impl Protocol {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{proto::testing::fixtures::id, wire::message::Dots};
+    use crate::{StateType, proto::testing::fixtures::id, wire::message::Dots};
 
     #[test]
     fn refused_records_are_suppressed_only_for_their_sender_and_for_a_time() {

@@ -21,9 +21,7 @@ impl CloseCode {
     pub(crate) const TOO_SLOW: Self = Self(0x24);
     pub(crate) const TOO_MANY_CONNECTIONS: Self = Self(0x25);
     pub(crate) const INTERNAL_ERROR: Self = Self(0x30);
-}
 
-impl CloseCode {
     /// The code's name, as logs show it.
     pub(crate) const fn name(self) -> &'static str {
         match self {

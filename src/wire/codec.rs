@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::wire::{
     hello::VERSION_MAX,
     limits,
-    message::{ReadRecord, RecordBatch, WireRecord},
+    message::{ReadRecord, RecordBatch},
     unknown_fields::Skipping,
 };
 
@@ -150,27 +150,13 @@ pub(crate) fn last_name(bytes: &[u8]) -> Option<&str> {
 /// Decodes records without copying: keys and values are slices of `body`. A frame carries a thousand records, and
 /// allocating for each takes longer than storing it.
 pub(crate) fn decode_records(body: &Bytes) -> Result<RecordBatch, Malformed> {
-    Ok(keep_records(body, decode(body)?))
-}
-
-/// Converts records that borrow from `body` into records that share its buffer.
-fn keep_records(body: &Bytes, read: RecordBatch<ReadRecord<'_>>) -> RecordBatch {
-    let RecordBatch { state_type, source, epoch, records, carried } = read;
+    let RecordBatch { state_type, source, epoch, records, carried } = decode(body)?;
     let keep = |record: ReadRecord<'_>| {
-        let key = body.slice_ref(record.key.as_bytes());
-        WireRecord {
-            seq: record.seq,
-            key: ByteString::try_from(key).expect("it was just read as a text"),
-            version: record.version,
-            timestamp_ms: record.timestamp_ms,
-            deleted: record.deleted,
-            ttl_ms: record.ttl_ms,
-            value: body.slice_ref(record.value),
-            proof: body.slice_ref(record.proof),
-        }
+        let key =
+            ByteString::try_from(body.slice_ref(record.key.as_bytes())).expect("it was just read as a text");
+        record.with_parts(key, body.slice_ref(record.value), body.slice_ref(record.proof))
     };
-    let records = records.into_iter().map(keep).collect();
-    RecordBatch { state_type, source, epoch, records, carried }
+    Ok(RecordBatch { state_type, source, epoch, records: records.into_iter().map(keep).collect(), carried })
 }
 
 /// Splits a packet into parts. Fails as a whole if any part's framing is malformed.

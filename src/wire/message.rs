@@ -250,6 +250,17 @@ pub(crate) struct Dots {
     pub(crate) ranges: WireRanges,
 }
 
+impl Dots {
+    pub(crate) fn new(of: &StateType, source: &NodeId, epoch: u64, ranges: WireRanges) -> Self {
+        Self { state_type: of.into(), source: source.clone(), epoch, ranges }
+    }
+
+    /// The version vector entry that these dots belong to.
+    pub(crate) fn entry_key(&self) -> (StateType, NodeId, u64) {
+        ((&self.state_type).into(), self.source.clone(), self.epoch)
+    }
+}
+
 /// For each block of a source's dots, the sum of the hashes of the stored records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DotSums {
@@ -283,6 +294,14 @@ pub(crate) struct WireRecord<K = ByteString, B = Bytes> {
         bound(deserialize = "B: Deserialize<'de> + Default", serialize = "B: Serialize + AsRef<[u8]>")
     )]
     pub(crate) proof: B,
+}
+
+impl<K, B> WireRecord<K, B> {
+    /// Copies the record, with its key, value and proof in another form.
+    pub(crate) fn with_parts<L, C>(&self, key: L, value: C, proof: C) -> WireRecord<L, C> {
+        let Self { seq, version, timestamp_ms, deleted, ttl_ms, .. } = *self;
+        WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof }
+    }
 }
 
 /// A record that borrows from a received frame or from the store.
@@ -360,6 +379,18 @@ pub(crate) struct RecordBatch<R = WireRecord> {
     pub(crate) records: Vec<R>,
     /// Dots besides the records' own that were superseded by records of this batch.
     pub(crate) carried: WireRanges,
+}
+
+impl<R> RecordBatch<R> {
+    /// A batch that carries no further dots.
+    pub(crate) fn new(of: &StateType, source: &NodeId, epoch: u64, records: Vec<R>) -> Self {
+        Self { state_type: of.into(), source: source.clone(), epoch, records, carried: Vec::new() }
+    }
+
+    /// The version vector entry that the records belong to.
+    pub(crate) fn entry_key(&self) -> (StateType, NodeId, u64) {
+        ((&self.state_type).into(), self.source.clone(), self.epoch)
+    }
 }
 
 /// Removes a dead or left member from the table until it shows that it is alive.

@@ -174,12 +174,10 @@ fn resolve<'a, K, B: Default>(
     value_of: impl Fn(&'a [u8]) -> B,
 ) -> Result<RecordBatch<WireRecord<K, B>>, Malformed> {
     // Collected in place, if the sizes allow it.
-    let records = records.into_iter().map(
-        |WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, .. }| {
-            let (key, value, proof) = (key_at(key).ok_or(BAD_KEY)?, value_of(value), B::default());
-            Ok(WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof })
-        },
-    );
+    let records = records.into_iter().map(|record| {
+        let key = key_at(record.key.clone()).ok_or(BAD_KEY)?;
+        Ok(record.with_parts(key, value_of(record.value), B::default()))
+    });
     Ok(RecordBatch { state_type, source, epoch, records: records.collect::<Result<_, _>>()?, carried })
 }
 

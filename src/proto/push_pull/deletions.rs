@@ -112,7 +112,7 @@ impl Deletions {
     /// Adds the records that came from other nodes, and that the peer covers without having sent them.
     pub(super) fn infer(&mut self, store: &Store, covers: &Covers) {
         for dots in &covers.vectors {
-            let place = (StateType::from(&dots.state_type), dots.source.clone(), dots.epoch);
+            let place = dots.entry_key();
             let Some(bypassing) = self.bypassing.get(&place) else { continue };
             let covered = Ranges::from_wire(&dots.ranges).unwrap_or_default();
             let gone = store.living(&place.0, &place.1, place.2, &bypassing.intersection(&covered));
@@ -303,7 +303,7 @@ impl Protocol {
                 }
             }
             if let Some(first) = rest {
-                self.sync_state.purges.push_front(((of, source, epoch), ranges.from(first)));
+                self.sync_state.purges.push_front(((of, source, epoch), ranges.within(first, u64::MAX)));
             }
         }
         if !self.sync_state.purges.is_empty() {
@@ -328,7 +328,5 @@ pub(super) fn has_live_owner(members: &Members, of: &StateType, source: &NodeId,
 }
 
 fn dots_of<'a, K: 'a, B: 'a>(records: impl Iterator<Item = &'a WireRecord<K, B>>) -> Ranges {
-    let mut dots = Ranges::default();
-    records.filter(|record| record.seq > 0).for_each(|record| _ = dots.insert(record.seq));
-    dots
+    records.map(|record| record.seq).filter(|seq| *seq > 0).collect()
 }

@@ -20,6 +20,7 @@ use crate::{
         membership::table::members::Members,
         records::signatures::RecordPath,
         store::{Holdings, Store, Vector},
+        time::millis,
         timers::Timer,
     },
     wire::{
@@ -180,8 +181,7 @@ impl TypeDelta {
         let mut gone = there.minus(&here).intersection(store.ranges(&self.of, &place.0, place.1));
         gone.truncate(RANGES_PER_ENTRY);
         if !gone.is_empty() {
-            let (state_type, (source, epoch)) = ((&self.of).into(), place);
-            let dots = vec![Dots { state_type, source, epoch, ranges: gone.to_wire() }];
+            let dots = vec![Dots::new(&self.of, &me.node_id, me.epoch, gone.to_wire())];
             packet.push(kind::BYGONE, &Bygone { dots });
         }
     }
@@ -345,7 +345,7 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
 /// can also forge the tombstone of an unsigned record. A signed one must not vanish without a signature.
 fn deleted_if_before(config: &ProtocolConfig, store: &Store, of: &StateType, now: Now) -> Option<u64> {
     let is_forgeable = !of.is_per_node() && !config.signed.covers(of.as_str());
-    let kept_ms = u64::try_from(store.kept_after_its_end().as_millis()).unwrap_or(u64::MAX);
+    let kept_ms = millis(store.kept_after_its_end());
     (is_forgeable && store.oldest_collected(of).is_some()).then(|| now.wall_ms.saturating_sub(kept_ms))
 }
 

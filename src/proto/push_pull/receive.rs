@@ -14,7 +14,7 @@ use crate::{
             members::Members,
         },
         records::{intake, old_file::PeerMemory},
-        store::{Vector, ranges::Ranges},
+        store::Vector,
         timers::Timer,
     },
     wire::{
@@ -268,7 +268,7 @@ impl Protocol {
         now: Now,
     ) -> Result<(), Malformed> {
         self.io.counters.records_synced += batch.records.len() as u64;
-        let place = (StateType::from(&batch.state_type), batch.source.clone(), batch.epoch);
+        let place = batch.entry_key();
         let refused = if self.config.signed.covers(place.0.as_str()) {
             self.take_records(peer, to_verify()?, now)
         } else {
@@ -283,11 +283,7 @@ impl Protocol {
         if !refused.is_empty()
             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
         {
-            let mut dots = Ranges::default();
-            for seq in refused {
-                dots.insert(seq);
-            }
-            exchange.note_refused(place, &dots);
+            exchange.note_refused(place, &refused.into_iter().collect());
             if exchange.refusals > REFUSED_MAX {
                 // The rest would be refused too. Accepted records stay.
                 self.sync.refuse(&mut self.io, stream);

@@ -12,6 +12,7 @@ use crate::{
             claims::is_future,
             members::{Member, Members, rank},
         },
+        time::millis,
     },
     wire::message::{Accusation, Forget, MemberRow, RowStatus, Wants},
 };
@@ -31,14 +32,13 @@ impl Exchange {
 }
 
 fn rows_of(members: &Members, now: Time) -> Vec<MemberRow> {
-    let age = |since: Time| u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX);
     let row = |(id, member): (&NodeId, &Member)| MemberRow {
         node_id: id.clone(),
         epoch: member.body.epoch,
         incarnation: member.body.incarnation,
         claim: members.hash_of(member.signed.body()),
         standing: member.standing(),
-        since_ms: age(member.since),
+        since_ms: millis(now.since(member.since)),
     };
     members.iter().map(row).collect()
 }

@@ -119,7 +119,7 @@ impl Exchange {
     ) {
         let refused = self.spare_refused(unknown, &mut vectors);
         let stays = |dots: &Dots| {
-            let place = (StateType::from(&dots.state_type), dots.source.clone(), dots.epoch);
+            let place = dots.entry_key();
             refused.get(&place).copied().unwrap_or_else(|| store.stays(&place.0, &place.1, place.2))
         };
         for vectors in frames_of_dots(vectors, 2 * ENTRIES_SENT) {
@@ -276,5 +276,5 @@ pub(super) fn entries<V>(
 }
 
 pub(super) fn to_dots((of, source, epoch): &EntryKey, ranges: Vec<(u64, u64)>) -> Dots {
-    Dots { state_type: of.into(), source: source.clone(), epoch: *epoch, ranges }
+    Dots::new(of, source, *epoch, ranges)
 }

@@ -11,8 +11,9 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol, Time,
-        store::{Effect, EntryKey, Store, Vector, ranges::Ranges},
+        store::{Effect, EntryKey, Store, Vector},
         sync_state::SyncState,
+        time::millis,
     },
     wire::{
         codec,
@@ -75,13 +76,7 @@ impl ExpiryGuesses {
 
     /// The guessed dots of a type, by source and epoch.
     pub(in crate::proto) fn dots(&self, of: &StateType) -> Vector {
-        let dots = |records: &BTreeMap<u64, WireRecord>| {
-            let mut dots = Ranges::default();
-            for seq in records.keys() {
-                dots.insert(*seq);
-            }
-            dots
-        };
+        let dots = |records: &BTreeMap<u64, WireRecord>| records.keys().copied().collect();
         let of_type = self.saved.iter().filter(|((guessed, ..), _)| guessed == of);
         of_type.map(|((_, source, epoch), records)| ((source.clone(), *epoch), dots(records))).collect()
     }
@@ -163,8 +158,7 @@ impl Protocol {
         }
         for (place, saved) in std::mem::take(&mut self.restored.guesses).saved {
             // As tombstones, so that no reader sees them for a moment.
-            let kept_ms = Some(u64::try_from(FINAL_AFTER.as_millis()).unwrap_or(u64::MAX));
-            let ended = |own| WireRecord { deleted: true, ttl_ms: kept_ms, ..own };
+            let ended = |own| WireRecord { deleted: true, ttl_ms: Some(millis(FINAL_AFTER)), ..own };
             let ended = saved.into_values().map(ended).collect();
             let effects = merge_saved(&mut self.store, &mut self.sync_state, &place, ended, now);
             self.perform_effects(effects);
@@ -188,7 +182,7 @@ fn merge_saved(
 }
 
 fn batch_of((of, source, epoch): &EntryKey, records: Vec<WireRecord>) -> RecordBatch {
-    RecordBatch { state_type: of.into(), source: source.clone(), epoch: *epoch, records, carried: Vec::new() }
+    RecordBatch::new(of, source, *epoch, records)
 }
 
 /// Sets a time to live that a peer has named. A signed record keeps the limits of its lease.

@@ -197,12 +197,7 @@ impl Awaited {
         // The writer is not dialled: all replicas might do so at once.
         let mut likely = self.helper.take().into_iter().chain([writer.clone()]);
         let peer = likely.find(|peer| members.is_live(peer) && members.is_linked(peer));
-        let dots = page.dots.iter().map(|((of, epoch), dots)| Dots {
-            state_type: of.into(),
-            source: writer.clone(),
-            epoch: *epoch,
-            ranges: dots.to_wire(),
-        });
+        let dots = page.dots.iter().map(|((of, epoch), dots)| Dots::new(of, writer, *epoch, dots.to_wire()));
         pulls.push(Pull { peer, dots: DotList { dots: dots.collect() } });
         true
     }

@@ -11,6 +11,7 @@ use crate::{
         AHEAD_MAX_MS, Now, Protocol, Time,
         membership::table::members::Members,
         store::{Attendance, Store},
+        time::millis,
     },
     wire::{
         codec::Packet,
@@ -85,7 +86,6 @@ impl Retirement {
 
 /// The wall time of a departure, with a margin for the clocks that chose the epochs.
 fn absence_of(store: &Store, since: Time, now: Now) -> u64 {
-    let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
     let margin = millis(store.retirement_wait() / 8);
     store.calendar_ms(now).saturating_add(margin).saturating_sub(millis(now.time.since(since)))
 }

@@ -58,7 +58,7 @@ impl Fault {
     /// Counts the fault. Returns its description if a sender that verifies records would have found it too.
     fn count(self, counters: &mut ProtoCounters) -> Option<&'static str> {
         let (counter, blame) = match self {
-            Self::Unknown => return None, // `UnknownRoots` counts each record once
+            Self::Unknown => return None, // `verify_batch` counts each record once
             Self::Unproved | Self::Early => (&mut counters.records_unproved, None),
             Self::Unsigned => (&mut counters.records_unsigned, Some("without a signature")),
             Self::Unreadable | Self::Forged => {
@@ -137,7 +137,10 @@ impl Protocol {
             refused.push(record.seq);
             match fault {
                 Fault::Forged => _ = self.swim.report_limit.take(from, now.time), // limits the verifications that a forger can waste
-                Fault::Unknown => self.unknown.refuse_record(&mut self.io, from, batch, record.seq, now),
+                Fault::Unknown => {
+                    let is_new = self.unknown.note_record(from, batch.entry_key(), record.seq, now.time);
+                    self.io.counters.records_unknown += u64::from(is_new);
+                }
                 _ => {}
             }
             // A sender that does not require signatures or store the type has not verified the record.

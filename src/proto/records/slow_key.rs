@@ -13,6 +13,7 @@ use crate::{
     proto::{
         Now, Protocol, ProtocolConfig, Time,
         store::{SendLane, Store, ranges::Ranges},
+        time::millis,
     },
     wire::{
         codec::Packet,
@@ -65,13 +66,11 @@ impl Entry {
         let left = |ttl| Duration::from_millis(ttl).saturating_sub(now.time.since(self.read));
         // Nodes of wire version 1 take a signed tombstone with a time for forged.
         let ttl_ms = self.record.ttl_ms.filter(|_| !self.record.deleted);
-        let ttl_ms = ttl_ms.map(|ttl| u64::try_from(left(ttl).as_millis()).unwrap_or(ttl));
+        let ttl_ms = ttl_ms.map(|ttl| millis(left(ttl)));
+        let records = vec![WireRecord { ttl_ms, ..self.record.clone() }];
         RecordBatch {
-            state_type: (&self.of).into(),
-            source: source.clone(),
-            epoch: self.epoch,
-            records: vec![WireRecord { ttl_ms, ..self.record.clone() }],
             carried: self.carried.to_wire(),
+            ..RecordBatch::new(&self.of, source, self.epoch, records)
         }
     }
 

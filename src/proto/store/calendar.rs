@@ -4,7 +4,7 @@
 //! do. The latest clock is the safe choice, because no epoch lies after it.
 
 use super::lamport::AHEAD_MS;
-use crate::proto::Now;
+use crate::proto::{Now, time::millis};
 
 /// A peer's time is carried forward slower by this part, so that a lead fades once its clock is corrected, and drift
 /// does not add up.
@@ -21,7 +21,7 @@ impl Calendar {
         // The lead may have been accepted while this node's own clock was wrong.
         let is_credible = |lead: &Now| lead.wall_ms <= now.wall_ms.saturating_add(AHEAD_MS);
         let Some(lead) = self.lead.filter(is_credible) else { return now.wall_ms };
-        let elapsed = u64::try_from(now.time.since(lead.time).as_millis()).unwrap_or(u64::MAX);
+        let elapsed = millis(now.time.since(lead.time));
         lead.wall_ms.saturating_add(elapsed - elapsed.div_ceil(FADE)).max(now.wall_ms)
     }
 

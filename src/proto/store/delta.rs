@@ -187,8 +187,7 @@ impl Store {
             if let Some(batch) = batches.last_mut().filter(|_| entry == place) {
                 batch.records.push(encode(held));
             } else {
-                let (state_type, records) = (state_type.into(), vec![encode(held)]);
-                batches.push(RecordBatch { state_type, source, epoch, records, carried: Vec::new() });
+                batches.push(RecordBatch::new(state_type, &source, epoch, vec![encode(held)]));
                 entry = place;
             }
         }
@@ -230,8 +229,7 @@ impl Store {
                 }
             }
             if !records.is_empty() {
-                let (state_type, source) = (state_type.into(), source.clone());
-                batches.push(RecordBatch { state_type, source, epoch, records, carried: Vec::new() });
+                batches.push(RecordBatch::new(state_type, source, epoch, records));
             }
             if full {
                 return (batches, true);
@@ -264,14 +262,7 @@ impl Store {
             }
         }
         let gone = (records.len() as u64) < known;
-        let (state_type, source) = (state_type.into(), source.clone());
-        let batch = (!records.is_empty()).then_some(RecordBatch {
-            state_type,
-            source,
-            epoch,
-            records,
-            carried: Vec::new(),
-        });
+        let batch = (!records.is_empty()).then(|| RecordBatch::new(state_type, source, epoch, records));
         (batch.map(|batch| self.for_any_version(batch)), gone)
     }
 }
@@ -322,7 +313,7 @@ impl Store {
                 Some((of, entry, seq)) if (source, epoch) == (of, *entry) => *seq,
                 _ => 1,
             };
-            let both = ours.intersection(theirs).from(from);
+            let both = ours.intersection(theirs).within(from, u64::MAX);
             let mut gone = Ranges::default();
             let mut stopped = None;
             'entry: for (lo, hi) in both.iter() {
@@ -348,8 +339,7 @@ impl Store {
             }
             ranges += gone.len();
             if !gone.is_empty() {
-                let (state_type, source) = (state_type.into(), source.clone());
-                slice.push(Dots { state_type, source, epoch, ranges: gone.to_wire() });
+                slice.push(Dots::new(state_type, source, epoch, gone.to_wire()));
             }
             if let Some(seq) = stopped {
                 return (slice, Some((source.clone(), epoch, seq)));
@@ -428,13 +418,7 @@ impl Store {
                 batch.records.push(record);
             } else {
                 bytes += head_size(state_type, source);
-                unheld.batches.push(RecordBatch {
-                    state_type: state_type.into(),
-                    source: source.clone(),
-                    epoch,
-                    records: vec![record],
-                    carried: Vec::new(),
-                });
+                unheld.batches.push(RecordBatch::new(state_type, source, epoch, vec![record]));
             }
         }
         unheld.batches = unheld.batches.into_iter().map(|batch| self.for_any_version(batch)).collect();

@@ -14,7 +14,10 @@ use super::{
 };
 use crate::{
     NodeId, Options, StateType, SyncableState,
-    proto::{Now, time::wall_ms},
+    proto::{
+        Now,
+        time::{millis, wall_ms},
+    },
     wire::message::{ReadRecord, RecordBatch, WireRecord},
 };
 
@@ -322,12 +325,10 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> Option<(RecordBatch, bool)> {
-        let (mut batch, mut urgent, mut bytes): (Option<RecordBatch>, bool, usize) = (None, false, 0);
+        let (mut records, mut urgent, mut bytes) = (Vec::new(), false, 0);
         let mut of: Option<(StateType, SendLane)> = None;
         let (mut room, mut carried) = (BytesMut::new(), Ranges::default());
-        loop {
-            let wanted = of.as_ref().map(|(state_type, lane)| (state_type, *lane));
-            let Some((dirty, lane)) = self.outbox.pop(wanted) else { break };
+        while let Some((dirty, lane)) = self.outbox.pop(of.as_ref().map(|(of, lane)| (of, *lane))) {
             let held =
                 self.tables.get(&dirty.state_type).and_then(|table| table.at_number(Some(dirty.place)));
             let own = held.filter(|held| {
@@ -335,25 +336,18 @@ impl Store {
             });
             // A peer's record won meanwhile. The dot stays a gap until a push-pull covers it.
             let Some(held) = own else { continue };
-            if of.is_none() {
-                of = Some((dirty.state_type.clone(), lane));
-            }
+            of.get_or_insert((dirty.state_type, lane));
             urgent |= dirty.urgent;
-            let batch = batch.get_or_insert_with(|| RecordBatch {
-                state_type: (&dirty.state_type).into(),
-                source: self.config.me.clone(),
-                epoch: self.config.epoch,
-                records: Vec::new(),
-                carried: Vec::new(),
-            });
             bytes += held.size().max(dirty.size);
-            batch.records.push(to_wire(held, &mut room, now));
+            records.push(to_wire(held, &mut room, now));
             carried.union(&dirty.carried);
-            if bytes >= bytes_max || batch.records.len() >= records_max {
+            if bytes >= bytes_max || records.len() >= records_max {
                 break;
             }
         }
-        batch.map(|batch| (self.for_any_version(RecordBatch { carried: carried.to_wire(), ..batch }), urgent))
+        let (of, _) = of?;
+        let batch = RecordBatch::new(&of, &self.config.me, self.config.epoch, records);
+        Some((self.for_any_version(RecordBatch { carried: carried.to_wire(), ..batch }), urgent))
     }
 
     /// Makes a batch fit for receivers of every wire version.
@@ -373,9 +367,7 @@ pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
 /// A record's wire form, borrowed.
 pub(super) fn in_place(held: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
     let ttl_ms = match held.fate() {
-        Fate::Ends(at) | Fate::Ended(at) => {
-            Some(u64::try_from(at.since(now.time).as_millis()).unwrap_or(u64::MAX))
-        }
+        Fate::Ends(at) | Fate::Ended(at) => Some(millis(at.since(now.time))),
         Fate::Stays => None,
     };
     WireRecord {
@@ -399,15 +391,8 @@ pub(super) fn to_wire(held: RecordRef<'_>, room: &mut BytesMut, now: Now) -> Wir
         room.extend_from_slice(part);
         room.split().freeze()
     };
-    let WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof } = in_place(held, now);
-    WireRecord {
-        seq,
-        key: ByteString::try_from(put(key.as_bytes())).expect("keys are UTF-8"),
-        version,
-        timestamp_ms,
-        deleted,
-        ttl_ms,
-        value: long.unwrap_or_else(|| put(value)),
-        proof: if proof.is_empty() { Bytes::new() } else { put(proof) },
-    }
+    let record = in_place(held, now);
+    let key = ByteString::try_from(put(record.key.as_bytes())).expect("keys are UTF-8");
+    let value = long.unwrap_or_else(|| put(record.value));
+    record.with_parts(key, value, if record.proof.is_empty() { Bytes::new() } else { put(record.proof) })
 }

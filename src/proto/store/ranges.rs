@@ -148,15 +148,6 @@ impl Ranges {
         self.0[self.0.len().saturating_sub(most)..].to_vec()
     }
 
-    /// The numbers from `first` on.
-    pub(crate) fn from(mut self, first: u64) -> Self {
-        self.0.drain(..self.place(first));
-        if let Some(range) = self.0.first_mut() {
-            range.0 = range.0.max(first);
-        }
-        self
-    }
-
     /// Adds `other` only if it lies wholly above this set. Returns whether it did.
     pub(crate) fn append(&mut self, other: &Self) -> bool {
         let beyond = other.min().is_none_or(|first| self.max().is_none_or(|last| last < first));
@@ -190,6 +181,16 @@ impl Ranges {
 
     pub(crate) fn max(&self) -> Option<u64> {
         self.0.last().map(|(_, hi)| *hi)
+    }
+}
+
+impl FromIterator<u64> for Ranges {
+    fn from_iter<I: IntoIterator<Item = u64>>(numbers: I) -> Self {
+        let mut ranges = Self::default();
+        for seq in numbers {
+            ranges.insert(seq);
+        }
+        ranges
     }
 }
 
@@ -253,7 +254,7 @@ mod tests {
                 let within = ranges.within(lo, hi);
                 whole(&within);
                 prop_assert_eq!(flat(&within), model.range(lo..=hi).copied().collect());
-                let late = ranges.clone().from(lo);
+                let late = ranges.within(lo, u64::MAX);
                 whole(&late);
                 prop_assert_eq!(flat(&late), model.range(lo..).copied().collect());
                 let mut both = ranges.clone();

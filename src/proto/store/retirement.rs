@@ -16,7 +16,7 @@ use std::{
 use super::{ENTRIES_MAX, Fate, RecordTable, Store, ranges::Ranges, retired::add_times, table::EntrySummary};
 use crate::{
     NodeId, StateType, SyncableState,
-    proto::Now,
+    proto::{Now, time::millis},
     wire::{
         codec::Packet,
         limits,
@@ -100,7 +100,7 @@ impl Store {
     }
 
     fn round(&self, now: Now) -> Round {
-        let wait_ms = u64::try_from(self.retirement_wait().as_millis()).unwrap_or(u64::MAX);
+        let wait_ms = millis(self.retirement_wait());
         let wall_ms = self.calendar_ms(now);
         Round { begun_ms: wall_ms - wall_ms % (wait_ms / ROUNDS_PER_WAIT), wait_ms }
     }

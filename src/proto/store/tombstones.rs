@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Effect, Fate, PAGE, RecordRef, RecordTable, Store, ranges::Ranges};
 use crate::{
     NodeId, StateChange, StateType, SyncableState,
-    proto::{Now, Time},
+    proto::{Now, Time, time::millis},
     wire::message::RecordBatch,
 };
 
@@ -52,7 +52,7 @@ impl Store {
 
     /// The wall time since which every deletion still has its tombstone.
     pub(crate) fn tombstones_reach_ms(&self, now: Now) -> u64 {
-        now.wall_ms.saturating_sub(u64::try_from(self.config.tombstone_ttl.as_millis()).unwrap_or(u64::MAX))
+        now.wall_ms.saturating_sub(millis(self.config.tombstone_ttl))
     }
 
     /// The shortest time for which a tombstone is kept.
@@ -101,14 +101,9 @@ impl Store {
         epoch: u64,
         dots: &Ranges,
     ) -> Ranges {
-        let mut living = Ranges::default();
-        let Some(table) = self.tables.get(state_type) else { return living };
-        for (lo, hi) in dots.iter() {
-            for held in table.at(source, epoch, lo, hi).filter(|held| !held.is_deleted()) {
-                living.insert(held.seq());
-            }
-        }
-        living
+        let Some(table) = self.tables.get(state_type) else { return Ranges::default() };
+        let held = dots.iter().flat_map(|(lo, hi)| table.at(source, epoch, lo, hi));
+        held.filter(|held| !held.is_deleted()).map(|held| held.seq()).collect()
     }
 
     /// Whether `drop_bygone` would drop anything. Assumes so if the scan gets too long.
