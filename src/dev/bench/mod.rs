@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 pub use self::{hub::Hub, port::Port};
 use crate::{
-    NodeId, StateType,
+    NodeId, Options, StateType,
     proto::{
         Now, Signed, Time,
         store::{Store, StoreConfig, Vector},
@@ -78,7 +78,7 @@ impl Records {
     /// Writes the key with this number, which may exist.
     pub fn write(&mut self, number: usize) {
         let (key, value) = (format!("{number:016x}"), codec::encode(&format!("{number:031x}")).into());
-        self.store.put(&self.of, &key, value, None, false, now(), &mut Vec::new());
+        self.store.put(&self.of, &key, value, Options::default(), now(), &mut Vec::new());
     }
 
     /// Whether `key` has a record.

@@ -10,7 +10,7 @@ use crate::{
         CoreCrypto, Now, Protocol, ProtocolConfig, Time,
         io::Io,
         membership::table::{chains::chain_hash, members::Members},
-        store::Store,
+        store::{Store, signer_of},
         timers::Timer,
     },
     wire::{
@@ -102,7 +102,7 @@ impl<'a> RecordKey<'a> {
         now: Now,
     ) -> Result<(), Time> {
         let signed = (0..batch.records.len()).try_for_each(|at| {
-            if signer_of(&batch.records[at]) == Some(self.claimed) {
+            if signer_of(&batch.records[at].proof) == Some(self.claimed) {
                 return Ok(());
             }
             backoff.until(self, now).map_or(Ok(()), Err)?;
@@ -119,7 +119,7 @@ impl<'a> RecordKey<'a> {
     fn resend_outdated(&self, io: &mut Io, store: &mut Store, batch: &RecordBatch, now: Now) {
         let of = StateType::from(&batch.state_type);
         for record in &batch.records {
-            if signer_of(record).is_some_and(|signer| signer != self.current) {
+            if signer_of(&record.proof).is_some_and(|signer| signer != self.current) {
                 store.resend(&of, &record.key);
                 io.timers.set_by(Timer::Flush, now.time);
             }
@@ -158,11 +158,6 @@ impl KeyBackoff {
         }
         self.0.filter(|until| now.time < *until)
     }
-}
-
-/// The hash of the chain that a record's proof names; `None` without a readable proof.
-pub(super) fn signer_of(record: &WireRecord) -> Option<u64> {
-    codec::decode::<Proof>(&record.proof).ok().map(|proof| proof.chain_hash)
 }
 
 /// Sets a record's proof, in the batch and in the store.

@@ -7,12 +7,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::signing::{RecordKey, attach_proof, signer_of};
+use super::signing::{RecordKey, attach_proof};
 use crate::{
     Error, NodeId, StateType,
     proto::{
         Now, Protocol, ProtocolConfig, Time,
-        store::{SendLane, Store, ranges::Ranges},
+        store::{SendLane, Store, ranges::Ranges, signer_of},
         time::millis,
     },
     wire::{
@@ -134,7 +134,7 @@ impl SigningQueue {
     ) -> bool {
         let (of, epoch, len) = (StateType::from(&batch.state_type), batch.epoch, batch.records.len());
         for record in &batch.records {
-            if signer_of(record) == Some(key.chain_hash()) {
+            if signer_of(&record.proof) == Some(key.chain_hash()) {
                 continue;
             }
             let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();

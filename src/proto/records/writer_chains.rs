@@ -9,11 +9,13 @@ use std::{
 
 use bytes::Bytes;
 
-use super::signing::signer_of;
 use crate::{
     NodeId,
     proto::{
-        CoreCrypto, Now, ProtocolConfig, Time, io::Io, membership::table::members::Members, store::Store,
+        CoreCrypto, Now, ProtocolConfig, Time,
+        io::Io,
+        membership::table::members::Members,
+        store::{Store, signer_of},
     },
     wire::{
         codec::Packet,
@@ -178,7 +180,8 @@ impl WriterChains {
         sent: &mut BTreeSet<ChainKey>,
         packet: &mut Packet,
     ) {
-        for signer in batch.records.iter().filter_map(signer_of).filter(|signer| known != Some(*signer)) {
+        let signers = batch.records.iter().filter_map(|record| signer_of(&record.proof));
+        for signer in signers.filter(|signer| known != Some(*signer)) {
             let place = (batch.source.clone(), signer);
             if !sent.contains(&place)
                 && let Some(chain) = self.get(members, &place)

@@ -38,8 +38,7 @@ impl Protocol {
         self.signatures.queue.check_backlog(&self.config, state_type, options.urgent)?;
         self.store.check_types([state_type])?;
         let mut effects = Vec::new();
-        let bytes = value.into_bytes();
-        let record = self.store.put(state_type, key, bytes, options.ttl, options.urgent, now, &mut effects);
+        let record = self.store.put(state_type, key, value.into_bytes(), options, now, &mut effects);
         for old in old {
             self.store.remove(state_type, old, now, &mut effects);
         }
@@ -60,15 +59,17 @@ impl Protocol {
         self.enter(now);
         self.signatures.queue.check_backlog(&self.config, state_type, options.urgent)?;
         self.store.check_types([state_type])?;
+        if self.store.last_write(state_type, key).is_some_and(|last| last.version >= version) {
+            return Ok(None);
+        }
+        self.store.witness_clock(version, now);
         let mut effects = Vec::new();
         let written =
             self.store.put_at((state_type, key), (version, value.into_bytes()), options, now, &mut effects);
-        if written.is_some() {
-            self.note_own_write(state_type, now);
-            self.perform_effects(effects);
-            self.flush_soon(now);
-        }
-        Ok(written)
+        self.note_own_write(state_type, now);
+        self.perform_effects(effects);
+        self.flush_soon(now);
+        Ok(Some(written))
     }
 
     /// A new version above one that `record` holds in its value, which may have come from a wrong clock.

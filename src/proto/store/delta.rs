@@ -48,7 +48,7 @@ impl Postponed {
 
     #[cold]
     fn add(&mut self, record: RecordRef<'_>) {
-        let (source, epoch, seq) = (record.source(), record.epoch(), record.seq());
+        let (source, epoch, seq) = record.dot();
         self.dots.insert((record.size().ilog(4), source.clone(), epoch, seq));
         self.new.push(((source.clone(), epoch), seq));
     }
@@ -249,7 +249,7 @@ impl Store {
         now: Now,
     ) -> (Option<RecordBatch>, bool) {
         let Some(table) = self.tables.get(state_type) else { return (None, false) };
-        let known = table.ranges(source, epoch).map_or(0, |ours| wanted.count() - wanted.minus(ours).count());
+        let known = wanted.count() - wanted.minus(self.ranges(state_type, source, epoch)).count();
         let mut records = Vec::new();
         let (mut bytes, mut room) = (0, BytesMut::new());
         for (lo, hi) in wanted.iter() {
@@ -271,19 +271,17 @@ impl Store {
 impl Store {
     /// Whether `theirs` lacks a dot whose tombstone may have been collected, and so may store a deleted record.
     pub(crate) fn is_below_floor(&self, state_type: &StateType, theirs: &Vector) -> bool {
-        let floors = self.tables.get(state_type).into_iter().flat_map(RecordTable::floors);
-        let mut floors =
-            floors.map(|(source, epoch, ours, floor)| match theirs.get(&(source.clone(), epoch)) {
-                Some(theirs) => ours.minus(theirs).min().is_some_and(|first| first <= floor),
-                None => ours.min().is_some_and(|first| first <= floor),
-            });
-        floors.any(|below| below)
+        let mut floors = self.tables.get(state_type).into_iter().flat_map(RecordTable::floors);
+        floors.any(|(source, epoch, ours, floor)| {
+            let theirs = theirs.get(&(source.clone(), epoch));
+            let first_lacking = theirs.map_or(ours.min(), |theirs| ours.minus(theirs).min());
+            first_lacking.is_some_and(|first| first <= floor)
+        })
     }
 
     /// The oldest epoch of which a tombstone has been collected, here or by a peer.
     pub(crate) fn oldest_collected(&self, state_type: &StateType) -> Option<u64> {
-        let floors = self.tables.get(state_type)?.floors();
-        floors.filter(|(.., floor)| *floor > 0).map(|(_, epoch, ..)| epoch).min()
+        self.tables.get(state_type)?.floors().map(|(_, epoch, ..)| epoch).min()
     }
 
     pub(crate) fn floor(&self, state_type: &StateType, source: &NodeId, epoch: u64) -> u64 {
@@ -399,7 +397,7 @@ impl Store {
                 unheld.next = Some(number);
                 break;
             }
-            let (source, epoch, seq) = (record.source(), record.epoch(), record.seq());
+            let (source, epoch, seq) = record.dot();
             let is_in =
                 |vector: &Vector| vector.get(&(source.clone(), epoch)).is_some_and(|dots| dots.contains(seq));
             let is_held = is_in(&held.dots);

@@ -39,10 +39,10 @@ impl Store {
         if own {
             self.recall(&state_type);
         }
-        let known = self.tables.get(&state_type).and_then(|table| table.ranges(&batch.source, batch.epoch));
+        let known = self.ranges(&state_type, &batch.source, batch.epoch);
         let mut fresh = Vec::with_capacity(batch.records.len());
         for record in &batch.records {
-            if known.is_some_and(|known| known.contains(record.seq)) {
+            if known.contains(record.seq) {
                 outcome.known += 1;
             } else if own {
                 // Accepted like any other record once this node has raised its epoch.
@@ -149,8 +149,7 @@ impl Store {
         };
         // An expired record does not come back because its writer republished it under a new dot.
         if matches!(fate, Fate::Ends(at) if at.since(now.time) <= CLOCKS_APART_MAX)
-            && let Some(table) = self.tables.get(state_type)
-            && let Some(held) = table.held(key, source)
+            && let Some(held) = self.stored(state_type, key, source)
             && held.is_deleted()
             && held.is_same_write(&incoming)
         {
@@ -179,11 +178,6 @@ impl Store {
 
     pub(crate) fn has_type(&self, state_type: &StateType) -> bool {
         self.tables.contains_key(state_type)
-    }
-
-    /// How many types are known, those without records included.
-    pub(crate) fn types_len(&self) -> usize {
-        self.tables.len()
     }
 
     /// Whether any type has reached `ENTRIES_MAX`.

@@ -43,7 +43,7 @@ pub(crate) use self::{
     own::undate_tombstones,
     proofs::{Alike, SourceCursor},
     retirement::Attendance,
-    table::{BlockSums, Vector},
+    table::{BlockSums, Vector, signer_of},
 };
 use self::{
     lamport::Lamport,
@@ -197,6 +197,11 @@ impl Store {
         self.tables.get_mut(state_type).expect("inserted above")
     }
 
+    /// The record or tombstone that a record of `source` under `key` would have to beat.
+    fn stored(&self, state_type: &StateType, key: &str, source: &NodeId) -> Option<RecordRef<'_>> {
+        self.tables.get(state_type)?.held(key, source)
+    }
+
     /// Restores this epoch's dots of a type that was dropped, because a peer still has them.
     fn recall(&mut self, state_type: &StateType) {
         if self.seqs.contains_key(state_type) && self.tables.len() < limits::TYPES_MAX {
@@ -251,8 +256,7 @@ impl Store {
         state_type: &StateType,
         key: &str,
     ) -> Option<(NodeId, u64, u64, SyncableState)> {
-        let held =
-            self.tables.get(state_type)?.held(key, &self.config.me).filter(|held| !held.is_deleted())?;
+        let held = self.stored(state_type, key, &self.config.me).filter(|held| !held.is_deleted())?;
         Some((held.source().clone(), held.epoch(), held.seq(), held.to_state(state_type)))
     }
 
@@ -269,8 +273,7 @@ impl Store {
     /// Whether the record has a time to live.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn ends(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
-        let held = self.tables.get(state_type).and_then(|table| table.held(key, source));
-        held.is_some_and(|held| matches!(held.fate(), Fate::Ends(_)))
+        self.stored(state_type, key, source).is_some_and(|held| matches!(held.fate(), Fate::Ends(_)))
     }
 
     /// The number of live records of each type that has any.
@@ -305,14 +308,13 @@ impl Store {
 
     /// A newer local write or removal of the record's key.
     pub(crate) fn own_since(&self, record: &SyncableState) -> Option<SyncableState> {
-        let held = self.tables.get(&record.state_type)?.held(&record.key, &record.source_node)?;
+        let held = self.stored(&record.state_type, &record.key, &record.source_node)?;
         let is_newer = held.version() > record.version && *held.source() == self.config.me;
         is_newer.then(|| held.to_state(&record.state_type))
     }
 
     pub(crate) fn is_live(&self, state_type: &StateType, key: &str, source: &NodeId) -> bool {
-        let held = self.tables.get(state_type).and_then(|table| table.held(key, source));
-        held.is_some_and(|held| !held.is_deleted())
+        self.stored(state_type, key, source).is_some_and(|held| !held.is_deleted())
     }
 
     /// The live records of a per-node type that one source wrote, each with its epoch.
@@ -324,7 +326,7 @@ impl Store {
 
     /// The epoch in which a register was written.
     pub(crate) fn register_epoch(&self, state_type: &StateType, key: &str, source: &NodeId) -> Option<u64> {
-        let held = self.tables.get(state_type)?.held(key, source)?;
+        let held = self.stored(state_type, key, source)?;
         (held.source() == source).then_some(held.epoch())
     }
 

@@ -1,7 +1,5 @@
 //! Local writes: numbers them without gaps, stores them and queues them for sending.
 
-use std::time::Duration;
-
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
 
@@ -27,22 +25,18 @@ pub(super) const ROOM: usize = 16 * 1024;
 const JUST_ISSUED_MS: u64 = 60_000;
 
 impl Store {
-    #[expect(clippy::too_many_arguments, reason = "a record's parts, each once")]
+    /// Writes a record with the next version.
     pub(crate) fn put(
         &mut self,
         state_type: &StateType,
         key: &str,
         value: Bytes,
-        ttl: Option<Duration>,
-        urgent: bool,
+        options: Options,
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> SyncableState {
-        let fate = ttl.map_or(Fate::Stays, |ttl| Fate::Ends(now.time + ttl));
-        let record = self.own(self.version_for(state_type, key, now), now.wall_ms, fate, value);
-        let state = record.to_state(state_type, key);
-        self.write(state_type, key, record, urgent, effects);
-        state
+        let version = self.version_for(state_type, key, now);
+        self.put_at((state_type, key), (version, value), options, now, effects)
     }
 
     /// The version of the next write to a key.
@@ -51,7 +45,7 @@ impl Store {
         if self.highest < tick {
             return tick;
         }
-        let held = self.tables.get(state_type).and_then(|table| table.held(key, &self.config.me));
+        let held = self.stored(state_type, key, &self.config.me);
         held.map_or(tick, |held| lamport::above(tick, (held.version(), held.timestamp_ms()), now.wall_ms))
     }
 
@@ -70,7 +64,7 @@ impl Store {
         held.map_or(state.version, |_| self.version_for(&state.state_type, &state.key, now))
     }
 
-    /// Writes a record with a chosen version; `None`, and no change, unless that is above the stored one.
+    /// Writes a record with a version that is above the stored one.
     pub(crate) fn put_at(
         &mut self,
         (state_type, key): (&StateType, &str),
@@ -78,21 +72,17 @@ impl Store {
         options: Options,
         now: Now,
         effects: &mut Vec<Effect>,
-    ) -> Option<SyncableState> {
-        if self.last_write(state_type, key).is_some_and(|last| last.version >= version) {
-            return None;
-        }
+    ) -> SyncableState {
         let fate = options.ttl.map_or(Fate::Stays, |ttl| Fate::Ends(now.time + ttl));
         let record = self.own(version, now.wall_ms, fate, value);
         let state = record.to_state(state_type, key);
-        self.clock.witness(version, now.wall_ms);
         self.write(state_type, key, record, options.urgent, effects);
-        Some(state)
+        state
     }
 
     /// The record or the tombstone under a key.
     pub(crate) fn last_write(&self, state_type: &StateType, key: &str) -> Option<SyncableState> {
-        Some(self.tables.get(state_type)?.held(key, &self.config.me)?.to_state(state_type))
+        Some(self.stored(state_type, key, &self.config.me)?.to_state(state_type))
     }
 
     /// Prefetches the index entries of records about to be written.
@@ -113,8 +103,7 @@ impl Store {
             (Fate::Stays, state.value.into_bytes())
         };
         let record = self.own(state.version, chosen.1, fate, value);
-        let held =
-            self.tables.get(&state.state_type).and_then(|table| table.held(&state.key, &self.config.me));
+        let held = self.stored(&state.state_type, &state.key, &self.config.me);
         let loses = held.is_some_and(|held| {
             if state.state_type.is_per_node() {
                 return held.version() >= state.version;
@@ -142,8 +131,7 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> Option<SyncableState> {
-        let table = self.tables.get(state_type)?;
-        let old = table.held(key, &self.config.me).filter(|held| !held.is_deleted())?.to_state(state_type);
+        let (.., old) = self.held(state_type, key)?;
         let fate = self.tombstone(state_type, key, &self.config.me, now);
         let record = self.own(self.version_for(state_type, key, now), now.wall_ms, fate, Bytes::new());
         self.write(state_type, key, record, false, effects);
@@ -163,8 +151,7 @@ impl Store {
         if state_type.is_per_node() {
             return false; // they are ordered by epochs
         }
-        let held = self.tables.get(state_type).and_then(|table| table.held(key, me));
-        let newer = held.filter(|held| {
+        let newer = self.stored(state_type, key, me).filter(|held| {
             let was_written_now = (held.source(), held.epoch()) == (me, *epoch)
                 && held.timestamp_ms() >= *begun_ms
                 // A version supplied by the caller may belong to an old, persisted record.
@@ -246,13 +233,8 @@ impl Store {
         for (key, OwnedRecord { head, value, .. }) in records {
             let version = head.version.saturating_add(1);
             self.clock.witness(version, now.wall_ms);
-            self.write(
-                state_type,
-                &key,
-                self.own(version, head.timestamp_ms, head.fate, value),
-                false,
-                effects,
-            );
+            let record = self.own(version, head.timestamp_ms, head.fate, value);
+            self.write(state_type, &key, record, false, effects);
         }
         has_any
     }
@@ -329,11 +311,8 @@ impl Store {
         let mut of: Option<(StateType, SendLane)> = None;
         let (mut room, mut carried) = (BytesMut::new(), Ranges::default());
         while let Some((dirty, lane)) = self.outbox.pop(of.as_ref().map(|(of, lane)| (of, *lane))) {
-            let held =
-                self.tables.get(&dirty.state_type).and_then(|table| table.at_number(Some(dirty.place)));
-            let own = held.filter(|held| {
-                (held.source(), held.epoch(), held.seq()) == (&self.config.me, self.config.epoch, dirty.seq)
-            });
+            let held = self.tables.get(&dirty.state_type).and_then(|table| table.at_number(dirty.place));
+            let own = held.filter(|held| held.dot() == (&self.config.me, self.config.epoch, dirty.seq));
             // A peer's record won meanwhile. The dot stays a gap until a push-pull covers it.
             let Some(held) = own else { continue };
             of.get_or_insert((dirty.state_type, lane));

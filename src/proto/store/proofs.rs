@@ -68,9 +68,8 @@ impl Store {
 
     /// The stored record with the same key and dot.
     fn under(&self, of: &StateType, batch: &RecordBatch, record: &WireRecord) -> Option<RecordRef<'_>> {
-        let dot = (&batch.source, batch.epoch, record.seq);
-        let held = self.tables.get(of)?.held(&record.key, &batch.source)?;
-        ((held.source(), held.epoch(), held.seq()) == dot).then_some(held)
+        let held = self.stored(of, &record.key, &batch.source)?;
+        (held.dot() == (&batch.source, batch.epoch, record.seq)).then_some(held)
     }
 
     pub(crate) fn set_proof(&mut self, of: &StateType, key: &str, dot: (&NodeId, u64, u64), proof: &[u8]) {
@@ -139,8 +138,8 @@ impl Store {
     /// Queues the record under a key, if it is this epoch's own.
     pub(crate) fn resend(&mut self, of: &StateType, key: &str) {
         let Some(table) = self.tables.get(of) else { return };
-        let number = table.find(key, &self.config.me);
-        if let Some((number, held)) = number.zip(table.at_number(number))
+        if let Some(number) = table.find(key, &self.config.me)
+            && let Some(held) = table.at_number(number)
             && (held.source(), held.epoch()) == (&self.config.me, self.config.epoch)
         {
             self.outbox.push(of, (number, false), held.seq(), held.size() + self.proof_room(of), false);

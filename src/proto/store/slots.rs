@@ -282,21 +282,6 @@ impl Slots {
             self.tidy(gone.block);
         }
     }
-
-    /// Turns a record into a tombstone. The proof stays, since it attests the expiry time.
-    pub(super) fn end(&mut self, number: u32, kept: Time) {
-        let Some(record) = self.get(number) else { return };
-        let head = (record.entry(), RecordHead { fate: Fate::Ended(kept), ..record.head() });
-        let (key, proof) = (record.key().to_owned(), record.proof().to_owned());
-        self.put(number, &key, b"", &proof, head);
-    }
-
-    pub(super) fn set_proof(&mut self, number: u32, proof: &[u8]) {
-        let Some(record) = self.get(number) else { return };
-        let (head, key, value) =
-            ((record.entry(), record.head()), record.key().to_owned(), record.value_bytes());
-        self.put(number, &key, &value, proof, head);
-    }
 }
 
 /// Payload allocation.
@@ -424,17 +409,18 @@ mod tests {
             let number = slots.insert(key, &value, b"", HEAD);
             let held = slots.get(number).unwrap();
             assert_eq!((held.key(), held.value(), &held.value_bytes()[..]), (key, &value[..], &value[..]));
-            slots.set_proof(number, b"proof");
+            slots.put(number, key, &value, b"proof", HEAD);
             let held = slots.get(number).unwrap();
             assert_eq!((held.key(), held.proof(), held.value()), (key, &b"proof"[..], &value[..]));
             assert_eq!(held.value_bytes(), value);
             let kept = Time::ZERO - std::time::Duration::from_secs(3);
-            slots.end(number, kept);
+            let ended = (HEAD.0, RecordHead { fate: Fate::Ended(kept), ..HEAD.1 });
+            slots.put(number, key, b"", b"proof", ended);
             let held = slots.get(number).unwrap();
             assert_eq!((held.key(), held.proof(), held.value().len()), (key, &b"proof"[..], 0));
             assert_eq!((held.fate(), held.len()), (Fate::Ended(kept), key.len() + 5));
             assert!(slots.large.is_empty());
-            slots.set_proof(number, b"");
+            slots.put(number, key, b"", b"", ended);
             let held = slots.get(number).unwrap();
             assert_eq!((held.key(), held.proof().len(), held.is_deleted()), (key, 0, true));
         }

@@ -19,16 +19,16 @@ use std::{
 
 use siphasher::sip::SipHasher13;
 
+pub(crate) use self::signers::signer_of;
 pub(super) use self::{
     entries::EntrySummary,
     record::{Incoming, OwnedRecord, RecordRef},
-    signers::signer_of,
 };
 use super::{
     Taken,
     dots::DotIndex,
     index::Index,
-    slots::{Fate, RecordHead, Slots},
+    slots::{Fate, RecordHead, Slots, Stored},
 };
 use crate::{
     NodeId,
@@ -170,13 +170,13 @@ impl RecordTable {
     ) -> Option<(Taken, Option<OwnedRecord>)> {
         let Incoming { key, source, epoch, head, value, proof } = *record;
         let found = self.find_by(hash, key, source);
-        if self.at_number(found).is_some_and(|held| !Self::wins(self.per_node, record, held)) {
+        let old = found.and_then(|number| self.at_number(number));
+        if old.is_some_and(|held| !Self::wins(self.per_node, record, held)) {
             return None;
         }
-        let head = (self.entry_number(source, epoch), head);
-        let old = self.at_number(found);
         let is_news = !old.is_some_and(|old| old.says_the_same(record));
         let old = old.filter(|_| wants_old).map(RecordRef::to_record);
+        let head = (self.entry_number(source, epoch), head);
         let place = if let Some(place) = found {
             self.unindex(place);
             self.slots.put(place, key, value, proof, head);
@@ -192,7 +192,7 @@ impl RecordTable {
 
     /// Removes a record without leaving a tombstone.
     pub(super) fn take_out(&mut self, number: u32) -> Option<OwnedRecord> {
-        let held = self.at_number(Some(number))?;
+        let held = self.at_number(number)?;
         let (record, hash) = (held.to_record(), self.key_hash(held.key(), held.source()));
         self.unindex(number);
         self.slots.remove(number);
@@ -236,23 +236,29 @@ impl RecordTable {
     /// Turns the next expired record into a tombstone that lasts for `kept`, and returns the key and record.
     pub(super) fn expire_next(&mut self, now: Time, kept: Duration) -> Option<(String, OwnedRecord)> {
         let (_, number) = self.expiries.first().copied().filter(|(at, _)| *at <= now)?;
-        let held = self.at_number(Some(number))?;
-        let before = (held.key().to_owned(), held.to_record());
-        self.unindex(number);
-        self.slots.end(number, now + kept);
-        self.index(number);
-        Some(before)
+        let held = self.at_number(number)?;
+        let (key, record) = (held.key().to_owned(), held.to_record());
+        let head = RecordHead { fate: Fate::Ended(now + kept), ..record.head };
+        // The proof stays, since it attests the expiry time.
+        self.rewrite(number, &Incoming { head, value: &[], ..record.under(&key) });
+        Some((key, record))
     }
 
     /// Changes when a record expires. Returns `false` if it has expired already.
     pub(super) fn move_expiry(&mut self, number: u32, at: Time) -> bool {
-        let Some(held) = self.at_number(Some(number)).filter(|held| !held.is_deleted()) else { return false };
-        let (key, entry, record) = (held.key().to_owned(), held.slot.entry(), held.to_record());
-        let moved = RecordHead { fate: Fate::Ends(at), ..record.head };
-        self.unindex(number);
-        self.slots.put(number, &key, &record.value, &record.proof, (entry, moved));
-        self.index(number);
+        let Some(held) = self.at_number(number).filter(|held| !held.is_deleted()) else { return false };
+        let (key, mut record) = (held.key().to_owned(), held.to_record());
+        record.head.fate = Fate::Ends(at);
+        self.rewrite(number, &record.under(&key));
         true
+    }
+
+    /// Replaces a stored record with another form of it, under the same key and dot.
+    fn rewrite(&mut self, number: u32, record: &Incoming<'_>) {
+        let Some(entry) = self.slots.get(number).map(Stored::entry) else { return };
+        self.unindex(number);
+        self.slots.put(number, record.key, record.value, record.proof, (entry, record.head));
+        self.index(number);
     }
 
     /// Removes the next due tombstone and raises the floor. Returns whether there was one.
@@ -312,28 +318,27 @@ impl RecordTable {
     }
 
     /// The slot of a key, if its record has this dot.
-    pub(super) fn find_dot(&self, key: &str, (source, epoch): (&NodeId, u64), seq: u64) -> Option<u32> {
-        let number = self.find(key, source)?;
-        let held = self.at_number(Some(number))?;
-        ((held.source(), held.epoch(), held.seq()) == (source, epoch, seq)).then_some(number)
+    pub(super) fn find_dot(&self, key: &str, dot: (&NodeId, u64, u64)) -> Option<u32> {
+        let number = self.find(key, dot.0)?;
+        (self.at_number(number)?.dot() == dot).then_some(number)
     }
 
     fn find_by(&self, hash: u32, key: &str, source: &NodeId) -> Option<u32> {
         self.index.find(hash, |number| {
-            self.at_number(Some(number)).is_some_and(|held| {
-                held.slot.key_bytes() == key.as_bytes() && (!self.per_node || held.source() == source)
+            self.at_number(number).is_some_and(|held| {
+                held.key_bytes() == key.as_bytes() && (!self.per_node || held.source() == source)
             })
         })
     }
 
-    pub(super) fn at_number(&self, number: Option<u32>) -> Option<RecordRef<'_>> {
-        let slot = self.slots.get(number?)?;
+    pub(super) fn at_number(&self, number: u32) -> Option<RecordRef<'_>> {
+        let slot = self.slots.get(number)?;
         Some(RecordRef { entry: &self.entries[slot.entry() as usize], slot })
     }
 
     /// The record that a record of `source` under `key` would have to beat.
     pub(super) fn held(&self, key: &str, source: &NodeId) -> Option<RecordRef<'_>> {
-        self.at_number(self.find(key, source))
+        self.at_number(self.find(key, source)?)
     }
 
     /// The records from slot `first` on, with their slots.
@@ -352,16 +357,13 @@ impl RecordTable {
     ) -> impl Iterator<Item = RecordRef<'_>> {
         let dots = self.entry(source, epoch).into_iter();
         let dots = dots.flat_map(move |entry| entry.dots.range(lo, hi));
-        dots.filter_map(|(_, number)| self.at_number(Some(number)))
+        dots.filter_map(|(_, number)| self.at_number(number))
     }
 
     pub(super) fn held_dots(&self) -> Vector {
-        let mut held = Vector::new();
-        for entry in self.entries.iter().filter(|entry| entry.dots.len() > 0) {
-            let dots = held.entry((entry.source.clone(), entry.epoch)).or_default();
-            entry.dots.range(0, u64::MAX).for_each(|(seq, _)| _ = dots.insert_range(seq, seq));
-        }
-        held
+        let entries = self.entries.iter().filter(|entry| entry.dots.len() > 0);
+        let dots = |entry: &SourceEpoch| entry.dots.range(0, u64::MAX).map(|(seq, _)| seq).collect();
+        entries.map(|entry| ((entry.source.clone(), entry.epoch), dots(entry))).collect()
     }
 
     pub(super) fn sums(&self) -> BlockSums {
@@ -371,15 +373,14 @@ impl RecordTable {
 
     /// A source's records in all epochs.
     pub(super) fn of_source(&self, source: &NodeId) -> impl Iterator<Item = RecordRef<'_>> {
-        let entries = self.numbers.range((source.clone(), 0)..=(source.clone(), u64::MAX));
-        let dots = entries.flat_map(|(_, number)| self.entries[*number as usize].dots.range(0, u64::MAX));
-        dots.filter_map(|(_, number)| self.at_number(Some(number)))
+        let dots = self.entries_from(source, 0).flat_map(|entry| entry.dots.range(0, u64::MAX));
+        dots.filter_map(|(_, number)| self.at_number(number))
     }
 
     /// Adds a record to the indexes by dot, expiry and signer, and to the hashes.
     fn index(&mut self, number: u32) {
-        let Some(held) = self.at_number(Some(number)) else { return };
-        let (entry, RecordHead { seq, fate, .. }) = (held.slot.entry() as usize, held.slot.head());
+        let Some(held) = self.at_number(number) else { return };
+        let (entry, RecordHead { seq, fate, .. }) = (held.entry() as usize, held.head());
         let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
         self.deadlines(fate).map(|(deadlines, at)| deadlines.insert((at, number)));
         self.live += usize::from(!matches!(fate, Fate::Ended(_)));
@@ -396,8 +397,8 @@ impl RecordTable {
     }
 
     fn unindex(&mut self, number: u32) {
-        let Some(held) = self.at_number(Some(number)) else { return };
-        let (entry, RecordHead { seq, fate, .. }) = (held.slot.entry() as usize, held.slot.head());
+        let Some(held) = self.at_number(number) else { return };
+        let (entry, RecordHead { seq, fate, .. }) = (held.entry() as usize, held.head());
         let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
         self.deadlines(fate).map(|(deadlines, at)| deadlines.remove(&(at, number)));
         self.live -= usize::from(!matches!(fate, Fate::Ended(_)));
@@ -436,7 +437,7 @@ impl RecordTable {
     }
 
     fn record_hash(held: RecordRef<'_>) -> u64 {
-        let (key, value) = (held.slot.key_bytes(), held.value());
+        let (key, value) = (held.key_bytes(), held.value());
         let numbers = [held.seq(), held.version(), key.len() as u64].map(u64::to_le_bytes);
         let parts = [numbers.as_flattened(), key, value];
         // Most are short, and hashed in one go.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Effect, Fate, PAGE, RecordRef, RecordTable, Store, ranges::Ranges};
+use super::{Effect, Fate, PAGE, RecordTable, Store, ranges::Ranges};
 use crate::{
     NodeId, StateChange, StateType, SyncableState,
     proto::{Now, Time, time::millis},
@@ -41,7 +41,7 @@ impl Store {
         for record in &batch.records {
             let (Some(table), Some(ttl_ms)) = (self.tables.get_mut(&of), record.ttl_ms) else { continue };
             let ends = now.time + Duration::from_millis(ttl_ms);
-            let Some(number) = table.find_dot(&record.key, entry, record.seq) else { continue };
+            let Some(number) = table.find_dot(&record.key, (entry.0, entry.1, record.seq)) else { continue };
             if !table.move_expiry(number, ends) && ttl_ms > 0 {
                 table.take_out(number);
                 let hash = table.key_hash(&record.key, &batch.source);
@@ -64,8 +64,7 @@ impl Store {
     /// tombstone is short-lived: tracked connections cost minutes of churn rather than a day.
     pub(super) fn tombstone(&self, state_type: &StateType, key: &str, source: &NodeId, now: Now) -> Fate {
         let longest = now.time + self.config.tombstone_ttl;
-        let held = self.tables.get(state_type).and_then(|table| table.held(key, source));
-        let kept = match held.map(RecordRef::fate) {
+        let kept = match self.stored(state_type, key, source).map(|held| held.fate()) {
             None | Some(Fate::Stays) => longest,
             Some(Fate::Ends(at)) => at + self.kept_after_its_end(),
             Some(Fate::Ended(kept)) => kept.max(now.time + self.kept_after_its_end()),

@@ -44,7 +44,7 @@ impl Store {
                 continue;
             }
             new.insert(state_type);
-            if self.types_len() + new.len() > limits::TYPES_MAX {
+            if self.tables.len() + new.len() > limits::TYPES_MAX {
                 let (state_type, limit) = (state_type.to_string(), limits::TYPES_MAX);
                 return Err(Error::TooManyTypes { state_type, limit });
             }

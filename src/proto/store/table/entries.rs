@@ -44,8 +44,7 @@ impl RecordTable {
 
     /// Dates an entry as spent, unless it has a later date.
     pub(in super::super) fn raise_spent(&mut self, source: &NodeId, epoch: u64, wall_ms: u64) {
-        if let Some(number) = self.numbers.get(&(source.clone(), epoch)) {
-            let entry = &mut self.entries[*number as usize];
+        if let Some(entry) = self.entry_mut(source, epoch) {
             entry.spent_ms = entry.spent_ms.max(Some(wall_ms));
         }
     }

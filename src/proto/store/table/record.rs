@@ -1,5 +1,7 @@
 //! The three forms of a record at a table's boundary: owned, to be stored, and stored.
 
+use std::ops::Deref;
+
 use bytes::Bytes;
 
 use super::{BlockSums, SourceEpoch};
@@ -38,7 +40,7 @@ pub(in super::super) struct Incoming<'a> {
     pub(in super::super) proof: &'a [u8],
 }
 
-/// A reference to a stored record.
+/// A reference to a stored record: its slot, which has most fields, and its source epoch.
 #[derive(Clone, Copy)]
 pub(in super::super) struct RecordRef<'a> {
     pub(super) entry: &'a SourceEpoch,
@@ -82,11 +84,15 @@ impl Incoming<'_> {
     }
 }
 
-impl<'a> RecordRef<'a> {
-    pub(in super::super) fn key(self) -> &'a str {
-        self.slot.key()
-    }
+impl<'a> Deref for RecordRef<'a> {
+    type Target = Stored<'a>;
 
+    fn deref(&self) -> &Stored<'a> {
+        &self.slot
+    }
+}
+
+impl<'a> RecordRef<'a> {
     pub(in super::super) fn source(self) -> &'a NodeId {
         &self.entry.source
     }
@@ -95,36 +101,9 @@ impl<'a> RecordRef<'a> {
         self.entry.epoch
     }
 
-    pub(in super::super) fn seq(self) -> u64 {
-        self.slot.seq()
-    }
-
-    pub(in super::super) fn version(self) -> u64 {
-        self.slot.version()
-    }
-
-    pub(in super::super) fn timestamp_ms(self) -> u64 {
-        self.slot.timestamp_ms()
-    }
-
-    pub(in super::super) fn fate(self) -> Fate {
-        self.slot.fate()
-    }
-
-    pub(in super::super) fn is_deleted(self) -> bool {
-        self.slot.is_deleted()
-    }
-
-    pub(in super::super) fn value(self) -> &'a [u8] {
-        self.slot.value()
-    }
-
-    pub(in super::super) fn value_bytes(self) -> Bytes {
-        self.slot.value_bytes()
-    }
-
-    pub(in super::super) fn proof(self) -> &'a [u8] {
-        self.slot.proof()
+    /// The source, epoch and sequence number.
+    pub(in super::super) fn dot(self) -> (&'a NodeId, u64, u64) {
+        (self.source(), self.epoch(), self.seq())
     }
 
     /// Whether a peer has the same hash for this record's block.

@@ -1,6 +1,6 @@
 //! The proofs of a table's records, and the certificate chains that made them.
 
-use super::RecordTable;
+use super::{Incoming, RecordRef, RecordTable};
 use crate::{
     NodeId,
     wire::{codec, message::Proof},
@@ -9,21 +9,15 @@ use crate::{
 impl RecordTable {
     /// Replaces the proof of the record with this key and dot, if it is stored.
     pub(in super::super) fn set_proof(&mut self, key: &str, dot: (&NodeId, u64, u64), proof: &[u8]) {
-        if let Some(number) = self.find(key, dot.0)
-            && self
-                .at_number(Some(number))
-                .is_some_and(|held| (held.source(), held.epoch(), held.seq()) == dot)
-        {
-            self.unindex(number);
-            self.slots.set_proof(number, proof);
-            self.index(number);
+        let Some(number) = self.find_dot(key, dot) else { return };
+        if let Some(record) = self.at_number(number).map(RecordRef::to_record) {
+            self.rewrite(number, &Incoming { proof, ..record.under(key) });
         }
     }
 
     /// The chains that signed a source's records, each with the records' epoch.
     pub(in super::super) fn signers_of(&self, source: &NodeId) -> impl Iterator<Item = (u64, u64)> {
-        let entries = self.numbers.range((source.clone(), 0)..=(source.clone(), u64::MAX));
-        let entries = entries.map(|(_, number)| &self.entries[*number as usize]);
+        let entries = self.entries_from(source, 0);
         entries.flat_map(|entry| entry.signers.keys().map(|chain_hash| (entry.epoch, *chain_hash)))
     }
 
@@ -35,8 +29,8 @@ impl RecordTable {
     }
 }
 
-/// The hash of the chain that made a proof.
-pub(in super::super) fn signer_of(proof: &[u8]) -> Option<u64> {
+/// The hash of the chain that made a proof; `None` if the proof is empty or unreadable.
+pub(crate) fn signer_of(proof: &[u8]) -> Option<u64> {
     if proof.is_empty() {
         return None;
     }

@@ -46,6 +46,17 @@ impl RecordTable {
         self.entries.get(*number as usize)
     }
 
+    pub(super) fn entry_mut(&mut self, source: &NodeId, epoch: u64) -> Option<&mut SourceEpoch> {
+        let number = self.numbers.get(&(source.clone(), epoch))?;
+        self.entries.get_mut(*number as usize)
+    }
+
+    /// A source's entries, from `epoch` on.
+    pub(super) fn entries_from(&self, source: &NodeId, epoch: u64) -> impl Iterator<Item = &SourceEpoch> {
+        let numbers = self.numbers.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
+        numbers.map(|(_, number)| &self.entries[*number as usize])
+    }
+
     pub(super) fn entry_number(&mut self, source: &NodeId, epoch: u64) -> u32 {
         // The records of a batch share one source epoch.
         if let Some(entry) = self.entries.get(self.latest as usize)
@@ -94,8 +105,7 @@ impl RecordTable {
         source: &NodeId,
         epoch: u64,
     ) -> impl Iterator<Item = (u64, &Ranges)> {
-        let entries = self.numbers.range((source.clone(), epoch)..=(source.clone(), u64::MAX));
-        let entries = entries.map(|((_, epoch), number)| (*epoch, &self.entries[*number as usize].known));
+        let entries = self.entries_from(source, epoch).map(|entry| (entry.epoch, &entry.known));
         entries.filter(|(_, known)| !known.is_empty())
     }
 
@@ -115,8 +125,7 @@ impl RecordTable {
 
     /// Raises the floor, but not above the known dots.
     pub(in super::super) fn raise_floor(&mut self, source: &NodeId, epoch: u64, floor: u64) {
-        let Some(number) = self.numbers.get(&(source.clone(), epoch)) else { return };
-        let entry = &mut self.entries[*number as usize];
+        let Some(entry) = self.entry_mut(source, epoch) else { return };
         entry.floor = entry.floor.max(floor.min(entry.known.max().unwrap_or(0)));
     }
 

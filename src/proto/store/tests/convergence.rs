@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::model::*;
 use crate::{
-    Value,
+    Options, Value,
     proto::{store::*, testing::support::id},
     wire::message::RecordBatch,
 };
@@ -209,7 +209,8 @@ impl World {
             Step::Put { node, per_node, key, ttl_ms } => {
                 let (of, key, value) = (of(per_node), key.to_string(), value(u64::from(key)));
                 let ttl = ttl_ms.map(Duration::from_millis);
-                let state = self.stores[node].put(&of, &key, value.clone(), ttl, false, now, &mut Vec::new());
+                let options = Options { ttl, urgent: false };
+                let state = self.stores[node].put(&of, &key, value.clone(), options, now, &mut Vec::new());
                 let latest = self.known(node).iter().map(|written| written.version).max();
                 assert!(
                     latest.is_none_or(|latest| state.version > latest),
@@ -370,7 +371,8 @@ fn an_expiring_record_is_not_replaced_at_an_equal_version() {
     let mut batches = Vec::new();
     let mut spread = |a: &mut Store| batches.extend(a.take_unspread(usize::MAX, at(0)));
     let ttl = Some(Duration::from_millis(5));
-    let version = a.put(&shared(), "x", value(1), ttl, false, at(0), &mut Vec::new()).version;
+    let version =
+        a.put(&shared(), "x", value(1), Options { ttl, urgent: false }, at(0), &mut Vec::new()).version;
     spread(&mut a);
     let again = SyncableState::new(shared(), "x", Value::from_checked(value(2)), version, id("a"));
     assert!(!a.put_as(again.clone(), at(0), &mut Vec::new()));

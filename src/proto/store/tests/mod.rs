@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    Value,
+    Options, Value,
     proto::{Time, testing::support::id},
     wire::{
         codec,
@@ -47,7 +47,7 @@ fn value(number: u64) -> Bytes {
 }
 
 fn put(store: &mut Store, of: &StateType, key: &str, number: u64) -> SyncableState {
-    store.put(of, key, value(number), None, false, at(0), &mut Vec::new())
+    store.put(of, key, value(number), Options::default(), at(0), &mut Vec::new())
 }
 
 fn take(store: &mut Store) -> RecordBatch {
@@ -170,7 +170,7 @@ fn an_own_write_that_lost_before_it_was_spread_stays_a_gap_till_its_successor_co
 fn urgent_keys_go_first() {
     let mut a = store("a");
     put(&mut a, &routes(), "slow", 1);
-    a.put(&routes(), "fast", value(2), None, true, at(0), &mut Vec::new());
+    a.put(&routes(), "fast", value(2), Options { ttl: None, urgent: true }, at(0), &mut Vec::new());
     let (batch, urgent) = a.take_unspread(1, at(0)).unwrap();
     assert_eq!((&batch.records[0].key[..], urgent), ("fast", true));
     assert!(!a.take_unspread(1, at(0)).unwrap().1);
@@ -355,7 +355,8 @@ fn a_peer_cannot_make_more_gaps_than_the_bound() {
 #[test]
 fn a_record_expires_everywhere_without_messages_and_never_returns() {
     let (mut a, mut b) = (store("a"), store("b"));
-    a.put(&routes(), "x", value(1), Some(Duration::from_secs(5)), false, at(0), &mut Vec::new());
+    let lease = Options { ttl: Some(Duration::from_secs(5)), urgent: false };
+    a.put(&routes(), "x", value(1), lease, at(0), &mut Vec::new());
     let (batch, _) = a.take_unspread(usize::MAX, at(1_000)).unwrap();
     assert_eq!(batch.records[0].ttl_ms, Some(4_000));
     b.merge(&batch, at(1_000), &mut Vec::new());
@@ -379,7 +380,8 @@ fn a_record_expires_everywhere_without_messages_and_never_returns() {
 fn an_expired_record_does_not_return_under_a_new_dot() {
     for of in [StateType::HEALTH, routes()] {
         let (mut a, mut b) = (store("a"), store("b"));
-        a.put(&of, "x", value(1), Some(Duration::from_secs(5)), false, at(0), &mut Vec::new());
+        let lease = Options { ttl: Some(Duration::from_secs(5)), urgent: false };
+        a.put(&of, "x", value(1), lease, at(0), &mut Vec::new());
         b.merge(&take(&mut a), at(0), &mut Vec::new());
         b.expire(at(5_000), &mut Vec::new());
         // The writer's clock is slower, so its copy is still live.
@@ -456,7 +458,7 @@ fn the_tombstone_of_an_expiring_record_is_collected_early() {
     }
     let ttl = Some(Duration::from_secs(120));
     for key in ["ends", "removed", "removed after its end"] {
-        a.put(&routes(), key, value(1), ttl, false, at(0), &mut Vec::new());
+        a.put(&routes(), key, value(1), Options { ttl, urgent: false }, at(0), &mut Vec::new());
     }
     put(&mut a, &routes(), "stays", 1);
     merge(&mut b, &take(&mut a));
@@ -695,7 +697,7 @@ fn a_source_whose_live_records_are_sparse_is_taken_over_whole() {
     let count = 70_000;
     for number in (0..count).chain((0..count).step_by(2)) {
         let key = number.to_string();
-        a.put(&routes(), &key, value(1), None, false, at(0), &mut Vec::new());
+        a.put(&routes(), &key, value(1), Options::default(), at(0), &mut Vec::new());
     }
     // Every other dot of the first writes has no record any more.
     let (batches, more) = a.delta(&routes(), &Vector::new(), usize::MAX, at(0));

@@ -4,7 +4,10 @@
 use proptest::prelude::*;
 
 use super::model::*;
-use crate::proto::{store::*, testing::support::id};
+use crate::{
+    Options,
+    proto::{store::*, testing::support::id},
+};
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -109,7 +112,7 @@ impl GcWorld {
         let value = put.then(|| value(1_000 + self.writes.len() as u64));
         let done = match &value {
             Some(value) => {
-                store.put(&of, &key, value.clone(), None, false, at(0), &mut Vec::new());
+                store.put(&of, &key, value.clone(), Options::default(), at(0), &mut Vec::new());
                 true
             }
             None => store.remove(&of, &key, at(0), &mut Vec::new()).is_some(),
