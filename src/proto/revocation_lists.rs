@@ -110,13 +110,8 @@ pub(super) struct Lists {
 impl Protocol {
     /// Replaces the lists in force after a reload, and advertises them if any is newer.
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
-        if self.lists.replace(lists)
-            && !self.swim.leave.has_begun()
-            && let Some(heads) = self.lists.begin_advertising(&self.members, now)
-        {
-            for peer in self.members.some_alive(&mut self.io.rng, FIRST_FANOUT, &BTreeSet::new()) {
-                self.io.send_part(&self.members, &peer, kind::LISTS, &heads);
-            }
+        if self.lists.replace(lists) && !self.swim.leave.has_begun() {
+            self.lists.begin_advertising(&mut self.io, &mut self.members, now);
         }
     }
 
@@ -132,11 +127,9 @@ impl Protocol {
     /// Repeats requests and advertisements on the gossip tick, since either may be lost.
     pub(super) fn repeat_lists(&mut self, now: Now) {
         self.lists.ask_again(&mut self.io, &self.members, now);
-        if let Some(heads) = self.lists.next_advertisement() {
-            for peer in self.members.some_alive(&mut self.io.rng, self.config.gossip_fanout, &BTreeSet::new())
-            {
-                self.io.send_part(&self.members, &peer, kind::LISTS, &heads);
-            }
+        if self.lists.ticks > 0 {
+            self.lists.ticks -= 1;
+            self.lists.advertise(&mut self.io, &mut self.members, self.config.gossip_fanout);
         }
     }
 
@@ -155,16 +148,18 @@ impl Lists {
         is_news
     }
 
-    /// Plans the repeats of an advertisement, and returns the first.
-    fn begin_advertising(&mut self, members: &Members, now: Now) -> Option<ListHeads> {
+    /// Sends the first advertisement, and plans its repeats.
+    fn begin_advertising(&mut self, io: &mut Io, members: &mut Members, now: Now) {
         self.ticks = 2 * log10_ceil(members.live() + 1);
         self.asked.retain(|_, asked| asked.is_open(now));
-        self.heads()
+        self.advertise(io, members, FIRST_FANOUT);
     }
 
-    fn next_advertisement(&mut self) -> Option<ListHeads> {
-        self.ticks = self.ticks.checked_sub(1)?;
-        self.heads()
+    fn advertise(&self, io: &mut Io, members: &mut Members, fanout: usize) {
+        let Some(heads) = self.heads() else { return };
+        for peer in members.some_alive(&mut io.rng, fanout, &BTreeSet::new()) {
+            io.send_part(members, &peer, kind::LISTS, &heads);
+        }
     }
 
     /// Advertises the lists to a peer that has just connected.
@@ -276,22 +271,17 @@ impl Lists {
     }
 
     fn ask_again(&mut self, io: &mut Io, members: &Members, now: Now) {
-        let held = &self.held;
-        let mut again = Vec::new();
-        for ((issuer, peer), asked) in &mut self.asked {
-            let is_lacking = held.get(issuer).is_none_or(|held| held.age < asked.promised);
+        for (&(issuer, ref peer), asked) in &mut self.asked {
+            let is_lacking = self.held.get(&issuer).is_none_or(|held| held.age < asked.promised);
             let wait = if asked.pieces == 0 { WAIT } else { PIECE_WAIT };
             // A second copy would only queue behind the first.
             let is_arriving = asked.arriving.is_some_and(|at| now.time.since(at) < limits::FRAME);
             if is_lacking && !is_arriving && asked.times < TIMES_MAX && now.time.since(asked.last) >= wait {
                 (asked.last, asked.times) = (now.time, asked.times + 1);
-                again.push((*issuer, peer.clone(), asked.pieces));
-            }
-        }
-        for (issuer, peer, index) in again {
-            match index {
-                0 => io.send_part(members, &peer, kind::NEED_LIST, &NeedList { issuer }),
-                _ => io.send_part(members, &peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
+                match asked.pieces {
+                    0 => io.send_part(members, peer, kind::NEED_LIST, &NeedList { issuer }),
+                    index => io.send_part(members, peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
+                }
             }
         }
     }

@@ -11,12 +11,12 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol,
-        store::{BlockSums, Cursor, Holdings, Postponed, Store, Vector, ranges::Ranges, undate_tombstones},
+        store::{BlockSums, Cursor, Holdings, Postponed, Store, Vector, undate_tombstones},
     },
     wire::{
         StreamId,
         codec::Packet,
-        message::{Bygone, Covers, DotSums, Dots, Forget, RecordBatch, TypeName, WireRecord, kind},
+        message::{Bygone, Covers, Dots, Forget, RecordBatch, Wants, WireRecord, kind},
         packed,
     },
 };
@@ -128,19 +128,14 @@ impl TypeDelta {
         }
     }
 
-    /// Appends the coverage to the last slice. `add_spent` adds the dates that precede each frame's entries.
-    fn add_covers(
-        &self,
-        store: &Store,
-        last_slice: Packet,
-        add_spent: impl Fn(&[Dots], &mut Packet),
-    ) -> Vec<Packet> {
+    /// Appends the coverage to the last slice. The dates of spent entries precede each frame's entries.
+    fn add_covers(&self, store: &Store, last_slice: Packet) -> Vec<Packet> {
         let mut vector = store.vector(&self.of);
         vector.retain(|key, ranges| self.first.get(key).is_none_or(|had| !ranges.minus(had).is_empty()));
         let lists = entries((self.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
         let packets = std::iter::once(last_slice).chain(std::iter::repeat_with(Packet::new));
         let fill = |(vectors, mut packet): (Vec<Dots>, Packet)| {
-            add_spent(&vectors, &mut packet);
+            store.add_spent(&self.of, &vectors, &mut packet);
             let floors = vectors.iter().map(|dots| store.floor(&self.of, &dots.source, dots.epoch));
             packet.push(kind::COVERS, &Covers { floors: floors.collect(), vectors });
             packet
@@ -157,9 +152,8 @@ impl Protocol {
         let (peer, memory) = (exchange.peer.clone(), exchange.memory.clone());
         let is_new = exchange.unsynced && memory.is_none();
         let mut plan = Plan::default();
-        if let Some(rows) = &wants.members {
-            let rows: BTreeMap<_, _> = rows.iter().map(|row| (row.node_id.clone(), row.clone())).collect();
-            exchange.rows.clone_from(&rows);
+        if wants.members.is_some() {
+            let rows = exchange.rows.clone();
             plan.claims = claims_for(&self.members, &rows, now);
             plan.forgets = forgets_for(&self.members, &rows);
             let is_gone = |id| self.members.get(id).is_some_and(|member| !member.is_live());
@@ -170,9 +164,8 @@ impl Protocol {
             self.consider_rows(&peer, &rows, now);
             self.probe_unwatched(&peer, |id| rows.contains_key(id), now);
         }
-        let kept = |dots: &Dots| self.store.kept_dots(dots);
-        let mut vectors = by_type(&wants.vectors, kept);
-        let mut held = with_sums(by_type(&wants.held, kept), &wants.sums, |name| self.store.kept_type(name));
+        let mut vectors = by_type(&self.store, &wants.vectors);
+        let mut held = holdings_by_type(&self.store, &wants);
         let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
         self.detect_divergence(&peer, stream, &wants, &vectors, now);
         let resent = self.sync.exchanges.get_mut(&stream).map(|exchange| exchange.comparison.take_resent());
@@ -238,9 +231,7 @@ impl Protocol {
             return vec![packet];
         }
         // The coverage goes with the last slice, so that nothing changes in between.
-        part.add_covers(&self.store, packet, |vectors, packet| {
-            self.store.add_spent(&part.of, vectors, packet);
-        })
+        part.add_covers(&self.store, packet)
     }
 
     /// Adds the next slice of the delta and returns whether more remains.
@@ -271,7 +262,9 @@ impl Protocol {
         }
         for batch in &mut batches {
             part.is_whole &= self.sign_batch(batch, now);
-            self.signatures.chains.add_unclaimed(&self.config, &self.members, batch, sent, packet);
+            // The writer's current chain went with its claim.
+            let claimed = self.members.get(&batch.source).map(|member| member.signed.chain_hash);
+            self.signatures.chains.add_except(claimed, &self.members, batch, sent, packet);
             packet.push(kind::RECORDS, batch);
         }
         more
@@ -279,13 +272,10 @@ impl Protocol {
 }
 
 /// Groups vector entries by replicated type.
-fn by_type(
-    list: &[Dots],
-    kept: impl Fn(&Dots) -> Option<(StateType, Ranges)>,
-) -> BTreeMap<StateType, Vector> {
+fn by_type(store: &Store, list: &[Dots]) -> BTreeMap<StateType, Vector> {
     let mut vectors: BTreeMap<StateType, Vector> = BTreeMap::new();
     for dots in list {
-        if let Some((of, ranges)) = kept(dots) {
+        if let Some((of, ranges)) = store.kept_dots(dots) {
             // Parts of an entry that do not ascend are ignored, so their records are resent.
             let vector = vectors.entry(of).or_default();
             vector.entry((dots.source.clone(), dots.epoch)).or_default().append(&ranges);
@@ -295,15 +285,12 @@ fn by_type(
 }
 
 /// Joins a peer's stored dots with their block hashes, by replicated type.
-fn with_sums(
-    held: BTreeMap<StateType, Vector>,
-    sums: &[DotSums],
-    kept: impl Fn(&TypeName) -> Option<StateType>,
-) -> BTreeMap<StateType, Holdings> {
+fn holdings_by_type(store: &Store, wants: &Wants) -> BTreeMap<StateType, Holdings> {
+    let held = by_type(store, &wants.held);
     let mut held: BTreeMap<_, _> =
         held.into_iter().map(|(of, dots)| (of, Holdings { dots, sums: BlockSums::new() })).collect();
-    for sent in sums {
-        if let Some(of) = kept(&sent.state_type) {
+    for sent in &wants.sums {
+        if let Some(of) = store.kept_type(&sent.state_type) {
             let sums = &mut held.entry(of).or_default().sums;
             sums.entry((sent.source.clone(), sent.epoch)).or_default().extend(sent.blocks.iter().copied());
         }

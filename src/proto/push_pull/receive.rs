@@ -321,23 +321,20 @@ impl Protocol {
     pub(super) fn take_covers(&mut self, peer: &NodeId, stream: StreamId, covers: &Covers, now: Now) {
         let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
         let is_synced = !exchange.unsynced;
-        let (mut vectors, mut entries) = (BTreeMap::<StateType, Vector>::new(), Vec::new());
+        let mut vectors = BTreeMap::<StateType, Vector>::new();
         for dots in &covers.vectors {
             let Some((state_type, ranges)) = self.store.kept_dots(dots) else { continue };
             if self.members.is_beyond_claim(&dots.source, dots.epoch) {
                 continue;
             }
-            let place = (state_type, dots.source.clone(), dots.epoch);
             if self.store.is_crowded() {
-                entries.push(place.clone());
+                intake::reserve_entry(&mut self.store, &self.members, &state_type, &dots.source, dots.epoch);
             }
+            let place = (state_type, dots.source.clone(), dots.epoch);
             let ranges = exchange.refused.get(&place).map_or(ranges.clone(), |refused| ranges.minus(refused));
             let (state_type, source, epoch) = place;
             // Parts of an entry that do not ascend are ignored, and come again in a later exchange.
             vectors.entry(state_type).or_default().entry((source, epoch)).or_default().append(&ranges);
-        }
-        for (of, source, epoch) in entries {
-            intake::reserve_entry(&mut self.store, &self.members, &of, &source, epoch);
         }
         let mut forged = None;
         for (state_type, vector) in &vectors {

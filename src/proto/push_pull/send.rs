@@ -122,6 +122,7 @@ impl PushPull {
 impl Protocol {
     pub(super) fn send_open(&mut self, stream: StreamId, now: Now) {
         self.retire_if_due(now);
+        let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         let types = self.store.types();
         let open = ExchangeOpen {
             clock: self.store.clock(),
@@ -138,24 +139,21 @@ impl Protocol {
         if !self.sync_state.is_synced() {
             packet.push(kind::SYNCED, &SyncStatus { synced: false });
         }
-        if let Some(exchange) = self.sync.exchanges.get_mut(&stream)
-            && self.spreader.backlog_since(&exchange.peer).is_some()
-        {
+        if self.spreader.backlog_since(&exchange.peer).is_some() {
             exchange.announced_backlog = true;
             packet.push_raw(kind::BACKLOG, &[]);
         }
         self.retirement.add_absence(&self.store, &mut packet, now);
         self.lists.add_heads(&mut packet);
         self.restored.writes.add_collected(&mut packet);
-        self.restored.file.add_retired(&self.io, &self.store, &self.sync_state, &mut packet, now);
+        exchange.announced_past = self.restored.file.has_past(&self.sync_state);
+        if exchange.announced_past {
+            let retired = self.restored.file.retired(&self.io, &self.store, &self.sync_state, now);
+            packet.push(kind::RETIRED, &retired);
+        }
         add_leases(&self.store, &mut packet, now);
         packet.push(kind::WALL_CLOCK, &WallClock { wall_ms: now.wall_ms });
-        let has_past = self.restored.file.has_past(&self.sync_state);
-        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
-            exchange.announced_past = has_past;
-            exchange.frame(&mut self.io, &self.members, packet);
-        }
-
+        exchange.frame(&mut self.io, &self.members, packet);
         restart_stall_timer(&mut self.io, stream, now);
     }
 

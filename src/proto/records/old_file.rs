@@ -17,11 +17,7 @@ use crate::{
         store::{Store, Vector, ranges::Ranges},
         sync_state::SyncState,
     },
-    wire::{
-        codec::Packet,
-        limits,
-        message::{Retired, kind},
-    },
+    wire::{limits, message::Retired},
 };
 
 #[derive(Clone, Debug, Default)]
@@ -78,19 +74,6 @@ impl OldFile {
             types: store.retired().iter().map(|(of, times)| (of.into(), times.to_wire())).collect(),
             as_of_ms: (first, if has_later { now_ms } else { last }),
             is_unchecked: self.unchecked_since(store, sync, now).is_some(),
-        }
-    }
-
-    pub(in crate::proto) fn add_retired(
-        &self,
-        io: &Io,
-        store: &Store,
-        sync: &SyncState,
-        packet: &mut Packet,
-        now: Now,
-    ) {
-        if self.has_past(sync) {
-            packet.push(kind::RETIRED, &self.retired(io, store, sync, now));
         }
     }
 

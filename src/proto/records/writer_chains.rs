@@ -143,21 +143,6 @@ impl WriterChains {
         }
     }
 
-    /// Adds the chains that signed a push-pull batch, except the writer's current one, which went with its claim.
-    pub(in crate::proto) fn add_unclaimed(
-        &self,
-        config: &ProtocolConfig,
-        members: &Members,
-        batch: &RecordBatch,
-        sent: &mut BTreeSet<ChainKey>,
-        packet: &mut Packet,
-    ) {
-        if config.signed.covers(&batch.state_type.name) {
-            let claimed = members.get(&batch.source).map(|member| member.signed.chain_hash);
-            self.add_except(claimed, members, batch, sent, packet);
-        }
-    }
-
     /// Adds the chains that signed a batch of the state file.
     pub(in crate::proto) fn add_all(
         &self,
@@ -172,7 +157,8 @@ impl WriterChains {
         }
     }
 
-    fn add_except(
+    /// Adds the chains that signed a batch, except those already sent and one that the receiver knows.
+    pub(in crate::proto) fn add_except(
         &self,
         known: Option<u64>,
         members: &Members,
