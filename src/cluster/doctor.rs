@@ -11,7 +11,7 @@ use std::{
 
 use crate::{
     Config, ConfigFault, Error, Identity, NodeId, TlsConfig,
-    config::{SEEDS_FILE_LEN_MAX, SeedLine, add_unreported, read_bounded, seeds_in},
+    config::{SEEDS_FILE_LEN_MAX, add_unreported, read_bounded, seeds_in},
     identity::{Phase, examine},
     net::reach::{self, Obstacle},
     util::{clock, shown},
@@ -142,7 +142,7 @@ fn seeds_file_warnings(path: &Path) -> Vec<String> {
         Err(Error::File { source, .. }) => return vec![format!("seeds-file = {name}: {source}")],
         Err(error) => return vec![error.to_string()],
     };
-    let fault = |line| if let SeedLine::Fault(fault) = line { Some(format!("{name} {fault}")) } else { None };
+    let fault = |line: Result<_, String>| line.err().map(|fault| format!("{name} {fault}"));
     lines.into_iter().filter_map(fault).collect()
 }
 

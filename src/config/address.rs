@@ -73,14 +73,10 @@ impl Seed {
         let Some((host, port)) = text.rsplit_once(':').filter(|_| !text.ends_with(']')) else {
             return Err(("it has no port".into(), format!("write it as {}:7946", shown::bare(text))));
         };
-        let port = match port.parse::<u16>() {
-            Ok(port) if port > 0 && port_is_plain(text) => port,
-            _ => {
-                return Err((
-                    format!("{} is not a port", shown::quoted(port)),
-                    "use a port from 1 to 65535".into(),
-                ));
-            }
+        let is_plain = port.bytes().all(|byte| byte.is_ascii_digit()); // `parse` takes a sign too
+        let Some(port) = port.parse::<u16>().ok().filter(|port| *port > 0 && is_plain) else {
+            let fault = format!("{} is not a port", shown::quoted(port));
+            return Err((fault, "use a port from 1 to 65535".into()));
         };
         if let Some(inner) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             let (ip, scope) = inner.split_once('%').ok_or_else(|| (not_ipv6(inner), remedy()))?;
@@ -130,11 +126,6 @@ impl Seed {
     }
 }
 
-/// Whether the port is written in digits alone: `parse` takes a sign too.
-fn port_is_plain(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()))
-}
-
 fn not_ipv6(text: &str) -> String {
     format!("{} is not an IPv6 address", shown::quoted(text))
 }
@@ -163,15 +154,9 @@ fn fault_in_host(host: &str) -> Option<String> {
 impl Advertise {
     /// Parses an IP address or a name, with an optional port. `Err` is a fault and its remedy.
     pub(crate) fn parse(text: &str) -> Result<Self, (String, String)> {
-        let (ip, port) = match (text.parse::<SocketAddr>(), text.parse::<IpAddr>()) {
-            (Ok(address), _) => (address.ip(), Some(address.port())),
-            (_, Ok(ip)) => (ip, None),
-            _ => return Self::parse_name(text),
-        };
-        check_target(ip, port).map(|()| Self { host: Host::Ip(ip), port })
-    }
-
-    fn parse_name(text: &str) -> Result<Self, (String, String)> {
+        if let Ok(ip) = text.parse() {
+            return check_target(ip, None).map(|()| Self { host: Host::Ip(ip), port: None });
+        }
         if text.contains(':') {
             return match Seed::parse(text)? {
                 Seed::Host(name, port) => Ok(Self { host: Host::Name(name), port: Some(port) }),

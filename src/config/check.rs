@@ -289,51 +289,28 @@ impl Config {
     }
 
     fn find_identity(&self, faults: &mut FaultList) -> Option<Identity> {
-        match (&self.identity, &self.tls) {
-            (Some(identity), _) => Some(identity.clone()),
-            (None, TlsConfig { ca: Some(ca), cert: Some(cert), key: Some(key), crl, .. }) => {
-                let files = [("tls.ca", ca.as_path()), ("tls.cert", cert), ("tls.key", key)];
-                load(files, crl.as_deref(), faults)
-            }
-            (None, _) => None, // reported by `TlsConfig::find_faults`
-        }
+        // `TlsConfig::find_faults` reports files that are not set.
+        self.identity.clone().or_else(|| load(&self.tls.files()?, faults))
     }
 
     fn find_node_id(&self, identity: Option<&Identity>, faults: &mut FaultList) -> Option<NodeId> {
         let configured = (self.node_id != AUTO).then_some(self.node_id.as_str());
-        let Some(identity) = identity else {
-            // Not enabled, or the fault is already reported.
-            return configured.map_or_else(|| Some(NodeId::random()), |id| NodeId::new(id).ok());
-        };
-        match (configured, identity.node_id()) {
-            (None, Some(certified)) => Some(certified),
-            (Some(id), Some(certified)) if id == certified.as_str() => Some(certified),
-            (Some(id), Some(certified)) => {
-                let remedy = "use \"auto\", or give the node its own certificate";
-                faults.add(
-                    "node-id",
-                    shown::quoted(id),
-                    format!("the certificate names {certified}"),
-                    remedy,
-                );
-                None
-            }
-            (configured, None) => {
-                if configured.is_none() && self.state_dir.is_some() {
-                    let remedy = "write an id of its own for each node, or leave state-dir out";
-                    faults.add("node-id", AUTO, "each start makes a new one, which finds no state", remedy);
-                }
-                if !self.tls.shared_certificate {
-                    faults.add(
-                        "tls.shared-certificate",
-                        false,
-                        "the certificate names no node",
-                        "give the node a certificate of its own, or set it to true on every node",
-                    );
-                }
-                configured.map_or_else(|| Some(NodeId::random()), |id| NodeId::new(id).ok())
-            }
+        if let Some(certified) = identity.and_then(Identity::node_id) {
+            let Some(id) = configured.filter(|id| *id != certified.as_str()) else { return Some(certified) };
+            let remedy = "use \"auto\", or give the node its own certificate";
+            faults.add("node-id", shown::quoted(id), format!("the certificate names {certified}"), remedy);
+            return None;
         }
+        // Without an identity the node is not enabled, or the fault is already reported.
+        if identity.is_some() && configured.is_none() && self.state_dir.is_some() {
+            let remedy = "write an id of its own for each node, or leave state-dir out";
+            faults.add("node-id", AUTO, "each start makes a new one, which finds no state", remedy);
+        }
+        if identity.is_some() && !self.tls.shared_certificate {
+            let remedy = "give the node a certificate of its own, or set it to true on every node";
+            faults.add("tls.shared-certificate", false, "the certificate names no node", remedy);
+        }
+        configured.map_or_else(|| Some(NodeId::random()), |id| NodeId::new(id).ok())
     }
 
     fn find_zone_mismatch(&self, identity: Option<&Identity>, faults: &mut FaultList) {
@@ -355,11 +332,8 @@ impl Config {
     pub(super) fn warnings(&self, identity: Option<&Identity>) -> Vec<String> {
         let mut warnings = self.remarks.clone();
         warnings.extend(identity.map(Identity::warnings).unwrap_or_default());
-        if let TlsConfig { ca: Some(ca), cert: Some(cert), key: Some(key), crl, .. } = self.tls.clone()
-            && self.enabled
-            && self.identity.is_none()
-        {
-            warnings.extend(left_out(&FilePaths { ca, cert, key, crl }));
+        if let Some(files) = self.tls.files().filter(|_| self.enabled && self.identity.is_none()) {
+            warnings.extend(left_out(&files));
         }
         warnings.extend(self.misspelt_types());
         warnings.extend(self.unfilled());
@@ -469,9 +443,11 @@ impl TlsConfig {
 }
 
 /// Loads the identity, reporting each error under the key that names its file.
-fn load(files: [(&'static str, &Path); 3], crl: Option<&Path>, faults: &mut FaultList) -> Option<Identity> {
+fn load(paths: &FilePaths, faults: &mut FaultList) -> Option<Identity> {
+    let FilePaths { ca, cert, key, crl } = paths;
+    let files = [("tls.ca", ca.as_path()), ("tls.cert", cert), ("tls.key", key)];
     let before = faults.0.len();
-    for (key, path) in files.into_iter().chain(crl.map(|crl| ("tls.crl", crl))) {
+    for (key, path) in files.into_iter().chain(crl.as_deref().map(|crl| ("tls.crl", crl))) {
         // Checked separately first, so that all missing files are reported at once.
         if let Some((fault, remedy)) = fault_in_file(path) {
             faults.add(key, path.display(), fault, remedy);
@@ -480,20 +456,14 @@ fn load(files: [(&'static str, &Path); 3], crl: Option<&Path>, faults: &mut Faul
     if faults.0.len() > before {
         return None;
     }
-    let [(_, ca), (_, cert), (_, key)] = files;
     let identity = Identity::from_pem_files(ca, cert, key)
         .map_err(|error| {
             let (name, path) = blamed(&error, &files);
             faults.add_error(name, path.display(), &error);
         })
         .ok()?;
-    match crl {
-        None => Some(identity),
-        Some(path) => identity
-            .with_crl_file(path)
-            .map_err(|error| faults.add_error("tls.crl", path.display(), &error))
-            .ok(),
-    }
+    let Some(crl) = crl else { return Some(identity) };
+    identity.with_crl_file(crl).map_err(|error| faults.add_error("tls.crl", crl.display(), &error)).ok()
 }
 
 /// The file that an error names, or else the certificate, which everything must match.
@@ -505,9 +475,8 @@ fn blamed<'a>(error: &Error, files: &[(&'static str, &'a Path); 3]) -> (&'static
         _ => false,
     };
     // The longest path first: one may be the beginning of another.
-    let mut named: Vec<_> = files.iter().copied().filter(|(_, path)| is_about(path)).collect();
-    named.sort_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len()));
-    named.first().copied().unwrap_or(cert)
+    let named = files.iter().copied().filter(|(_, path)| is_about(path));
+    named.min_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len())).unwrap_or(cert)
 }
 
 /// Checks that a path is a regular file. Opens nothing: a FIFO would wait for its writer.

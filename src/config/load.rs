@@ -39,7 +39,7 @@ impl Config {
     pub fn from_toml(text: &str) -> Result<Self, Error> {
         let mut faults = FaultList::default();
         let mut config = Self::default();
-        read_toml(text, None, None, &mut config, &mut faults);
+        read_toml(&Source { text, path: None, profile: None }, &mut config, &mut faults);
         config.unless(faults)
     }
 
@@ -111,7 +111,8 @@ impl Config {
             variables.into_iter().partition(|(name, _)| *name == *variable(PROFILE));
         let is_set = profile.iter().any(|(_, value)| !unquoted(&value.to_string_lossy()).is_empty());
         read_variables(profile, &mut config, &mut faults);
-        read_toml(text, Some(path), is_set.then_some(config.profile), &mut config, &mut faults);
+        let source = Source { text, path: Some(path), profile: is_set.then_some(config.profile) };
+        read_toml(&source, &mut config, &mut faults);
         read_variables(variables, &mut config, &mut faults);
         Ok((config, faults.0))
     }
@@ -137,37 +138,29 @@ impl Config {
     }
 }
 
-fn read_toml(
-    text: &str,
-    path: Option<&Path>,
-    profile: Option<Profile>,
-    config: &mut Config,
-    faults: &mut FaultList,
-) {
-    let source = Source { text, path, profile };
-    let (document, errors) = DeTable::parse_recoverable(text);
+fn read_toml(source: &Source<'_>, config: &mut Config, faults: &mut FaultList) {
+    let (document, errors) = DeTable::parse_recoverable(source.text);
     if !errors.is_empty() {
-        return add_syntax_faults(&source, &errors, faults); // the recovered document is only a guess
+        return add_syntax_faults(source, &errors, faults); // the recovered document is only a guess
     }
     match document.get_ref().get("cluster").map(|value| (value.get_ref(), value.span())) {
         Some((DeValue::Table(table), _)) => {
-            read_table(&source, "", table, config, faults);
-            config.remarks.extend(misplaced::remarks(&source, document.get_ref(), table));
+            read_table(source, "", table, config, faults);
+            config.remarks.extend(misplaced::remarks(source, document.get_ref(), table));
         }
         Some((other, span)) => {
-            let fault =
-                format!("it is {}, not a table ({})", article(other.type_str()), source.place(span.start));
+            let fault = not_a_table(other, &source.place(span.start));
             let line = shown::quoted(source.line(span.start));
             faults.add("cluster", line, fault, "put the settings under [cluster]");
         }
         None => {
-            let place = path.map_or_else(String::new, |path| format!(" in {}", shown::path(path)));
+            let place = source.path.map_or_else(String::new, |path| format!(" in {}", shown::path(path)));
             let fault = format!("there is no such table{place}");
             faults.add(
                 "[cluster]",
                 "none",
                 fault,
-                misplaced::remedy_without_table(&source, document.get_ref()),
+                misplaced::remedy_without_table(source, document.get_ref()),
             );
         }
     }
@@ -226,8 +219,7 @@ fn read_table(
                 read_table(source, "tls.", table, config, faults);
             }
             (None, value) if name == "tls" => {
-                let fault =
-                    format!("it is {}, not a table ({})", article(value.type_str()), source.place(at));
+                let fault = not_a_table(value, &source.place(at));
                 faults.add(name, shown_toml(value), fault, "set tls.ca, tls.cert and tls.key");
             }
             (None, value) => {
@@ -352,9 +344,10 @@ fn shown_key(key: &str) -> String {
     if key.len() <= 64 && key.bytes().all(plain) { key.into() } else { shown::quoted(key) }
 }
 
-fn article(noun: &str) -> String {
+fn not_a_table(value: &DeValue<'_>, place: &str) -> String {
+    let noun = value.type_str();
     let article = if noun.starts_with(['a', 'e', 'i', 'o', 'u']) { "an" } else { "a" };
-    format!("{article} {noun}")
+    format!("it is {article} {noun}, not a table ({place})")
 }
 
 #[cfg(test)]

@@ -28,10 +28,14 @@ pub(crate) use self::nearest::distance;
 pub(crate) use self::{
     address::{Advertise, Host, Seed},
     check::{Checked, add_unreported, read_bounded},
-    seeds_file::{SEEDS_FILE_LEN_MAX, SeedLine, seeds_in},
+    seeds_file::{SEEDS_FILE_LEN_MAX, seeds_in},
 };
 pub use self::{changes::Updated, tls_options::TlsOptions};
-use crate::{Identity, identity::Policy, util::shown};
+use crate::{
+    Identity,
+    identity::{FilePaths, Policy},
+    util::shown,
+};
 
 /// The settings of a node.
 ///
@@ -473,6 +477,12 @@ impl Default for TlsConfig {
 }
 
 impl TlsConfig {
+    /// The identity's files, if all three required ones are set.
+    pub(crate) fn files(&self) -> Option<FilePaths> {
+        let Self { ca, cert, key, crl, .. } = self.clone();
+        Some(FilePaths { ca: ca?, cert: cert?, key: key?, crl })
+    }
+
     pub(crate) fn policy(&self) -> Policy {
         Policy { shared_certificate: self.shared_certificate, crl_required: self.crl_required }
     }

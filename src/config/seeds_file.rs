@@ -6,16 +6,8 @@ use crate::util::shown;
 /// The longest file that is read, in bytes.
 pub(crate) const SEEDS_FILE_LEN_MAX: u64 = 1 << 20;
 
-/// One entry of the file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum SeedLine {
-    Seed(Seed),
-    /// An error message that names the line.
-    Fault(String),
-}
-
-/// Parses seeds separated by newlines, commas or spaces. `#` starts a comment.
-pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<SeedLine> {
+/// Parses seeds separated by newlines, commas or spaces. `#` starts a comment. Each error names its line.
+pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<Result<Seed, String>> {
     let text = text(bytes).replace("\r\n", "\n");
     // If the file may be a key, no line of it is quoted.
     let may_be_key = shown::may_be_key(&text) || text.contains('\u{2}'); // DER's tag of a key's version
@@ -26,13 +18,9 @@ pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<SeedLine> {
         parts.filter(|part| !matches!(*part, "" | "-")).map(move |part| (at + 1, part))
     });
     let read = |(line, part): (usize, &str)| match Seed::parse(part) {
-        Ok(seed) => SeedLine::Seed(seed),
-        Err(_) if may_be_key => {
-            SeedLine::Fault(format!("line {line}: it is not an address, and may be a part of a key"))
-        }
-        Err((fault, remedy)) => {
-            SeedLine::Fault(format!("line {line}, {}: {fault}; {remedy}", shown::quoted(part)))
-        }
+        Ok(seed) => Ok(seed),
+        Err(_) if may_be_key => Err(format!("line {line}: it is not an address, and may be a part of a key")),
+        Err((fault, remedy)) => Err(format!("line {line}, {}: {fault}; {remedy}", shown::quoted(part))),
     };
     parts.map(read).collect()
 }
@@ -41,7 +29,7 @@ pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<SeedLine> {
 fn text(bytes: &[u8]) -> String {
     let utf16 = |read: fn([u8; 2]) -> u16| -> String {
         let units = bytes.chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
-        char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect()
+        String::from_utf16_lossy(&units.collect::<Vec<_>>())
     };
     let text = match bytes {
         [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
@@ -58,7 +46,7 @@ mod tests {
     #[test]
     fn seeds_are_read_however_the_file_was_written() {
         let wanted: Vec<_> =
-            ["a:1", "b:2", "[::1]:3"].iter().map(|seed| SeedLine::Seed(Seed::parse(seed).unwrap())).collect();
+            ["a:1", "b:2", "[::1]:3"].iter().map(|seed| Ok(Seed::parse(seed).unwrap())).collect();
         let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
         for text in [
             "a:1\nb:2\n[::1]:3\n",
@@ -76,9 +64,7 @@ mod tests {
 
     #[test]
     fn a_line_that_is_no_seed_is_named_and_the_others_count() {
-        let [SeedLine::Fault(fault), SeedLine::Seed(_)] =
-            &seeds_in(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n")[..]
-        else {
+        let [Err(fault), Ok(_)] = &seeds_in(b"\n127.0.0.1:1796l\n127.0.0.1:17961\n")[..] else {
             panic!("one fault and one seed")
         };
         assert_eq!(fault, "line 2, \"127.0.0.1:1796l\": \"1796l\" is not a port; use a port from 1 to 65535");

@@ -40,9 +40,9 @@ impl Setup {
             }
         }
         background.extend(self.config.seeds_file.clone().map(Task::SeedsFile));
-        let watched =
-            identity_files::watched_files(&self.config.tls).filter(|_| self.config.identity.is_none());
-        background.extend(watched.map(|files| Task::Watch(files, self.config.tls.watch_interval)));
+        let tls = &self.config.tls;
+        let watched = tls.files().filter(|_| tls.watch && self.config.identity.is_none());
+        background.extend(watched.map(|files| Task::Watch(files, tls.watch_interval)));
         background
     }
 }

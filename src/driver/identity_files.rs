@@ -9,7 +9,6 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
     Error, Identity,
-    config::TlsConfig,
     driver::Driver,
     identity::{FilePaths, Files},
     util::{clock, sync::lock},
@@ -46,11 +45,6 @@ enum Rejected {
 
 /// The files' fingerprint and, if they are new and stable, the identity loaded from them.
 type Reading = Result<(u128, Option<Result<Identity, Error>>), Error>;
-
-pub(super) fn watched_files(tls: &TlsConfig) -> Option<FilePaths> {
-    let TlsConfig { ca, cert, key, crl, watch: true, .. } = tls else { return None };
-    Some(FilePaths { ca: ca.clone()?, cert: cert.clone()?, key: key.clone()?, crl: crl.clone() })
-}
 
 pub(super) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Duration) {
     loop {

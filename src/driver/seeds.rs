@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     Error, NodeId, NodeStatus, SeedSource,
-    config::{SEEDS_FILE_LEN_MAX, Seed, SeedLine, read_bounded, seeds_in},
+    config::{SEEDS_FILE_LEN_MAX, Seed, read_bounded, seeds_in},
     driver::{
         known_peers::ABSENT_MAX,
         routes::is_local,
@@ -178,8 +178,7 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
 /// Warns of the invalid lines of a seeds file, unless they are unchanged.
 async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
     let lines = read_seeds(path).await.unwrap_or_default(); // the attempt itself reports a missing file
-    let fault = |line| if let SeedLine::Fault(fault) = line { Some(fault) } else { None };
-    let faults: Vec<_> = lines.into_iter().filter_map(fault).collect();
+    let faults: Vec<_> = lines.into_iter().filter_map(Result::err).collect();
     if faults != *logged {
         for fault in faults.iter().take(FAULTS_LOGGED) {
             tracing::warn!(file = %shown::path(path), fault, "skipping an invalid line of the seeds file");
@@ -188,7 +187,7 @@ async fn log_faulty_lines(path: &Path, logged: &mut Vec<String>) {
     }
 }
 
-async fn read_seeds(path: &Path) -> Result<Vec<SeedLine>, Error> {
+async fn read_seeds(path: &Path) -> Result<Vec<Result<Seed, String>>, Error> {
     let path = path.to_path_buf();
     let read = spawn_blocking(move || read_bounded(&path, SEEDS_FILE_LEN_MAX)).await;
     read.unwrap_or_else(|_| Err(Error::NotRunning)).map(|bytes| seeds_in(&bytes))
@@ -366,10 +365,7 @@ impl SeedOrigin {
             Self::Seed(seed) => return resolve(seed).await,
             Self::Known(peers) => return Ok(vec![peers.iter().copied().collect()]),
             Self::File(path) => {
-                let seed = |line| match line {
-                    SeedLine::Seed(seed) => Ok(seed),
-                    SeedLine::Fault(fault) => Err(unresolved(&self.shown(), &fault)),
-                };
+                let seed = |line: Result<_, String>| line.map_err(|fault| unresolved(&self.shown(), &fault));
                 read_seeds(path).await?.into_iter().map(seed).collect()
             }
             Self::Source(source) => {
