@@ -128,11 +128,11 @@ pub use self::{
     cluster::{Cluster, doctor::Diagnosis},
     config::{Config, Profile, Sign, TlsConfig, TlsOptions, Updated},
     driver::{
-        CloseInfo, ConnectionInfo, DirectMessage, DirectMessages, EventStream, Explanation, Started,
-        StateStream, Subscription, Synced,
+        CloseInfo, DirectMessage, DirectMessages, EventStream, Explanation, Started, StateStream,
+        Subscription, Synced,
     },
     identity::{Identity, Paths, SignatureScheme, SigningKey},
-    net::NetStats,
+    net::{ConnectionInfo, NetStats},
     proto::{MemberExplanation, ProtoCounters},
     stats::{GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats},
     types::{

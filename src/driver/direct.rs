@@ -25,7 +25,7 @@ use tracing::Instrument as _;
 use crate::{
     DirectFault, Error, NodeId, NodeInfo, NodeStatus, Subscription,
     driver::{Driver, core_clock, log, threads::Threads},
-    net::{DirectFailure, Peak, Reply, Taker},
+    net::{Peak, Reply, Taker},
     types::error::OneLine,
     util::{
         clock,
@@ -136,14 +136,7 @@ impl Driver {
         };
         let transport = run.transport().ok_or(Error::NotRunning)?;
         let asking = transport.direct(to.clone(), peer.address, (head.encode(), message), Arc::clone(sent));
-        let asking = asking.instrument(log::message(&self.node_id, &peer));
-        Ok(Ok(Box::pin(async move {
-            asking.await.map_err(|failure| match failure {
-                DirectFailure::Unreachable(reason) => DirectFault::Unreachable { reason },
-                DirectFailure::Unsupported => DirectFault::Unsupported,
-                DirectFailure::Lost => DirectFault::Lost { may_have_arrived: true },
-            })
-        })))
+        Ok(Ok(Box::pin(asking.instrument(log::message(&self.node_id, &peer)))))
     }
 }
 

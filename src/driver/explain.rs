@@ -4,7 +4,8 @@ use std::time::SystemTime;
 
 use crate::{
     NodeId,
-    driver::{ConnectionInfo, Explanation, link_history::LinkHistory, running::Running},
+    driver::{Explanation, link_history::LinkHistory, running::Running},
+    net::ConnectionInfo,
     util::sync::lock,
 };
 
@@ -18,15 +19,9 @@ impl Running {
         let link = self.transport().and_then(|transport| transport.link(node));
         let end = lock(&self.history).get(node).cloned().unwrap_or_default();
         let connection = link.map(|link| ConnectionInfo {
-            remote: link.remote,
-            dialled: link.dialled,
-            rtt: link.rtt,
-            packets_sent: link.packets_sent,
-            packets_lost: link.packets_lost,
-            bytes_sent: link.bytes_sent,
-            bytes_received: link.bytes_received,
             // The certificate may have been renewed since the handshake.
-            certificate_end: info.certificate_end.unwrap_or(link.not_after),
+            certificate_end: info.certificate_end.unwrap_or(link.certificate_end),
+            ..link
         });
         Some(Explanation {
             node: info,

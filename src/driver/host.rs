@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::{
     Error, NodeId,
     driver::{CloseInfo, direct, running::Running},
-    net::{Closed, Link, Reply, Taker, TransportHost, Way},
+    net::{Closed, ConnectionInfo, Reply, Taker, TransportHost, Way},
     proto::Protocol,
     types::error::OneLine,
     util::{clock, sync::lock},
@@ -62,7 +62,7 @@ impl TransportHost for RunHost {
             .unwrap_or_else(|| Judgement::Refuse(CloseCode::LEFT, "this node is stopping".into()))
     }
 
-    fn connected(&self, peer: &NodeId, introduction: Introduction, link: Link) {
+    fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo) {
         if let Some(run) = self.run() {
             run.remember(peer, |end| (end.dial_error, end.unanswered_at) = (None, None));
             run.is_connected.send_replace(true);

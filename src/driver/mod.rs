@@ -91,7 +91,7 @@ pub(crate) use self::{
 pub use self::{
     direct::{DirectMessage, DirectMessages},
     events::{EventStream, StateStream, Subscription},
-    view::{CloseInfo, ConnectionInfo, Explanation, Started, Synced},
+    view::{CloseInfo, Explanation, Started, Synced},
 };
 /// The core's types, for `Cluster` and the tables.
 pub(crate) use crate::proto::{Presence, Protocol as Core};

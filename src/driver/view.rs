@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, NodeInfo, NodeStatus, identity, proto::MemberExplanation};
+use crate::{NodeId, NodeInfo, NodeStatus, identity, net::ConnectionInfo, proto::MemberExplanation};
 
 /// The result of [`Cluster::start`](crate::Cluster::start).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,28 +44,6 @@ pub struct Explanation {
     pub last_close: Option<CloseInfo>,
     /// Why the last attempt to connect to it failed, if one did since the last connection.
     pub last_dial_error: Option<String>,
-}
-
-/// A connection to a peer, as it is now.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct ConnectionInfo {
-    /// The peer's address.
-    pub remote: SocketAddr,
-    /// Whether this node dialled.
-    pub dialled: bool,
-    /// QUIC's own smoothed round-trip time.
-    pub rtt: Duration,
-    /// Packets sent.
-    pub packets_sent: u64,
-    /// Sent packets that were lost.
-    pub packets_lost: u64,
-    /// Bytes sent.
-    pub bytes_sent: u64,
-    /// Bytes received.
-    pub bytes_received: u64,
-    /// When the peer's certificate expires.
-    pub certificate_end: SystemTime,
 }
 
 /// How a connection ended.

@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     NodeId,
-    net::{Closed, Link, Shared, budget::Budgets, close, silence::SilenceDetector},
+    net::{Closed, ConnectionInfo, Shared, budget::Budgets, close, silence::SilenceDetector},
     util::{clock, sync::lock},
     wire::{
         hello::Introduction,
@@ -108,9 +108,9 @@ impl Conn {
         self.connection.close_reason().is_none()
     }
 
-    pub(super) fn link(&self) -> Link {
+    pub(super) fn link(&self) -> ConnectionInfo {
         let stats = self.connection.stats();
-        Link {
+        ConnectionInfo {
             remote: self.connection.remote_address(),
             dialled: self.dialled,
             rtt: self.connection.rtt(),
@@ -118,7 +118,7 @@ impl Conn {
             packets_lost: stats.path.lost_packets,
             bytes_sent: stats.udp_tx.bytes,
             bytes_received: stats.udp_rx.bytes,
-            not_after: *lock(&self.not_after),
+            certificate_end: *lock(&self.not_after),
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use crate::{
-    NodeId,
+    DirectFault, NodeId,
     net::{
         Shared, close,
         conn::{Conn, InFlight},
@@ -44,14 +44,8 @@ pub(crate) type Reply = (u8, Bytes);
 /// Consumes a message's body and returns the receiver of the reply. Dropping the receiver cancels the request.
 pub(crate) type Taker = Box<dyn FnOnce(Bytes) -> oneshot::Receiver<Reply> + Send>;
 
-/// Why there is no reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum DirectFailure {
-    Unreachable(String),
-    /// The peer's version does not support direct messages.
-    Unsupported,
-    Lost,
-}
+/// The connection ended before the reply. The caller learns from `sent` whether the message can have arrived.
+pub(super) const LOST: DirectFault = DirectFault::Lost { may_have_arrived: true };
 
 /// Paces outgoing messages: beyond its budget the peer would delay all our streams, including exchanges.
 async fn pace(conn: &Conn) {
@@ -71,11 +65,11 @@ pub(crate) async fn ask(
     address: SocketAddr,
     message: (Bytes, Bytes),
     sent: &AtomicBool,
-) -> Result<Reply, DirectFailure> {
-    let mut reply = Err(DirectFailure::Lost);
+) -> Result<Reply, DirectFault> {
+    let mut reply = Err(LOST);
     for _ in 0..CONNECTIONS {
         reply = ask_once(shared, peer, address, message.clone(), sent).await;
-        if reply != Err(DirectFailure::Lost) || sent.load(Relaxed) {
+        if reply != Err(LOST) || sent.load(Relaxed) {
             break;
         }
     }
@@ -88,21 +82,21 @@ async fn ask_once(
     address: SocketAddr,
     (head, body): (Bytes, Bytes),
     sent: &AtomicBool,
-) -> Result<Reply, DirectFailure> {
+) -> Result<Reply, DirectFault> {
     let conn = connection(shared, peer, address).await?;
     let directs = &conn.directs;
     directs.chosen.store(true, Relaxed);
     let _running = (directs.run(), InFlight::begin(&directs.sending));
     shared.counters.directs_waiting.note(directs.sending());
-    let _place = directs.places.acquire().await.map_err(|_| DirectFailure::Lost)?;
+    let _place = directs.places.acquire().await.map_err(|_| LOST)?;
     if directs.unsupported.load(Relaxed) {
-        return Err(DirectFailure::Unsupported);
+        return Err(DirectFault::Unsupported);
     }
     pace(&conn).await;
     let room = directs.room(body.len()).await;
-    let (mut stream, mut recv) = conn.connection.open_bi().await.map_err(|_| DirectFailure::Lost)?;
+    let (mut stream, mut recv) = conn.connection.open_bi().await.map_err(|_| LOST)?;
     // Before lowering the priority: the peer expects the stream's kind promptly.
-    write_kind(&mut stream, DIRECT).await.map_err(|_| DirectFailure::Lost)?;
+    write_kind(&mut stream, DIRECT).await.map_err(|_| LOST)?;
     let _ = stream.set_priority(PRIORITY); // it was opened a moment ago
     shared.counters.directs_sent.one();
     let write = async {
@@ -117,24 +111,24 @@ async fn ask_once(
     };
     tokio::select! {
         reply = read_reply(&mut recv) => {
-            directs.unsupported.fetch_or(reply == Err(DirectFailure::Unsupported), Relaxed);
+            directs.unsupported.fetch_or(reply == Err(DirectFault::Unsupported), Relaxed);
             reply
         }
         // A refusal can arrive mid-write and fail the write. Any other failure also fails the read.
-        () = async { let _ = write.await; std::future::pending().await } => Err(DirectFailure::Lost),
+        () = async { let _ = write.await; std::future::pending().await } => Err(LOST),
     }
 }
 
-pub(super) async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFailure> {
+pub(super) async fn read_reply(recv: &mut RecvStream) -> Result<Reply, DirectFault> {
     let mut outcome = [0];
     if let Err(error) = recv.read_exact(&mut outcome).await {
         let unknown = close::varint(CloseCode::PROTOCOL_VIOLATION);
         let is_unknown =
             matches!(error, ReadExactError::ReadError(ReadError::Reset(code)) if code == unknown);
-        return Err(if is_unknown { DirectFailure::Unsupported } else { DirectFailure::Lost });
+        return Err(if is_unknown { DirectFault::Unsupported } else { LOST });
     }
-    let size = read_size(recv, DIRECT_LEN_MAX).await.map_err(|_| DirectFailure::Lost)?;
-    let bytes = read_slow(recv, size).await.map_err(|_| DirectFailure::Lost)?;
+    let size = read_size(recv, DIRECT_LEN_MAX).await.map_err(|_| LOST)?;
+    let bytes = read_slow(recv, size).await.map_err(|_| LOST)?;
     Ok((outcome[0], bytes))
 }
 
@@ -150,18 +144,18 @@ async fn connection(
     shared: &Arc<Shared>,
     peer: &NodeId,
     address: SocketAddr,
-) -> Result<Arc<Conn>, DirectFailure> {
+) -> Result<Arc<Conn>, DirectFault> {
     let (dials, arrival) = match lock(&shared.pool).arrival(peer) {
         Arrival::Is(conn) => return Ok(conn),
         Arrival::Comes { dials, arrival } => (dials, arrival),
-        Arrival::Never => return Err(DirectFailure::Lost),
+        Arrival::Never => return Err(LOST),
     };
     if dials {
         shared.dial(peer, address);
     }
     match arrival.await {
-        Ok(arrived) => arrived.map_err(DirectFailure::Unreachable),
-        Err(_) => Err(DirectFailure::Lost), // the transport has stopped
+        Ok(arrived) => arrived.map_err(|reason| DirectFault::Unreachable { reason }),
+        Err(_) => Err(LOST), // the transport has stopped
     }
 }
 

@@ -50,6 +50,7 @@ use std::{
 use bytes::Bytes;
 use quinn::{AsyncUdpSocket, Endpoint};
 use rustls::pki_types::UnixTime;
+use serde::Serialize;
 use tokio::{
     runtime::Handle,
     sync::{Notify, Semaphore},
@@ -72,7 +73,7 @@ use self::{
 };
 pub(crate) use self::{
     close::Closed,
-    direct::{DirectFailure, Reply, Taker},
+    direct::{Reply, Taker},
 };
 #[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
 pub(crate) use self::{
@@ -80,7 +81,7 @@ pub(crate) use self::{
     hello::decode as decode_hello,
 };
 use crate::{
-    Error, NodeId,
+    DirectFault, Error, NodeId,
     identity::{InForce, Role},
     util::{
         clock,
@@ -112,7 +113,7 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
     fn introduce(&self, peer: Option<&NodeId>) -> Introduction;
     /// Decides whether to admit a peer whose identity has been verified.
     fn judge(&self, peer: &Introduction) -> Judgement;
-    fn connected(&self, peer: &NodeId, introduction: Introduction, link: Link);
+    fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo);
     /// The last connection to the peer is gone.
     fn disconnected(&self, peer: &NodeId, closed: &Closed);
     fn dial_failed(&self, peer: &NodeId, address: SocketAddr, why: &Error);
@@ -140,17 +141,26 @@ pub(crate) enum Way {
     Stream,
 }
 
-/// A connection's current statistics.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Link {
-    pub(crate) remote: SocketAddr,
-    pub(crate) dialled: bool,
-    pub(crate) rtt: Duration,
-    pub(crate) packets_sent: u64,
-    pub(crate) packets_lost: u64,
-    pub(crate) bytes_sent: u64,
-    pub(crate) bytes_received: u64,
-    pub(crate) not_after: SystemTime,
+/// A connection to a peer, as it is now.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ConnectionInfo {
+    /// The peer's address.
+    pub remote: SocketAddr,
+    /// Whether this node dialled.
+    pub dialled: bool,
+    /// QUIC's own smoothed round-trip time.
+    pub rtt: Duration,
+    /// Packets sent.
+    pub packets_sent: u64,
+    /// Sent packets that were lost.
+    pub packets_lost: u64,
+    /// Bytes sent.
+    pub bytes_sent: u64,
+    /// Bytes received.
+    pub bytes_received: u64,
+    /// When the peer's certificate expires.
+    pub certificate_end: SystemTime,
 }
 
 /// A cheap handle to the transport. Dropping the last one aborts all tasks and closes the socket, like a crash.
@@ -378,7 +388,7 @@ impl Transport {
         address: SocketAddr,
         message: (Bytes, Bytes),
         sent: Arc<AtomicBool>,
-    ) -> impl Future<Output = Result<Reply, DirectFailure>> + Send + use<> {
+    ) -> impl Future<Output = Result<Reply, DirectFault>> + Send + use<> {
         let shared = Arc::clone(&self.shared);
         async move { direct::ask(&shared, &peer, address, message, &sent).await }
     }
@@ -433,7 +443,7 @@ impl Transport {
         conns.iter().filter(|conn| !shared.still_trusted(conn)).count()
     }
 
-    pub(crate) fn link(&self, peer: &NodeId) -> Option<Link> {
+    pub(crate) fn link(&self, peer: &NodeId) -> Option<ConnectionInfo> {
         let conn = lock(&self.shared.pool).current(peer)?;
         Some(conn.link())
     }

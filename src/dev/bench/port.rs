@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crate::{
     Authority, Error, NodeId,
     identity::{InForce, Policy},
-    net::{Closed, Link, NetConfig, Reply, Taker, Transport, TransportHost, Way},
+    net::{Closed, ConnectionInfo, NetConfig, Reply, Taker, Transport, TransportHost, Way},
     wire::{Judgement, StreamEvent, StreamId, hello::Introduction},
 };
 
@@ -105,7 +105,7 @@ impl TransportHost for CountingHost {
         Judgement::Admit
     }
 
-    fn connected(&self, _: &NodeId, _: Introduction, _: Link) {
+    fn connected(&self, _: &NodeId, _: Introduction, _: ConnectionInfo) {
         self.connected.fetch_add(1, Relaxed);
     }
 

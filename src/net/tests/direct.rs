@@ -3,7 +3,7 @@
 use super::*;
 use crate::wire::limits::DIRECT_OPEN_MAX;
 
-async fn ask(from: &Node, to: &Node, head: &'static str, body: Vec<u8>) -> Result<Reply, DirectFailure> {
+async fn ask(from: &Node, to: &Node, head: &'static str, body: Vec<u8>) -> Result<Reply, DirectFault> {
     let sent = Arc::new(AtomicBool::new(false));
     let message = (Bytes::from_static(head.as_bytes()), body.into());
     from.transport.direct(to.transport.shared.config.node_id.clone(), to.address(), message, sent).await
@@ -29,7 +29,7 @@ async fn an_unreachable_peer_is_reported_with_the_reason() {
     b.transport.halt();
     let failure = ask(&a, &b, "x", vec![]).await.unwrap_err();
     assert!(
-        matches!(&failure, DirectFailure::Unreachable(why) if why.contains("did not answer")),
+        matches!(&failure, DirectFault::Unreachable { reason: why } if why.contains("did not answer")),
         "{failure:?}"
     );
 }
@@ -85,7 +85,7 @@ async fn a_peer_that_knows_no_such_streams_is_asked_once() {
     let theirs = lock(&b.transport.shared.pool).current(&id("a")).unwrap();
     let (mut send, mut recv) = conn.connection.open_bi().await.unwrap();
     send.write_all(&[99]).await.unwrap();
-    assert_eq!(crate::net::direct::read_reply(&mut recv).await, Err(DirectFailure::Unsupported));
+    assert_eq!(crate::net::direct::read_reply(&mut recv).await, Err(DirectFault::Unsupported));
     assert!(theirs.directs.is_idle() && conn.directs.is_idle());
     assert_eq!(a.admitted(), 1, "only the stream is lost");
 }

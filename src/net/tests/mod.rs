@@ -51,7 +51,7 @@ impl TransportHost for TestHost {
         lock(&self.judgement).clone()
     }
 
-    fn connected(&self, peer: &NodeId, introduction: Introduction, _link: Link) {
+    fn connected(&self, peer: &NodeId, introduction: Introduction, _link: ConnectionInfo) {
         self.note(format!("connected {peer} {}", introduction.epoch));
     }
 
