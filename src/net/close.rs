@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use quinn::{ConnectionError, VarInt};
+use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 
 use crate::{Error, util::shown::one_line, wire::CloseCode};
 
@@ -128,6 +128,12 @@ pub(crate) fn varint(code: CloseCode) -> VarInt {
 /// Closes with a code and a reason that fits into one packet.
 pub(crate) fn close(connection: &quinn::Connection, closed: &Closed) {
     connection.close(varint(closed.cause.code()), closed.reason.as_bytes());
+}
+
+/// Ends both halves of a stream with a code. A half that has ended already stays as it is.
+pub(super) fn reset(send: &mut SendStream, recv: &mut RecvStream, code: CloseCode) {
+    let _ = send.reset(varint(code));
+    let _ = recv.stop(varint(code));
 }
 
 /// The alerts of RFC 8446 §6 that a handshake can produce.

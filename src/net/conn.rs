@@ -139,7 +139,7 @@ pub(crate) struct Admission {
 #[derive(Default)]
 pub(crate) struct MessageQueue {
     pub(super) sender: OnceLock<mpsc::Sender<Bytes>>,
-    pub(super) bytes: Arc<AtomicUsize>,
+    pub(super) bytes: AtomicUsize,
     /// The peer has its one message stream open.
     pub(super) receiving: AtomicBool,
 }

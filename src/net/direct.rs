@@ -51,10 +51,8 @@ pub(super) const LOST: DirectFault = DirectFault::Lost { may_have_arrived: true 
 async fn pace(conn: &Conn) {
     loop {
         let pause = lock(&conn.budgets).directs_sent.pause(clock::monotonic());
-        match pause {
-            Some(until) => sleep_until(until).await,
-            None => return,
-        }
+        let Some(until) = pause else { return };
+        sleep_until(until).await;
     }
 }
 
@@ -169,8 +167,7 @@ pub(crate) async fn answer(shared: &Shared, conn: &Conn, mut send: SendStream, m
     if let Err(fault) = take(shared, conn, &mut send, &mut recv).await {
         shared.count_fault(&fault);
         shared.counters.streams_lost.one();
-        let _ = send.reset(close::varint(CloseCode::UNSPECIFIED));
-        let _ = recv.stop(close::varint(CloseCode::UNSPECIFIED));
+        close::reset(&mut send, &mut recv, CloseCode::UNSPECIFIED);
     }
 }
 

@@ -58,9 +58,7 @@ const FIRST_RTT_OF_MISSING: Duration = Duration::from_millis(33);
 fn transport(dialled: bool, first_rtt: Duration) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
-        .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(
-            u32::try_from(IDLE.as_millis()).unwrap_or(u32::MAX),
-        ))))
+        .max_idle_timeout(IdleTimeout::try_from(IDLE).ok())
         .keep_alive_interval(dialled.then_some(KEEP_ALIVE))
         .initial_rtt(first_rtt)
         .max_concurrent_bidi_streams(VarInt::from_u32(STREAMS))

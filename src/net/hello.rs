@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream};
+use quinn::{Connection, Incoming, RecvStream, SendStream};
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{error::Elapsed, sleep, timeout},
@@ -82,11 +82,7 @@ async fn admit(
         lock(&shared.gate).prove(connection.remote_address().ip(), clock::monotonic());
     }
     drop(unvalidated);
-    let welcomed = welcome(shared, &connection).await;
-    if let Err(closed) = &welcomed {
-        close::close(&connection, closed);
-    }
-    welcomed
+    welcome(shared, &connection).await.inspect_err(|closed| close::close(&connection, closed))
 }
 
 /// The span of a handshake, including hello and welcome. Never entered: quinn would keep it for the whole connection.
@@ -267,14 +263,16 @@ async fn vet(
         let reason = format!("{node} is said to be in zone {said}, its certificate is for {pinned}");
         return Err(Closed::ours(CloseCode::IDENTITY_MISMATCH, reason));
     }
+    let in_use_at = |at: SocketAddr| {
+        let reason = format!("{node} is in use by a live process at {at}");
+        shared.host.conflict(node, &reason);
+        Closed::ours(CloseCode::DUPLICATE_ID, reason)
+    };
     if *node == shared.config.node_id {
         if shared.own_dials.meet(connection) {
             return Err(Closed::ours(CloseCode::DUPLICATE_CONNECTION, "this node has dialled itself"));
         }
-        let at = ours.listen.unwrap_or(shared.local);
-        let reason = format!("{node} is in use by a live process at {at}");
-        shared.host.conflict(node, &reason);
-        return Err(Closed::ours(CloseCode::DUPLICATE_ID, reason));
+        return Err(in_use_at(ours.listen.unwrap_or(shared.local)));
     }
     match shared.host.judge(theirs) {
         Judgement::Admit => Ok(()),
@@ -288,10 +286,7 @@ async fn vet(
                 return Ok(());
             }
             let answered = timeout(INCUMBENT, ask_incumbent(shared, node, epoch, address, old)).await;
-            let Ok(Some(at)) = answered else { return Ok(()) };
-            let reason = format!("{node} is in use by a live process at {at}");
-            shared.host.conflict(node, &reason);
-            Err(Closed::ours(CloseCode::DUPLICATE_ID, reason))
+            if let Ok(Some(at)) = answered { Err(in_use_at(at)) } else { Ok(()) }
         }
     }
 }
@@ -391,10 +386,7 @@ async fn dial_once(
     if own_dial.is_some_and(|dial| dial.came_in()) {
         return Ok(shared.config.node_id.clone());
     }
-    if let Err(closed) = &entered {
-        close::close(&connection, closed);
-    }
-    entered
+    entered.inspect_err(|closed| close::close(&connection, closed))
 }
 
 /// Awaits a dial. On a timeout, returns the diagnosed obstacle if there is one.
@@ -473,15 +465,10 @@ async fn exchange_hello(
     peer: Option<&NodeId>,
 ) -> Result<Introduction, Closed> {
     let hello = encode(&shared.host.introduce(peer))?;
-    let lost = |error: ConnectionError| Closed::from_quinn(&error);
-    let (mut send, mut recv) = connection.open_bi().await.map_err(lost)?;
-    let written = match send.write_all(&[frame::HELLO]).await {
-        Ok(()) => frame::write_frame(&mut send, hello).await,
-        Err(_) => Err(FrameFault::Lost),
-    };
-    if let Err(fault) = written {
-        return Err(failed(connection, &fault, "hello"));
-    }
+    let (mut send, mut recv) = connection.open_bi().await.map_err(|error| Closed::from_quinn(&error))?;
+    let lost = |fault| failed(connection, &fault, "hello");
+    frame::write_kind(&mut send, frame::HELLO).await.map_err(lost)?;
+    frame::write_frame(&mut send, hello).await.map_err(lost)?;
     let _ = send.finish();
     read_introduction(connection, &mut recv).await
 }

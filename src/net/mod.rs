@@ -399,11 +399,11 @@ impl Transport {
     }
 
     pub(crate) fn send_frame(&self, stream: StreamId, bytes: Bytes) {
-        self.shared.streams.frame(stream, bytes);
+        self.shared.streams.order(stream, Some(bytes));
     }
 
     pub(crate) fn finish(&self, stream: StreamId) {
-        self.shared.streams.finish(stream);
+        self.shared.streams.order(stream, None);
     }
 
     /// Resets a stream. No further events are reported for it.
@@ -572,7 +572,7 @@ impl Shared {
 
     /// Disconnects a peer that exceeds its budget, and bans it for a while.
     fn limit(&self, conn: &Conn, reason: String) {
-        if conn.connection.close_reason().is_some() {
+        if !conn.is_open() {
             return; // buffered datagrams must not extend the ban
         }
         lock(&self.penalties).ban(&conn.peer, clock::monotonic());

@@ -165,9 +165,7 @@ impl AsyncUdpSocket for ClosableSocket {
         loop {
             let open = read(&self.live);
             let Some(live) = &*open else { return Poll::Pending };
-            if let Err(error) = ready!(live.io.poll_recv_ready(cx)) {
-                return Poll::Ready(Err(error));
-            }
+            ready!(live.io.poll_recv_ready(cx))?;
             // A partial batch means that the socket is drained, which saves a system call.
             let mut taken = None;
             let result = live.io.try_io(Interest::READABLE, || {

@@ -95,8 +95,7 @@ pub(crate) fn send_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes)
 async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc::Receiver<Bytes>) {
     let mut is_writing = false;
     let write = async {
-        let (mut send, _) = within(FRAME, conn.connection.open_bi()).await?;
-        write_kind(&mut send, MESSAGES).await?;
+        let (mut send, _) = open_kind(&conn, MESSAGES).await?;
         while let Some(bytes) = messages.recv().await {
             let size = bytes.len();
             is_writing = true;
@@ -200,15 +199,8 @@ impl Streams {
         Orders { frames: receiver, dropped, overrun }
     }
 
-    pub(crate) fn frame(&self, stream: StreamId, bytes: Bytes) {
-        self.order(stream, Some(bytes));
-    }
-
-    pub(crate) fn finish(&self, stream: StreamId) {
-        self.order(stream, None);
-    }
-
-    fn order(&self, stream: StreamId, order: Option<Bytes>) {
+    /// Queues a frame, or with `None` the end of the stream.
+    pub(crate) fn order(&self, stream: StreamId, order: Option<Bytes>) {
         if let Some(handle) = lock(&self.0).get(&stream) {
             let fits = order.as_ref().is_none_or(|bytes| bytes.len() <= FRAME_LEN_MAX);
             if !fits || handle.frames.try_send(order).is_err() {
@@ -235,49 +227,26 @@ pub(crate) fn open(shared: &Arc<Shared>, peer: &NodeId, stream: StreamId) {
     let (shared, peer) = (Arc::clone(shared), peer.clone());
     shared.clone().spawn(async move {
         let Some(conn) = conn else { return lost(&shared, &peer, stream) };
-        let opened = async {
-            let (mut send, recv) = within(FRAME, conn.connection.open_bi()).await?;
-            write_kind(&mut send, EXCHANGE).await?;
-            Ok::<_, FrameFault>((send, recv))
-        };
-        match opened.await {
+        match open_kind(&conn, EXCHANGE).await {
             Ok((send, recv)) => {
                 shared.counters.streams_opened.one();
-                exchange(&shared, &conn, stream, send, recv, orders).await;
+                Exchange::new(&shared, &conn, stream).run(send, recv, orders).await;
             }
             Err(_) => lost(&shared, &peer, stream),
         }
     });
 }
 
+async fn open_kind(conn: &Conn, kind: u8) -> Result<(SendStream, RecvStream), FrameFault> {
+    let (mut send, recv) = within(FRAME, conn.connection.open_bi()).await?;
+    write_kind(&mut send, kind).await?;
+    Ok((send, recv))
+}
+
 fn lost(shared: &Shared, peer: &NodeId, stream: StreamId) {
     if shared.streams.forget(stream) {
         shared.counters.streams_lost.one();
         shared.host.stream(peer, stream, StreamEvent::Lost);
-    }
-}
-
-/// The bytes that an exchange has transferred in both directions.
-#[derive(Default)]
-struct Moved {
-    bytes: AtomicU64,
-    written: AtomicU64,
-    is_active: AtomicBool,
-}
-
-impl Moved {
-    fn add(&self, bytes: usize) {
-        self.bytes.fetch_add(bytes as u64, Relaxed);
-        self.is_active.store(true, Relaxed);
-    }
-
-    fn bytes(&self) -> u64 {
-        self.bytes.load(Relaxed)
-    }
-
-    /// Whether any bytes were transferred since the last call.
-    fn since_asked(&self) -> bool {
-        self.is_active.swap(false, Relaxed)
     }
 }
 
@@ -297,87 +266,153 @@ impl Shared {
     }
 }
 
-async fn exchange(
-    shared: &Arc<Shared>,
-    conn: &Conn,
+/// One exchange stream, as its reading and writing halves share it.
+struct Exchange<'a> {
+    shared: &'a Shared,
+    conn: &'a Conn,
     stream: StreamId,
-    mut send: SendStream,
-    mut recv: RecvStream,
-    orders: Orders,
-) {
-    let Orders { mut frames, mut dropped, overrun } = orders;
-    let _running = conn.directs.run(); // delays the close if the connection is replaced
-    let moved = Moved::default();
-    let span = tracing::debug_span!(
-        target: "phalanx::net",
-        "exchange", node = %shared.config.node_id, peer = %conn.peer, zone = conn.zone, bytes = Empty
-    );
-    let both = async {
-        tokio::try_join!(
-            write_exchange(shared, conn, stream, &mut send, &mut frames, &moved, &overrun),
-            read_exchange(shared, conn, stream, &mut recv, &moved),
-        )
-    };
-    let ended = tokio::select! {
-        biased;
-        _ = &mut dropped => None,
-        result = both.instrument(span.clone()) => Some(result),
-        never = report_sending(shared, conn, stream, &moved) => match never {},
-    };
-    span.record("bytes", moved.bytes());
-    match ended {
-        Some(Ok(_)) => {
-            shared.streams.forget(stream);
-        }
-        Some(Err(fault)) => {
-            shared.count_fault(&fault);
-            let closed = closed_for(&fault);
-            let _ = send.reset(close::varint(closed.cause.code()));
-            let _ = recv.stop(close::varint(closed.cause.code()));
-            if matches!(fault, FrameFault::TooLarge(_)) {
-                conn.close(closed);
-            }
-            lost(shared, &conn.peer, stream);
-        }
-        None => {
-            let _ = send.reset(close::varint(CloseCode::UNSPECIFIED));
-            let _ = recv.stop(close::varint(CloseCode::UNSPECIFIED));
-            shared.counters.streams_lost.one();
-        }
-    }
+    /// The bytes transferred in both directions.
+    moved: AtomicU64,
+    written: AtomicU64,
+    /// Whether any bytes were transferred since the reading half last looked.
+    is_active: AtomicBool,
 }
 
-async fn write_exchange(
-    shared: &Shared,
-    conn: &Conn,
-    stream: StreamId,
-    send: &mut SendStream,
-    frames: &mut mpsc::Receiver<Option<Bytes>>,
-    moved: &Moved,
-    overrun: &AtomicBool,
-) -> Result<(), FrameFault> {
-    let mut turn = Turn::begin();
-    while let Some(order) = frames.recv().await {
-        if overrun.load(Relaxed) {
-            tracing::error!(peer = %conn.peer, "the frame queue overflowed; resetting the stream");
-            return Err(FrameFault::Lost);
-        }
-        let Some(bytes) = order else {
-            return finish(conn, send, moved.written.load(Relaxed)).await;
-        };
-        let size = bytes.len();
-        if moved.bytes() >= LONG_EXCHANGE {
-            shared.expect_frame(size);
-        }
-        moved.written.fetch_add(size as u64, Relaxed);
-        write_long((shared, conn), FRAME, send, bytes).await?;
-        moved.add(size);
-        shared.counters.frames_sent.one();
-        shared.counters.frame_bytes_sent.add(size);
-        shared.host.stream(&conn.peer, stream, StreamEvent::Sent);
-        turn.end_if_long().await;
+impl<'a> Exchange<'a> {
+    fn new(shared: &'a Shared, conn: &'a Conn, stream: StreamId) -> Self {
+        Self { shared, conn, stream, moved: 0.into(), written: 0.into(), is_active: false.into() }
     }
-    Err(FrameFault::Lost)
+
+    async fn run(&self, mut send: SendStream, mut recv: RecvStream, orders: Orders) {
+        let Self { shared, conn, stream, .. } = *self;
+        let Orders { mut frames, mut dropped, overrun } = orders;
+        let _running = conn.directs.run(); // delays the close if the connection is replaced
+        let span = tracing::debug_span!(
+            target: "phalanx::net",
+            "exchange", node = %shared.config.node_id, peer = %conn.peer, zone = conn.zone, bytes = Empty
+        );
+        let both =
+            async { tokio::try_join!(self.write(&mut send, &mut frames, &overrun), self.read(&mut recv)) };
+        let ended = tokio::select! {
+            biased;
+            _ = &mut dropped => None,
+            result = both.instrument(span.clone()) => Some(result),
+            never = self.report_sending() => match never {},
+        };
+        span.record("bytes", self.moved.load(Relaxed));
+        match ended {
+            Some(Ok(_)) => {
+                shared.streams.forget(stream);
+            }
+            Some(Err(fault)) => {
+                shared.count_fault(&fault);
+                let closed = closed_for(&fault);
+                close::reset(&mut send, &mut recv, closed.cause.code());
+                if matches!(fault, FrameFault::TooLarge(_)) {
+                    conn.close(closed);
+                }
+                lost(shared, &conn.peer, stream);
+            }
+            None => {
+                close::reset(&mut send, &mut recv, CloseCode::UNSPECIFIED);
+                shared.counters.streams_lost.one();
+            }
+        }
+    }
+
+    async fn write(
+        &self,
+        send: &mut SendStream,
+        frames: &mut mpsc::Receiver<Option<Bytes>>,
+        overrun: &AtomicBool,
+    ) -> Result<(), FrameFault> {
+        let Self { shared, conn, .. } = *self;
+        let mut turn = Turn::begin();
+        while let Some(order) = frames.recv().await {
+            if overrun.load(Relaxed) {
+                tracing::error!(peer = %conn.peer, "the frame queue overflowed; resetting the stream");
+                return Err(FrameFault::Lost);
+            }
+            let Some(bytes) = order else { return finish(conn, send, self.written.load(Relaxed)).await };
+            let size = bytes.len();
+            if self.moved.load(Relaxed) >= LONG_EXCHANGE {
+                shared.expect_frame(size);
+            }
+            self.written.fetch_add(size as u64, Relaxed);
+            write_long((shared, conn), FRAME, send, bytes).await?;
+            self.note_moved(size);
+            shared.counters.frames_sent.one();
+            shared.counters.frame_bytes_sent.add(size);
+            self.report(StreamEvent::Sent);
+            turn.end_if_long().await;
+        }
+        Err(FrameFault::Lost)
+    }
+
+    /// Reports that written frames are still being delivered: QUIC accepts a window of them long before the peer has
+    /// them.
+    async fn report_sending(&self) -> Infallible {
+        let begun = clock::monotonic();
+        tokio::time::sleep(PROGRESS).await;
+        let mut outflow = Outflow::of(&self.conn.connection);
+        loop {
+            tokio::time::sleep(PROGRESS).await;
+            // The progress may be another stream's, so it counts only for as long as these bytes can take.
+            let age = clock::monotonic().saturating_duration_since(begun);
+            if outflow.take_step(&self.conn.connection)
+                && self.written.load(Relaxed) > EXCHANGE_RATE * (age.as_secs() + 1)
+            {
+                self.is_active.store(true, Relaxed);
+                self.report(StreamEvent::Sending);
+            }
+        }
+    }
+
+    async fn read(&self, recv: &mut RecvStream) -> Result<(), FrameFault> {
+        let Self { shared, conn, .. } = *self;
+        let (begun, mut turn, mut inflow) = (clock::monotonic(), Turn::begin(), Inflow::default());
+        // An exchange that trickles would block other peers' exchanges.
+        let check_rate = |partial: usize| {
+            let age = clock::monotonic().saturating_duration_since(begun);
+            let moved = self.moved.load(Relaxed) + partial as u64;
+            let is_slow = age > EXCHANGE_AGE && moved < EXCHANGE_RATE * age.as_secs();
+            if is_slow { Err(FrameFault::TooSlow) } else { Ok(()) }
+        };
+        let report = |partial| {
+            self.report(StreamEvent::Receiving(partial));
+            check_rate(partial)
+        };
+        loop {
+            let read = inflow.read_frame((shared, conn), recv, STILL, report).await;
+            check_rate(read.as_ref().map_or(0, |frame| frame.as_ref().map_or(0, Bytes::len)))?;
+            match read {
+                // The peer only listens while we write.
+                Err(FrameFault::Silent) if self.is_active.swap(false, Relaxed) => {}
+                Ok(Some(bytes)) => {
+                    self.note_moved(bytes.len());
+                    shared.counters.frames_received.one();
+                    shared.counters.frame_bytes_received.add(bytes.len());
+                    self.report(StreamEvent::Frame(bytes));
+                    // A whole window of frames may have come: pings are answered between two of them.
+                    turn.end_if_long().await;
+                }
+                Ok(None) => {
+                    self.report(StreamEvent::Finished);
+                    return Ok(());
+                }
+                Err(fault) => return Err(fault),
+            }
+        }
+    }
+
+    fn note_moved(&self, bytes: usize) {
+        self.moved.fetch_add(bytes as u64, Relaxed);
+        self.is_active.store(true, Relaxed);
+    }
+
+    fn report(&self, event: StreamEvent) {
+        self.shared.host.stream(&self.conn.peer, self.stream, event);
+    }
 }
 
 /// Finishes a stream, and waits until the peer has its bytes. A dropped stream would go on sending them even if the peer
@@ -395,65 +430,6 @@ async fn finish(conn: &Conn, send: &mut SendStream, written: u64) -> Result<(), 
         }
     };
     while_delivering(&conn.connection, STILL, written, delivered).await
-}
-
-/// Reports that written frames are still being delivered: QUIC accepts a window of them long before the peer has them.
-async fn report_sending(shared: &Shared, conn: &Conn, stream: StreamId, moved: &Moved) -> Infallible {
-    let begun = clock::monotonic();
-    tokio::time::sleep(PROGRESS).await;
-    let mut outflow = Outflow::of(&conn.connection);
-    loop {
-        tokio::time::sleep(PROGRESS).await;
-        // The progress may be another stream's, so it counts only for as long as these bytes can take.
-        let age = clock::monotonic().saturating_duration_since(begun);
-        if outflow.take_step(&conn.connection)
-            && moved.written.load(Relaxed) > EXCHANGE_RATE * (age.as_secs() + 1)
-        {
-            moved.is_active.store(true, Relaxed);
-            shared.host.stream(&conn.peer, stream, StreamEvent::Sending);
-        }
-    }
-}
-
-async fn read_exchange(
-    shared: &Shared,
-    conn: &Conn,
-    stream: StreamId,
-    recv: &mut RecvStream,
-    moved: &Moved,
-) -> Result<(), FrameFault> {
-    let (begun, mut turn, mut inflow) = (clock::monotonic(), Turn::begin(), Inflow::default());
-    // An exchange that trickles would block other peers' exchanges.
-    let check_rate = |partial: usize| {
-        let age = clock::monotonic().saturating_duration_since(begun);
-        let is_slow = age > EXCHANGE_AGE && moved.bytes() + (partial as u64) < EXCHANGE_RATE * age.as_secs();
-        if is_slow { Err(FrameFault::TooSlow) } else { Ok(()) }
-    };
-    let report = |partial| {
-        shared.host.stream(&conn.peer, stream, StreamEvent::Receiving(partial));
-        check_rate(partial)
-    };
-    loop {
-        let read = inflow.read_frame((shared, conn), recv, STILL, report).await;
-        check_rate(read.as_ref().map_or(0, |frame| frame.as_ref().map_or(0, Bytes::len)))?;
-        match read {
-            // The peer only listens while we write.
-            Err(FrameFault::Silent) if moved.since_asked() => {}
-            Ok(Some(bytes)) => {
-                moved.add(bytes.len());
-                shared.counters.frames_received.one();
-                shared.counters.frame_bytes_received.add(bytes.len());
-                shared.host.stream(&conn.peer, stream, StreamEvent::Frame(bytes));
-                // A whole window of frames may have come: pings are answered between two of them.
-                turn.end_if_long().await;
-            }
-            Ok(None) => {
-                shared.host.stream(&conn.peer, stream, StreamEvent::Finished);
-                return Ok(());
-            }
-            Err(fault) => return Err(fault),
-        }
-    }
 }
 
 // ---- incoming streams
@@ -476,7 +452,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, conn: Arc<Conn>, mut send: SendSt
             let stream = shared.host.stream_id();
             let orders = shared.streams.begin(stream);
             shared.host.stream(&conn.peer, stream, StreamEvent::Opened);
-            exchange(&shared, &conn, stream, send, recv, orders).await;
+            Exchange::new(&shared, &conn, stream).run(send, recv, orders).await;
         }
         Ok(ECHO) => answer_echo(&shared, Some(&conn.peer), &mut send).await,
         Ok(HELLO) => conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "a second hello")),
@@ -492,8 +468,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, conn: Arc<Conn>, mut send: SendSt
 /// Resets a stream of unknown or missing kind. The connection stays, since the peer may be a newer version.
 fn refuse(shared: &Shared, send: &mut SendStream, recv: &mut RecvStream, code: CloseCode) {
     shared.counters.streams_refused.one();
-    let _ = send.reset(close::varint(code));
-    let _ = recv.stop(close::varint(code));
+    close::reset(send, recv, code);
 }
 
 // ---- echo: checks that a process is alive

@@ -72,14 +72,10 @@ impl Tls {
     }
 
     pub(crate) fn client_config(self: &Arc<Self>) -> Result<QuicClientConfig, Error> {
-        self.client_config_for(&[ALPN])
+        QuicClientConfig::try_from(self.client(&[ALPN])?).map_err(unusable)
     }
 
-    pub(crate) fn client_config_for(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<QuicClientConfig, Error> {
-        QuicClientConfig::try_from(self.client(alpn)?).map_err(unusable)
-    }
-
-    fn client(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<rustls::ClientConfig, Error> {
+    pub(super) fn client(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<rustls::ClientConfig, Error> {
         let mut config = rustls::ClientConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unusable)?

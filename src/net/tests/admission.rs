@@ -215,7 +215,8 @@ async fn another_protocol_is_refused() {
     let server = world.node("server");
     let bad = world.node("bad");
     for alpn in [&[&b"h3"[..]][..], &[], &[b"phalanx/2"]] {
-        let tls = bad.transport.shared.tls.client_config_for(alpn).unwrap();
+        let tls = bad.transport.shared.tls.client(alpn).unwrap();
+        let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
         let client = quinn::ClientConfig::new(Arc::new(tls));
         let endpoint = bad.transport.shared.endpoint().unwrap();
         let error =
