@@ -61,18 +61,11 @@ fn warn_unresolved(advertise: &Advertise, fault: &str, times: u64) {
     }
 }
 
-/// Keeps the advertised address up to date until the run ends.
-pub(super) async fn follow(run: Weak<Running>, advertise: Option<Advertise>) {
-    match advertise {
-        Some(advertise) => follow_given(run, advertise).await,
-        None => follow_host(run).await,
-    }
-}
-
-async fn follow_given(run: Weak<Running>, advertise: Advertise) {
+/// Keeps a configured address up to date until the run ends.
+pub(super) async fn follow_given(run: Weak<Running>, advertise: Advertise) {
     let mut faults = Repeats::default();
     loop {
-        let Some((bound, current)) = run.upgrade().map(|run| (run.bound(), run.advertised())) else {
+        let Some((bound, current)) = run.upgrade().map(|run| (run.bound, run.advertised())) else {
             return;
         };
         match (resolve(&advertise, bound.ip(), Some(current.ip())).await, run.upgrade()) {
@@ -92,11 +85,11 @@ async fn follow_given(run: Weak<Running>, advertise: Advertise) {
 }
 
 /// Chooses again whenever the advertised address is a loopback or the host has lost it.
-async fn follow_host(run: Weak<Running>) {
+pub(super) async fn follow_host(run: Weak<Running>) {
     loop {
         let Some(run) = run.upgrade() else { return };
-        if !run.bound().ip().is_unspecified() {
-            return run.advertise_at(run.bound());
+        if !run.bound.ip().is_unspecified() {
+            return run.advertise_at(run.bound);
         }
         let current = run.advertised().ip();
         if current.to_canonical().is_loopback() || !is_local(current) {
@@ -115,7 +108,7 @@ impl Running {
     /// Chooses the advertised address from the current seeds and peers, unless one is configured.
     fn choose_address(&self) {
         let is_given = self.driver().is_none_or(|driver| driver.setup().checked.advertise.is_some());
-        let (bound, current) = (self.bound(), self.advertised().ip());
+        let (bound, current) = (self.bound, self.advertised().ip());
         if is_given || !bound.ip().is_unspecified() {
             return;
         }
@@ -144,7 +137,7 @@ impl Running {
     }
 
     pub(super) fn note_peer_at(&self, remote: SocketAddr) {
-        let from = source(self.bound().ip(), remote);
+        let from = source(self.bound.ip(), remote);
         if from.is_some_and(|from| is_routable(from) && from != self.advertised().ip()) {
             self.choose_address();
         }

@@ -58,7 +58,7 @@ impl Driver {
         let setup = self.setup(); // a concurrent change waits at the lock, then adjusts the tasks
         let wanted = setup.background();
         let (first, outcomes) = mpsc::channel(wanted.len() + others.len());
-        background.begun_in = run.run_id();
+        background.begun_in = run.run_id;
         background.running =
             wanted.into_iter().map(|kind| (kind.clone(), self.begin(run, &kind, &first))).collect();
         for other in others {
@@ -70,7 +70,7 @@ impl Driver {
     /// Aborts and starts tasks to match a changed configuration.
     pub(super) fn update_background(self: &Arc<Self>, run: &Arc<Running>) {
         let mut background = lock(&self.background);
-        if background.begun_in != run.run_id() {
+        if background.begun_in != run.run_id {
             return; // the start in progress spawns them
         }
         let wanted = self.setup().background();
@@ -103,7 +103,8 @@ impl Driver {
             Task::Watch(files, interval) => {
                 run.spawn(identity_files::watch(Arc::downgrade(self), files, interval))
             }
-            Task::Advertise(advertise) => run.spawn(advertise::follow(weak, advertise)),
+            Task::Advertise(Some(given)) => run.spawn(advertise::follow_given(weak, given)),
+            Task::Advertise(None) => run.spawn(advertise::follow_host(weak)),
         }
     }
 }

@@ -31,20 +31,13 @@ struct State<T> {
     items: VecDeque<Item<T>>,
     /// How many `items` are `Next`.
     waiting: usize,
-    /// Items dropped since the last entry of `items`.
-    missed: u64,
     closed: bool,
     waker: Option<Waker>,
 }
 
 impl<T> BoundedQueue<T> {
-    #[cfg(test)]
-    pub(super) fn new() -> Self {
-        Self::with_capacity(FEED_LEN_MAX)
-    }
-
     pub(super) fn with_capacity(capacity: usize) -> Self {
-        let state = State { items: VecDeque::new(), waiting: 0, missed: 0, closed: false, waker: None };
+        let state = State { items: VecDeque::new(), waiting: 0, closed: false, waker: None };
         Self { capacity, state: Mutex::new(state), arrived: Condvar::new(), longest: Peak::default() }
     }
 
@@ -63,15 +56,14 @@ impl<T> BoundedQueue<T> {
             return;
         }
         if state.waiting >= capacity {
-            state.missed += 1;
+            match state.items.back_mut() {
+                Some(Item::Lagged(missed)) => *missed += 1,
+                _ => state.items.push_back(Item::Lagged(1)),
+            }
             return;
         }
         // The reader only sleeps on an empty queue, and a notification costs even when nobody sleeps.
         let was_empty = state.items.is_empty();
-        if state.missed > 0 {
-            let missed = std::mem::take(&mut state.missed);
-            state.items.push_back(Item::Lagged(missed));
-        }
         state.items.push_back(Item::Next(item));
         state.waiting += 1;
         self.longest.note(state.waiting);
@@ -102,7 +94,6 @@ impl<T> BoundedQueue<T> {
         let thrown = {
             let mut state = lock(&self.state);
             state.closed = true;
-            state.missed = 0;
             state.waiting = 0;
             std::mem::take(&mut state.items)
         };
@@ -117,7 +108,7 @@ impl<T> BoundedQueue<T> {
 
     /// Waits for the next item; `None` once the queue is closed and drained.
     pub(super) fn next_blocking(&self) -> Option<Item<T>> {
-        let empty = |state: &mut State<T>| state.items.is_empty() && state.missed == 0 && !state.closed;
+        let empty = |state: &mut State<T>| state.items.is_empty() && !state.closed;
         self.arrived.wait_while(lock(&self.state), empty).unwrap_or_else(PoisonError::into_inner).pop()
     }
 
@@ -141,24 +132,13 @@ impl<T> BoundedQueue<T> {
     pub(super) fn waiting(&self) -> (usize, usize) {
         (lock(&self.state).waiting, self.longest.take())
     }
-
-    #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
-        let state = lock(&self.state);
-        state.items.is_empty() && state.missed == 0
-    }
 }
 
 impl<T> State<T> {
     fn pop(&mut self) -> Option<Item<T>> {
-        match self.items.pop_front() {
-            Some(item) => {
-                self.waiting -= usize::from(matches!(item, Item::Next(_)));
-                Some(item)
-            }
-            None if self.missed > 0 => Some(Item::Lagged(std::mem::take(&mut self.missed))),
-            None => None,
-        }
+        let item = self.items.pop_front()?;
+        self.waiting -= usize::from(matches!(item, Item::Next(_)));
+        Some(item)
     }
 }
 
@@ -168,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_slow_reader_gets_the_size_and_position_of_each_gap() {
-        let queue = BoundedQueue::new();
+        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
         for number in 0..1_030 {
             queue.push(number);
         }
@@ -178,12 +158,12 @@ mod tests {
         let rest = queue.drain();
         assert_eq!(rest.len(), 1_023 + 1 + 1 + 1);
         assert_eq!(rest[1_023..], [Item::Lagged(6), Item::Next(5_000), Item::Lagged(1)]);
-        assert!(queue.is_empty());
+        assert_eq!(queue.drain(), []);
     }
 
     #[test]
     fn queued_items_are_read_after_the_close() {
-        let queue = BoundedQueue::new();
+        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
         queue.push(1);
         queue.close();
         queue.push(2);
@@ -193,7 +173,7 @@ mod tests {
 
     #[test]
     fn abandoning_throws_away_what_waits() {
-        let queue = BoundedQueue::new();
+        let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
         queue.push(1);
         queue.abandon();
         assert_eq!(queue.next_blocking(), None);
@@ -203,7 +183,7 @@ mod tests {
     fn any_mix_of_pushes_and_reads_accounts_for_every_item() {
         use proptest::prelude::*;
         proptest!(|(steps in proptest::collection::vec((0_u32..700, 0_usize..700), 1..12))| {
-            let queue = BoundedQueue::new();
+            let queue = BoundedQueue::with_capacity(FEED_LEN_MAX);
             let (mut pushed, mut seen) = (0_u64, 0_u64);
             let mut take = |item| seen += match item {
                 Item::Next(number) if u64::from(number) != seen => panic!("{number} after {seen}"),

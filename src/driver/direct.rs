@@ -59,10 +59,6 @@ impl Driver {
         self.channels.handle(name, handler)
     }
 
-    pub(crate) fn handler_panics(&self) -> u64 {
-        self.channels.panics.load(SeqCst)
-    }
-
     /// Sends a request on one of the library's internal channels.
     pub(crate) async fn request(
         &self,
@@ -173,16 +169,16 @@ impl Channels {
             let (reply, receipt) = if head.wants_answer { (Some(reply), None) } else { (None, Some(reply)) };
             let message = DirectMessage { from, bytes, reply: Responder(reply), _reservation: reservation };
             // The queue cannot be full: each queued message holds a reservation.
-            let taken = match channel.queue.try_send(message) {
-                Ok(()) => true,
+            let outcome = match channel.queue.try_send(message) {
+                Ok(()) => Outcome::Taken,
                 Err(error) => {
                     // The reader was dropped while the message was arriving.
                     error.into_inner().reply.send(Outcome::NoHandler, Bytes::new());
-                    false
+                    Outcome::NoHandler
                 }
             };
             if let Some(receipt) = receipt {
-                let _ = receipt.send(refusal(if taken { Outcome::Taken } else { Outcome::NoHandler }));
+                let _ = receipt.send(refusal(outcome));
             }
             replied
         }))
@@ -242,6 +238,10 @@ impl Channels {
         Ok(subscription(job))
     }
 
+    pub(super) fn panics(&self) -> u64 {
+        self.panics.load(SeqCst)
+    }
+
     /// Frees a channel's name, unless a newer reader has it.
     fn forget(&self, name: &str, id: u64) {
         let mut readers = write(&self.readers);
@@ -253,12 +253,8 @@ impl Channels {
     /// Each channel's number of unfinished messages, and its peak since the last call.
     #[cfg(feature = "metrics")]
     pub(super) fn waiting(&self) -> Vec<(usize, usize)> {
-        let readers = read(&self.readers);
-        readers
-            .values()
-            .map(|channel| &channel.quota)
-            .map(|quota| (quota.len(), quota.longest.take()))
-            .collect()
+        let waiting = |quota: &Quota| (lock(&quota.used).0.messages, quota.longest.take());
+        read(&self.readers).values().map(|channel| waiting(&channel.quota)).collect()
     }
 
     /// Ends each reader's stream once it is drained.
@@ -329,13 +325,6 @@ async fn handle(handler: Arc<Handler>, message: DirectMessage) {
 struct Quota {
     used: Mutex<(Used, BTreeMap<NodeId, Used>)>,
     longest: Peak,
-}
-
-impl Quota {
-    #[cfg(feature = "metrics")]
-    fn len(&self) -> usize {
-        lock(&self.used).0.messages
-    }
 }
 
 #[derive(Clone, Copy, Default)]

@@ -46,7 +46,7 @@ impl TransportHost for RunHost {
         let Some(run) = self.run() else { return bare_introduction("", NodeId::random(), 0) };
         // A stopping node's socket closes before a peer can act on the fallback.
         run.read(|protocol| protocol.introduction(peer))
-            .unwrap_or_else(|| bare_introduction(run.cluster(), run.node_id.clone(), run.epoch()))
+            .unwrap_or_else(|| bare_introduction(&run.cluster, run.node_id.clone(), run.epoch))
     }
 
     fn judge(&self, peer: &Introduction) -> Judgement {

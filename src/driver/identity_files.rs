@@ -87,23 +87,19 @@ impl Driver {
     /// Applies new contents. Invalid files are retried at each poll, since a certificate may become valid later.
     fn apply_files(&self, reading: Reading) {
         lock(&self.settings).watched.looks += 1;
-        let (rejected, result) = match reading {
-            Err(error) => (Rejected::Unreadable(error.to_string()), Err(error)),
+        let (rejected, error) = match reading {
+            Err(error) => (Rejected::Unreadable(error.to_string()), error),
             Ok((_, None)) => return,
             Ok((contents, Some(loaded))) => {
-                let result = loaded.and_then(|identity| {
-                    if self.is_given(&identity) { Ok(()) } else { self.apply_identity(identity) }
-                });
-                if result.is_ok() {
-                    let mut settings = lock(&self.settings);
-                    settings.watched.settled = Some(contents);
-                    settings.watched.rejected = None;
+                let apply = |new| if self.is_given(&new) { Ok(()) } else { self.apply_identity(new) };
+                let Err(error) = loaded.and_then(apply) else {
+                    let watched = &mut lock(&self.settings).watched;
+                    (watched.settled, watched.rejected) = (Some(contents), None);
                     return;
-                }
-                (Rejected::Contents(contents), result)
+                };
+                (Rejected::Contents(contents), error)
             }
         };
-        let Err(error) = result else { return };
         let mut settings = lock(&self.settings);
         // If the earlier contents are restored, they must be checked again.
         settings.watched.settled = None;

@@ -46,6 +46,13 @@ impl Renewals {
     }
 }
 
+impl Settings {
+    fn set_identity(&mut self, identity: Identity) {
+        self.renewals.lists = list_stats(&identity);
+        self.identity = Some(identity);
+    }
+}
+
 fn list_stats(identity: &Identity) -> Vec<ListStats> {
     let lists = identity.lists().into_iter();
     lists.map(|list| ListStats::new(list.number, list.entries, list.next_update)).collect()
@@ -66,11 +73,7 @@ impl Reloaded {
 
 impl Driver {
     pub(crate) fn reload_identity(&self, identity: Identity) -> Result<(), Error> {
-        let result = self.apply_identity(identity);
-        if let Err(error) = &result {
-            self.report_failed_reload(error);
-        }
-        result
+        self.apply_identity(identity).inspect_err(|error| self.report_failed_reload(error))
     }
 
     /// Validates a new identity and puts it in use.
@@ -132,8 +135,7 @@ impl Driver {
             Some(given) => new.with_lists_of(given),
             None => new,
         });
-        settings.renewals.lists = list_stats(&identity);
-        settings.identity = Some(identity.clone());
+        settings.set_identity(identity.clone());
         settings.renewals.taken += 1;
         settings.renewals.last = Some(clock::wall_now());
         Ok(Reloaded { identity, closed })
@@ -169,8 +171,7 @@ impl Driver {
             return;
         };
         if run.trust(&identity, settings.policy).is_ok() {
-            settings.renewals.lists = list_stats(&identity);
-            settings.identity = Some(identity);
+            settings.set_identity(identity);
         }
     }
 
@@ -182,8 +183,7 @@ impl Driver {
             return;
         };
         if identity.check_usable(settings.policy, clock::wall_now()).is_ok() {
-            settings.renewals.lists = list_stats(&identity);
-            settings.identity = Some(identity);
+            settings.set_identity(identity);
         }
     }
 
@@ -203,8 +203,7 @@ impl Driver {
             }
             ListOutcome::News(identity) => match run.trust(&identity, settings.policy) {
                 Ok(closed) => {
-                    settings.renewals.lists = list_stats(&identity);
-                    settings.identity = Some((*identity).clone());
+                    settings.set_identity((*identity).clone());
                     if has_state_dir {
                         run.saving.lists.set(&identity, settings.given.as_ref());
                     }

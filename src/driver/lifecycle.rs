@@ -80,7 +80,7 @@ impl Lifecycle {
     /// Lets `run` accept commands; `false` if it was stopped meanwhile.
     pub(super) fn install(&self, run: &Arc<Running>) -> bool {
         let mut stage = lock(&self.stage);
-        let is_ours = stage.is(run.run_id(), Status::Starting);
+        let is_ours = stage.is(run.run_id, Status::Starting);
         if is_ours {
             stage.run = Some(Arc::clone(run));
             self.enter(&mut stage, Status::Running);

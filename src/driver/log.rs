@@ -7,26 +7,20 @@ use tracing::{Span, field::display};
 
 use crate::{ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, types::error::OneLine};
 
-/// A probe that has ended.
-pub(super) struct Probed {
-    pub(super) peer: NodeId,
-    pub(super) zone: Option<String>,
-    pub(super) probe: u64,
-    pub(super) took: Duration,
-    pub(super) outcome: ProbeOutcome,
-}
-
-impl Probed {
-    pub(super) fn log(self, node: &NodeId) {
-        let Self { peer, zone, probe, took, outcome } = self;
-        let ms = took.as_secs_f64() * 1_000.0;
-        // The core reports a probe only at its end, so the span is short and `ms` has the duration.
-        tracing::debug_span!(target: "phalanx::membership", "probe", %node, %peer, zone, probe).in_scope(|| {
-            tracing::debug!(
-                target: "phalanx::membership", %node, %peer, zone, probe, ?outcome, ms, "a probe has ended"
-            );
-        });
-    }
+/// Logs a probe that has ended.
+pub(super) fn probe(
+    node: &NodeId,
+    peer: &NodeId,
+    zone: Option<&str>,
+    probe: u64,
+    took: Duration,
+    outcome: ProbeOutcome,
+) {
+    let ms = took.as_secs_f64() * 1_000.0;
+    // The core reports a probe only at its end, so the span is short and `ms` has the duration.
+    tracing::debug_span!(target: "phalanx::membership", "probe", %node, %peer, zone, probe).in_scope(|| {
+        tracing::debug!(target: "phalanx::membership", %node, %peer, zone, probe, ?outcome, ms, "a probe has ended");
+    });
 }
 
 pub(super) fn event(node: &NodeId, event: &ClusterEvent) {

@@ -233,7 +233,7 @@ impl Driver {
     async fn start_with(self: &Arc<Self>, initial: Option<InitialState>) -> Result<Option<Started>, Error> {
         let enabled = self.setup().config.enabled;
         if enabled {
-            runtime::current()?;
+            runtime::check()?;
         }
         self.begin_threads()?; // tables work without a running node
         if !enabled {
@@ -276,8 +276,8 @@ impl Driver {
             }
             (run, epoch)
         };
-        let address = run.bound();
-        let (node_id, cluster) = (self.node_id(), run.cluster());
+        let address = run.bound;
+        let (node_id, cluster) = (self.node_id(), run.cluster.as_str());
         let zone = self.setup().config.zone.clone();
         tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
         self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
@@ -412,7 +412,7 @@ impl Driver {
         let mut sources = lock(&self.sources);
         sources.all.push(Arc::clone(&source));
         // Checked under the lock: a concurrent start has either read the list already or will see this source.
-        if let Some(run) = self.run().filter(|run| run.run_id() == sources.asked_in) {
+        if let Some(run) = self.run().filter(|run| run.run_id == sources.asked_in) {
             let (first, _) = tokio::sync::mpsc::channel(1); // nobody waits for it
             run.spawn(seeds::contact(Arc::downgrade(&run), SeedOrigin::Source(source), first));
         }
@@ -425,7 +425,7 @@ impl Driver {
         run.first_claim().await?;
         let mut others: Vec<_> = {
             let mut sources = lock(&self.sources);
-            sources.asked_in = run.run_id();
+            sources.asked_in = run.run_id;
             sources.all.iter().cloned().map(SeedOrigin::Source).collect()
         };
         let known: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
@@ -454,7 +454,7 @@ impl Driver {
     fn close_down(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
         let (alive, gone) = mpsc::channel::<()>();
         let (leaving, file) = (Arc::clone(&run), self.state_file());
-        run.runtime().spawn(async move {
+        run.runtime.spawn(async move {
             leaving.note_peers();
             // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
             let write = async {
@@ -518,7 +518,7 @@ impl Driver {
 
     /// The id of the run that answers reads.
     pub(crate) fn run_id(&self) -> Option<u64> {
-        self.lifecycle.readable().map(|run| run.run_id())
+        self.lifecycle.readable().map(|run| run.run_id)
     }
 
     /// The members whose tags match, each with the time of its last change; `None` if the node is not running.

@@ -489,37 +489,30 @@ impl Worker {
             let state_type = &self.state_type;
             tracing::debug!(%state_type, refused, "a provider offered records of other types or nodes, or no key");
         }
-        if self.hand_over(records) {
+        if self.hand_over(&records) {
             *last = digest;
         }
     }
 
     /// Returns `false` if the node is not running.
-    fn hand_over(&self, records: Vec<SyncableState>) -> bool {
-        let mut records = records.into_iter().peekable();
+    fn hand_over(&self, records: &[SyncableState]) -> bool {
         let mut rejected = 0;
-        while records.peek().is_some() {
-            let slice: Vec<_> = records.by_ref().take(OFFER_LEN).collect();
-            match self.offer(&slice) {
+        for slice in records.chunks(OFFER_LEN) {
+            match self.offer(slice) {
                 Some(Ok(_)) => continue,
                 Some(Err(_)) => {}
                 None => return false,
             }
             // One invalid record fails the whole batch, so retry them singly.
             for record in slice {
-                match self.offer(&[record]) {
-                    Some(Ok(_)) => {}
-                    Some(Err(error)) => {
-                        rejected += 1;
-                        let is_first = rejected == 1;
-                        let times =
-                            is_first.then(|| lock(&self.rejections).note(clock::monotonic())).flatten();
-                        if let Some(times) = times {
-                            let state_type = &self.state_type;
-                            tracing::warn!(%state_type, error = %OneLine(&error), times, "a provider offered invalid records");
-                        }
-                    }
-                    None => return false,
+                let Some(offered) = self.offer(std::slice::from_ref(record)) else { return false };
+                let Err(error) = offered else { continue };
+                rejected += 1;
+                let times =
+                    (rejected == 1).then(|| lock(&self.rejections).note(clock::monotonic())).flatten();
+                if let Some(times) = times {
+                    let state_type = &self.state_type;
+                    tracing::warn!(%state_type, error = %OneLine(&error), times, "a provider offered invalid records");
                 }
             }
         }

@@ -33,7 +33,7 @@ use crate::{
         identity_reload,
         known_peers::KnownPeers,
         link_history::LinkHistory,
-        log::{self, Probed},
+        log,
         routes::{self, AddressHints},
         saved_lists::UnsavedLists,
     },
@@ -73,14 +73,14 @@ pub(super) struct Saving {
 pub(crate) struct Running {
     pub(super) this: Weak<Self>,
     driver: Weak<Driver>,
-    run_id: u64,
+    pub(super) run_id: u64,
     pub(super) clock: CoreClock,
     core: Mutex<Option<Core>>,
     pub(super) last_stream: AtomicU64,
     pub(super) peers: Arc<KnownPeers>,
     pub(super) asked: Mutex<SeedWakers>,
     pub(super) saving: Saving,
-    runtime: Handle,
+    pub(super) runtime: Handle,
     /// Another process has taken over the node.
     has_retired: AtomicBool,
     /// `None` once the run has ended.
@@ -100,11 +100,11 @@ pub(crate) struct Running {
     is_admitted: AtomicBool,
     /// A peer has connected, in either direction.
     pub(super) is_connected: watch::Sender<bool>,
-    bound: SocketAddr,
+    pub(super) bound: SocketAddr,
     pub(super) address_hints: AddressHints,
     pub(super) node_id: NodeId,
-    cluster: String,
-    epoch: u64,
+    pub(super) cluster: String,
+    pub(super) epoch: u64,
     #[cfg(feature = "metrics")]
     pub(super) meter: Meter,
 }
@@ -130,7 +130,7 @@ struct Core {
 }
 
 impl Running {
-    /// Binds the socket and starts the core on the current runtime, which `runtime::current` must have checked.
+    /// Binds the socket and starts the core on the current runtime, which `runtime::check` must have checked.
     pub(super) fn open(
         driver: &Arc<Driver>,
         run_id: u64,
@@ -227,32 +227,12 @@ impl Running {
         Ok(run)
     }
 
-    pub(super) fn run_id(&self) -> u64 {
-        self.run_id
-    }
-
     pub(super) fn driver(&self) -> Option<Arc<Driver>> {
         self.driver.upgrade()
     }
 
-    pub(super) fn bound(&self) -> SocketAddr {
-        self.bound
-    }
-
     pub(super) fn advertised(&self) -> SocketAddr {
         self.read(|protocol| protocol.local_node().address).unwrap_or(self.bound)
-    }
-
-    pub(super) fn cluster(&self) -> &str {
-        &self.cluster
-    }
-
-    pub(super) fn epoch(&self) -> u64 {
-        self.epoch
-    }
-
-    pub(super) fn runtime(&self) -> &Handle {
-        &self.runtime
     }
 
     /// Spawns a task that is aborted when the run ends.
@@ -415,8 +395,9 @@ impl Running {
                 // Only the global level: `enabled!` would call subscribers under the lock.
                 if LevelFilter::current() >= LevelFilter::DEBUG {
                     let zone = core.protocol.node(&peer).and_then(|node| node.zone);
-                    let probed = Probed { peer, zone, probe, took, outcome };
-                    lines.push(move || probed.log(&self.node_id));
+                    lines.push(move || {
+                        log::probe(&self.node_id, &peer, zone.as_deref(), probe, took, outcome);
+                    });
                 }
             }
             Output::Event(event) => {

@@ -8,9 +8,9 @@ use tokio::runtime::Handle;
 
 use crate::{Error, driver::core_clock};
 
-/// The current runtime, if a node can run on it.
-pub(super) fn current() -> Result<Handle, Error> {
-    let runtime = Handle::try_current().map_err(|_| Error::NoRuntime)?;
+/// Fails unless a node can run on the current runtime.
+pub(super) fn check() -> Result<(), Error> {
+    Handle::try_current().map_err(|_| Error::NoRuntime)?;
     let probed = catch_unwind(|| {
         drop(tokio::time::sleep(Duration::ZERO));
         // The in-memory network needs no sockets.
@@ -18,7 +18,7 @@ pub(super) fn current() -> Result<Handle, Error> {
             drop(socket()); // a failure is reported when the node binds
         }
     });
-    probed.map(|()| runtime).map_err(|_| Error::NoRuntime)
+    probed.map_err(|_| Error::NoRuntime)
 }
 
 #[cfg(unix)]
@@ -41,10 +41,10 @@ mod tests {
 
     #[test]
     fn a_runtime_without_time_or_sockets_is_none() {
-        let ask = |runtime: &mut Builder| runtime.build().unwrap().block_on(async { current().is_ok() });
+        let ask = |runtime: &mut Builder| runtime.build().unwrap().block_on(async { check().is_ok() });
         assert!(ask(Builder::new_current_thread().enable_all()));
         for runtime in [&mut Builder::new_current_thread(), &mut Builder::new_multi_thread()] {
-            assert!(!ask(runtime.enable_io()) && !ask(runtime) && current().is_err());
+            assert!(!ask(runtime.enable_io()) && !ask(runtime) && check().is_err());
         }
         assert!(!ask(Builder::new_current_thread().enable_time()));
     }

@@ -228,7 +228,7 @@ async fn try_seed(run: &Arc<Running>, seed: &SeedOrigin, met: &mut Met, patience
     }
     let names_us = found.iter().flatten().any(|address| is_own(run, *address));
     // Skip addresses of a family that the socket cannot reach, unless the name has no others.
-    let has_way = |address: &SocketAddr| reach::wrong_family(run.bound().ip(), *address).is_none();
+    let has_way = |address: &SocketAddr| reach::wrong_family(run.bound.ip(), *address).is_none();
     let has_others = names_us || found.iter().flatten().any(has_way);
     for addresses in &mut found {
         addresses.retain(|address| !is_own(run, *address) && (has_way(address) || !has_others));
@@ -452,7 +452,7 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// Whether dialling the address would reach this node.
 fn is_own(run: &Running, address: SocketAddr) -> bool {
-    let bound = canonical(run.bound());
+    let bound = canonical(run.bound);
     if address == bound || address == canonical(run.advertised()) {
         return true;
     }

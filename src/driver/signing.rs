@@ -38,7 +38,7 @@ impl Running {
         let (run, generation) = (self.this.clone(), self.crypto.generation());
         let submitted = self.crypto.in_force.get().signer.submit(usage, message, move |signed| {
             let Some(run) = run.upgrade() else { return };
-            let _clock = run.runtime().enter(); // a test may have paused it
+            let _clock = run.runtime.enter(); // a test may have paused it
             run.step(|protocol, now| {
                 // After a reload the core has asked the new key instead.
                 if run.crypto.generation() == generation {

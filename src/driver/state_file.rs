@@ -204,7 +204,7 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     let (epoch, clock) = run.read(Protocol::epoch_and_clock).ok_or_else(over)?;
     let seen = |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
     let peers = run.peers.all().into_iter().map(|(peer, absence)| (peer, seen(absence))).collect();
-    out.finish(&StateSummary { cluster: run.cluster().into(), epoch, clock, written_ms, peers })
+    out.finish(&StateSummary { cluster: run.cluster.clone(), epoch, clock, written_ms, peers })
 }
 
 impl SavedState {
@@ -236,7 +236,7 @@ impl Running {
             return;
         };
         self.peers.remove(|peer| left.contains(peer));
-        self.peers.see(&peers, self.run_id(), self.uptime());
+        self.peers.see(&peers, self.run_id, self.uptime());
     }
 
     fn uptime(&self) -> Duration {

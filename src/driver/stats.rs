@@ -37,7 +37,7 @@ impl Driver {
             identity: self.renewal_stats(clock::wall_now()),
             net: self.run().and_then(|run| Some(run.transport()?.counters())).unwrap_or_default(),
             subscriber_panics: self.subscribers.panics(),
-            handler_panics: self.handler_panics(),
+            handler_panics: self.channels.panics(),
         }
     }
 }

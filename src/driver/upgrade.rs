@@ -216,7 +216,7 @@ impl Driver {
         if !self.setup().config.enabled || self.status() != Status::Stopped {
             return self.start().await;
         }
-        runtime::current()?;
+        runtime::check()?;
         let system =
             |source| Error::System { action: "take the node over from the process that runs it", source };
         // Resolve first: a slow name server must not prolong the gap between the two processes.
@@ -257,9 +257,7 @@ impl Driver {
         }
         Ok(started)
     }
-}
 
-impl Driver {
     fn hand_over(
         self: &Arc<Self>,
         run: &Arc<Running>,
@@ -269,7 +267,7 @@ impl Driver {
     ) {
         let Ok(mut next) = with_timeouts(stream) else { return };
         let port = match read_line(&mut next).map(|line| self.wanted_port(&line, run)) {
-            Ok(Ok(port)) if self.lifecycle.begin_hand_over(run.run_id()) => port,
+            Ok(Ok(port)) if self.lifecycle.begin_hand_over(run.run_id) => port,
             Ok(asked) => {
                 let reason = asked.err().unwrap_or("the node is stopping");
                 let _ = write_line(&mut next, &format!("no {reason}")); // it may have gone
@@ -283,8 +281,8 @@ impl Driver {
             Ok(()) => {
                 tracing::info!(target: "phalanx::node", "hand-over complete; the last state stays readable");
                 self.publish_own(EventKind::ClusterHandedOver, EventData::None);
-                if self.lifecycle.finish_hand_over(run.run_id()) {
-                    self.end(run.run_id());
+                if self.lifecycle.finish_hand_over(run.run_id) {
+                    self.end(run.run_id);
                 }
             }
             Err(error) => {
@@ -298,7 +296,9 @@ impl Driver {
         let asked =
             request.strip_prefix(GREETING).map(|rest| rest.split_ascii_whitespace().collect::<Vec<_>>());
         match asked.as_deref() {
-            Some([cluster, node, port]) if (*cluster, *node) == (run.cluster(), self.node_id.as_str()) => {
+            Some([cluster, node, port])
+                if (*cluster, *node) == (run.cluster.as_str(), self.node_id.as_str()) =>
+            {
                 port.parse().map_err(|_| "the port is not a number")
             }
             Some([_, _, _]) => Err("another node runs here"),
@@ -310,7 +310,7 @@ impl Driver {
     fn pass_on(&self, run: &Running, next: &mut BufReader<UnixStream>, wanted: u16) -> io::Result<()> {
         run.step(Protocol::announce_hand_over);
         run.seal(); // so that the state contains every accepted write
-        let (state, port) = (state_file::state_of(run)?, run.bound().port());
+        let (state, port) = (state_file::state_of(run)?, run.bound.port());
         write_line(next, &format!("state {} {port}", state.len()))?;
         next.get_mut().write_all(&state)?;
         drop(state);
@@ -328,19 +328,19 @@ impl Driver {
     /// Restarts the node from its state after a failed hand-over, unless it was stopped meanwhile.
     fn take_back(self: &Arc<Self>, run: &Arc<Running>, socket: PathBuf) {
         if self.lifecycle.is_stop_waiting() && !run.has_retired() {
-            return self.close_down(run.run_id(), Arc::clone(run)); // it can still announce a leave
+            return self.close_down(run.run_id, Arc::clone(run)); // it can still announce a leave
         }
         let saved = state_file::state_of(run).ok().and_then(|state| state_file::parse(&state.into()).ok());
         let initial = InitialState {
             saved: saved.unwrap_or_default(),
             fault: None,
             advertised: Some(run.advertised().ip()),
-            port: Some(run.bound().port()),
+            port: Some(run.bound.port()),
             is_taken_back: true,
         };
-        self.end(run.run_id());
+        self.end(run.run_id);
         let driver = Arc::clone(self);
-        run.runtime().spawn(async move {
+        run.runtime.spawn(async move {
             if let Err(error) = driver.serve_until_asked(socket, Some(initial)).await {
                 tracing::error!(error = %OneLine(&error), "cannot resume after a failed hand-over; the node is stopped");
             }

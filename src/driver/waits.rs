@@ -44,13 +44,13 @@ impl Driver {
         waiting: impl Future<Output = R> + Send + 'static,
     ) -> Result<Option<R>, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
-        let run_id = run.run_id();
+        let run_id = run.run_id;
         let slot = Arc::new(Mutex::new(Some(Box::pin(waiting))));
         let shared = Arc::clone(&slot);
         let waiting = poll_fn(move |cx| {
             lock(&shared).as_mut().map_or(Poll::Pending, |waiting| waiting.as_mut().poll(cx))
         });
-        let mut task = AbortOnDrop(run.runtime().spawn(async move { timeout(limit, waiting).await.ok() }));
+        let mut task = AbortOnDrop(run.runtime.spawn(async move { timeout(limit, waiting).await.ok() }));
         drop(run);
         let result = tokio::select! {
             biased;
@@ -64,7 +64,7 @@ impl Driver {
 
     pub(crate) async fn join(&self, seeds: Vec<Seed>) -> Result<usize, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
-        let runtime = run.runtime().clone();
+        let runtime = run.runtime.clone();
         let joining = runtime.spawn(async move { seeds::join(&run, seeds).await });
         let mut joining = AbortOnDrop(joining);
         (&mut joining.0).await.map_err(|_| Error::NotRunning)

@@ -68,7 +68,7 @@ impl Driver {
     ) -> Result<Holders, Error> {
         let run = self.run().ok_or(Error::NotRunning)?;
         let holders = run.confirm(state_type, key, limit).ok_or(Error::NotRunning)?;
-        let run_id = run.run_id();
+        let run_id = run.run_id;
         drop(run); // do not keep it alive while waiting
         tokio::select! {
             holders = holders => holders.map_err(|_| Error::NotRunning),

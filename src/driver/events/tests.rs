@@ -73,7 +73,7 @@ async fn where_there_are_no_threads_one_is_asked_for_once_a_second_for_all() {
     let subscribers = Subscribers::<ClusterEvent>::new(Arc::new(threads));
     let (sender, heard) = mpsc::channel();
     let subscriber = || Subscriber {
-        queue: BoundedQueue::new(),
+        queue: BoundedQueue::with_capacity(FEED_LEN_MAX),
         callback: Box::new({
             let sender = sender.clone();
             move |_: &ClusterEvent| sender.send(()).unwrap()
