@@ -26,6 +26,7 @@ mod list;
 pub(crate) mod live_nodes;
 pub(crate) mod observations;
 pub(crate) mod registers;
+mod sharded;
 pub(crate) mod steering;
 pub(crate) mod table;
 #[cfg(test)]

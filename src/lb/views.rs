@@ -4,44 +4,34 @@
 use std::{
     borrow::Borrow,
     collections::{BTreeMap, HashMap},
-    hash::{BuildHasher as _, RandomState},
     sync::{Arc, OnceLock, RwLock},
 };
 
+use super::sharded::Sharded;
 use crate::util::sync::{read, write};
-
-/// At 10,000 keys each shard has about 40, so that it seldom grows while somebody reads.
-const SHARDS: usize = 256;
 
 type Shard<V> = RwLock<HashMap<Arc<str>, Arc<V>>>;
 type Follower<V> = dyn Fn(&Arc<str>, Option<&V>) + Send + Sync;
 
 pub(crate) struct Views<V> {
-    shards: Vec<Shard<V>>,
-    hasher: RandomState,
+    shards: Sharded<Shard<V>>,
     follower: OnceLock<Box<Follower<V>>>,
 }
 
 impl<V> Default for Views<V> {
     fn default() -> Self {
-        let shards = std::iter::repeat_with(Shard::default).take(SHARDS).collect();
-        Self { shards, hasher: RandomState::new(), follower: OnceLock::new() }
+        Self { shards: Sharded::default(), follower: OnceLock::new() }
     }
 }
 
 impl<V> Views<V> {
-    fn shard(&self, key: &str) -> &Shard<V> {
-        let place = self.hasher.hash_one(key) % SHARDS as u64;
-        &self.shards[usize::try_from(place).unwrap_or(0)]
-    }
-
     pub(crate) fn get(&self, key: &str) -> Option<Arc<V>> {
-        read(self.shard(key)).get(key).cloned()
+        read(self.shards.of(key)).get(key).cloned()
     }
 
     /// Calls `look` with a key's view, under the lock of its shard: it must be quick.
     pub(crate) fn look<R>(&self, key: &str, look: impl FnOnce(Option<&V>) -> R) -> R {
-        look(read(self.shard(key)).get(key).map(Borrow::borrow))
+        look(read(self.shards.of(key)).get(key).map(Borrow::borrow))
     }
 
     pub(super) fn get_or(&self, key: &str, make: impl FnOnce(Arc<str>) -> V) -> Arc<V> {
@@ -49,15 +39,15 @@ impl<V> Views<V> {
             return stored;
         }
         let key: Arc<str> = key.into();
-        let mut shard = write(self.shard(&key));
+        let mut shard = write(self.shards.of(&key));
         Arc::clone(shard.entry(Arc::clone(&key)).or_insert_with(|| Arc::new(make(key))))
     }
 
     /// Replaces a key's view or removes it, and returns the old one.
     pub(super) fn set(&self, key: &Arc<str>, view: Option<&Arc<V>>) -> Option<Arc<V>> {
         let old = match view {
-            Some(view) => write(self.shard(key)).insert(Arc::clone(key), Arc::clone(view)),
-            None => write(self.shard(key)).remove(key),
+            Some(view) => write(self.shards.of(key)).insert(Arc::clone(key), Arc::clone(view)),
+            None => write(self.shards.of(key)).remove(key),
         };
         if let Some(follow) = self.follower.get() {
             follow(key, view.map(Borrow::borrow));
@@ -72,7 +62,7 @@ impl<V> Views<V> {
 
     pub(crate) fn all(&self) -> BTreeMap<String, Arc<V>> {
         let mut all = BTreeMap::new();
-        for shard in &self.shards {
+        for shard in self.shards.all() {
             all.extend(read(shard).iter().map(|(key, view)| (key.to_string(), Arc::clone(view))));
         }
         all

@@ -2,17 +2,19 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    hash::{BuildHasher as _, RandomState},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use super::CounterPart;
-use crate::{lb::live_nodes::Moment, util::sync::lock};
+use crate::{
+    lb::{live_nodes::Moment, sharded::Sharded},
+    util::sync::lock,
+};
 
 /// Buckets per window. The window slides, and changes are shared, once per bucket.
 const BUCKETS: u32 = 10;
-const SHARDS: usize = 256;
+
 /// The time for which new windows are collected before they are shared.
 const BATCH: Duration = Duration::from_millis(1);
 
@@ -63,24 +65,17 @@ pub(super) struct WindowUpdate {
     pub(super) due: Option<Moment>,
 }
 
+#[derive(Default)]
 pub(super) struct Windows {
-    shards: Vec<Mutex<Shard>>,
-    hasher: RandomState,
+    shards: Sharded<Mutex<Shard>>,
     /// The time of the next batch, and the keys that it shares for the first time.
     new: Mutex<Option<(Moment, Vec<Arc<str>>)>>,
-}
-
-impl Default for Windows {
-    fn default() -> Self {
-        let shards = std::iter::repeat_with(Mutex::default).take(SHARDS).collect();
-        Self { shards, hasher: RandomState::new(), new: Mutex::default() }
-    }
 }
 
 impl Windows {
     /// Counts in a window, which begins again if its span differs. Returns whether that started a batch.
     pub(super) fn add(&self, key: &str, by: u64, span: Duration, now: Moment) -> bool {
-        let mut shard = self.shard(key);
+        let mut shard = lock(self.shards.of(key));
         if let Some(window) = shard.get_mut(key).filter(|window| window.span == span) {
             window.add(by, now);
             return false;
@@ -100,12 +95,12 @@ impl Windows {
     }
 
     pub(super) fn part(&self, key: &str) -> Option<CounterPart> {
-        self.shard(key).get(key).map(Window::part)
+        lock(self.shards.of(key)).get(key).map(Window::part)
     }
 
     pub(super) fn parts(&self) -> Vec<(String, CounterPart)> {
         let mut parts = Vec::new();
-        for shard in &self.shards {
+        for shard in self.shards.all() {
             parts.extend(lock(shard).iter().map(|(key, window)| (key.to_string(), window.part())));
         }
         parts
@@ -126,7 +121,7 @@ impl Windows {
         reported: Option<&CounterPart>,
         now: Moment,
     ) -> Option<WindowUpdate> {
-        let mut shard = self.shard(key);
+        let mut shard = lock(self.shards.of(key));
         let window = shard.get_mut(key)?;
         let was_due = window.due;
         window.slide(now);
@@ -146,11 +141,6 @@ impl Windows {
 
     /// Removes a window, and returns when it was due, with its key.
     pub(super) fn remove(&self, key: &str) -> Option<(Moment, Arc<str>)> {
-        self.shard(key).remove_entry(key).map(|(key, window)| (window.due, key))
-    }
-
-    fn shard(&self, key: &str) -> MutexGuard<'_, Shard> {
-        let place = self.hasher.hash_one(key) % SHARDS as u64;
-        lock(&self.shards[usize::try_from(place).unwrap_or(0)])
+        lock(self.shards.of(key)).remove_entry(key).map(|(key, window)| (window.due, key))
     }
 }

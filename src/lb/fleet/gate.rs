@@ -1,7 +1,6 @@
 //! A precomputed set of the backends that take no requests, which the request path reads without locks.
 
 use std::{
-    hash::{BuildHasher as _, RandomState},
     sync::{Arc, Mutex},
     time::SystemTime,
 };
@@ -9,10 +8,10 @@ use std::{
 use arc_swap::ArcSwap;
 use hashbrown::HashTable;
 
-use crate::util::{clock, sync::lock};
-
-/// A change copies a shard: at 10,000 backends that are down it has about 40.
-const SHARDS: usize = 256;
+use crate::{
+    lb::sharded::Sharded,
+    util::{clock, sync::lock},
+};
 
 #[derive(Clone, Copy)]
 pub(super) enum Exclusion {
@@ -41,35 +40,23 @@ impl Marks {
 
 type Shard = ArcSwap<HashTable<(Arc<str>, Marks)>>;
 
+#[derive(Default)]
 pub(super) struct RequestGate {
-    shards: Vec<Shard>,
-    hasher: RandomState,
+    /// A change copies its shard.
+    shards: Sharded<Shard>,
     /// Serialises writers.
     turn: Mutex<()>,
 }
 
-impl Default for RequestGate {
-    fn default() -> Self {
-        let shards = std::iter::repeat_with(Shard::default).take(SHARDS).collect();
-        Self { shards, hasher: RandomState::new(), turn: Mutex::default() }
-    }
-}
-
 impl RequestGate {
-    fn place(&self, name: &str) -> (u64, &Shard) {
-        let hash = self.hasher.hash_one(name);
-        // The hash table uses the highest and the lowest bits.
-        (hash, &self.shards[usize::try_from((hash >> 32) % SHARDS as u64).unwrap_or(0)])
-    }
-
     pub(super) fn get(&self, name: &str) -> Option<Marks> {
-        let (hash, shard) = self.place(name);
+        let (hash, shard) = self.shards.place(name);
         shard.load().find(hash, |(stored, _)| **stored == *name).map(|(_, marks)| *marks)
     }
 
     /// Replaces a backend's exclusions.
     pub(super) fn set(&self, name: &Arc<str>, against: impl IntoIterator<Item = Exclusion>) {
-        let (hash, shard) = self.place(name);
+        let (hash, shard) = self.shards.place(name);
         let _turn = lock(&self.turn);
         let old = self.get(name).map_or(0, |marks| marks.all);
         let all = against.into_iter().fold(0, |all, against| all | against as u8);
@@ -82,16 +69,14 @@ impl RequestGate {
         }
         if all != 0 {
             let marks = Marks { all, since: clock::wall_now() };
-            marked.insert_unique(hash, (Arc::clone(name), marks), |(stored, _)| {
-                self.hasher.hash_one(&**stored)
-            });
+            marked.insert_unique(hash, (Arc::clone(name), marks), |(stored, _)| self.shards.place(stored).0);
         }
         shard.store(Arc::new(marked));
     }
 
     pub(super) fn all(&self, against: Exclusion) -> Vec<Arc<str>> {
         let mut all = Vec::new();
-        for shard in &self.shards {
+        for shard in self.shards.all() {
             let shard = shard.load();
             all.extend(
                 shard.iter().filter(|(_, marks)| marks.has(against)).map(|(name, _)| Arc::clone(name)),
