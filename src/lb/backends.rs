@@ -260,8 +260,7 @@ impl Backends {
     /// The whole list, by name.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, Backend> {
-        let views = self.0.views().all().into_iter();
-        views.map(|(name, backend)| (name, Arc::unwrap_or_clone(backend))).collect()
+        self.0.views().all_cloned()
     }
 
     /// Calls `callback` with every change of the list, in order, on a dedicated thread.

@@ -8,7 +8,7 @@ use super::{
     Change, ChangeStream, check,
     live_nodes::{Live, rank},
     observations::{Observations, ViewRule},
-    registers::Register,
+    registers::{NodeReports, Register},
     table::{AttachedTable, TableLogic},
 };
 use crate::{Cluster, Error, NodeId, StateType, Subscription, util::sync::DeferredLogs};
@@ -163,14 +163,6 @@ fn counts(node: &NodeId, live: &Live) -> bool {
     live.get(node).is_some_and(|peer| peer.zone.as_deref() == live.my_zone())
 }
 
-/// Whether a breaker was half-open before some node found that the target has recovered.
-fn is_over(register: &Register<Breaker>, reports: &BTreeMap<NodeId, Register<Breaker>>, live: &Live) -> bool {
-    let recovery = |(node, other): (&NodeId, &Register<Breaker>)| {
-        other.value.recovered && other.version >= register.version && counts(node, live)
-    };
-    register.value.state == CircuitState::HalfOpen && reports.iter().any(recovery)
-}
-
 impl ViewRule for Circuits {
     type Value = Breaker;
     type View = CircuitView;
@@ -181,14 +173,14 @@ impl ViewRule for Circuits {
     fn view(
         &self,
         key: &str,
-        reports: &BTreeMap<NodeId, Register<Breaker>>,
+        reports: &NodeReports<Breaker>,
         live: &Live,
         _: &mut DeferredLogs<'_>,
     ) -> Option<CircuitView> {
         let zone = live.my_zone();
         let opinions: Vec<_> = reports
             .iter()
-            .filter(|(node, register)| counts(node, live) && !is_over(register, reports, live))
+            .filter(|(node, register)| counts(node, live) && !Self::is_void(register, reports, live))
             .map(|(node, register)| BreakerOpinion {
                 node: node.clone(),
                 zone: zone.map(Into::into),
@@ -218,13 +210,12 @@ impl ViewRule for Circuits {
         })
     }
 
-    fn is_void(
-        &self,
-        own: &Register<Breaker>,
-        reports: &BTreeMap<NodeId, Register<Breaker>>,
-        live: &Live,
-    ) -> bool {
-        is_over(own, reports, live)
+    /// Whether a breaker was half-open before some node found that the target has recovered.
+    fn is_void(register: &Register<Breaker>, reports: &NodeReports<Breaker>, live: &Live) -> bool {
+        let recovery = |(node, other): (&NodeId, &Register<Breaker>)| {
+            other.value.recovered && other.version >= register.version && counts(node, live)
+        };
+        register.value.state == CircuitState::HalfOpen && reports.iter().any(recovery)
     }
 }
 
@@ -371,12 +362,9 @@ impl CircuitBreakers {
     /// Every target for which a breaker is not closed.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, CircuitView> {
-        let views = self.0.views().all().into_iter();
-        let is_of_interest = |view: &CircuitView| {
-            view.opinions.iter().any(|opinion| opinion.breaker.state != CircuitState::Closed)
-        };
-        let views = views.filter(|(_, view)| is_of_interest(view));
-        views.map(|(target, view)| (target, Arc::unwrap_or_clone(view))).collect()
+        let mut all = self.0.views().all_cloned();
+        all.retain(|_, view| view.opinions.iter().any(|it| it.breaker.state != CircuitState::Closed));
+        all
     }
 
     /// Calls `callback` with every change of a target's view, in order, on a dedicated thread.

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     live_nodes::{Live, Moment},
-    registers::{TableWrite, Unreadable},
+    registers::{TableWrite, Unreadable, shared_key},
     table::{AttachedTable, Changes, TableLogic},
     views::Views,
 };
@@ -101,7 +101,7 @@ impl<V: ListEntry> SharedList<V> {
         }) {
             return;
         }
-        let key = self.stored.get_key_value(key).map_or_else(|| key.into(), |(key, _)| Arc::clone(key));
+        let key = shared_key(&self.stored, key);
         let mut past = self.past(&key);
         let ReadEntry { entry, repair } = V::read(record, record.source_node == self.me, &mut past)
             .unwrap_or_else(|error| {
@@ -118,7 +118,7 @@ impl<V: ListEntry> SharedList<V> {
         }
         let stored = Stored { version, is_removed: false, reading: self.reading, past };
         self.stored.insert(Arc::clone(&key), stored);
-        self.show(&key, entry.map(Arc::new), changes);
+        changes.show(&self.views, &key, entry);
     }
 
     /// Applies a removal: a confirmed one from the store, or a local one.
@@ -138,15 +138,7 @@ impl<V: ListEntry> SharedList<V> {
                 Stored { version, is_removed: true, reading: self.reading, past: V::Past::default() },
             );
         }
-        self.show(&key, None, changes);
-    }
-
-    fn show(&self, key: &Arc<str>, new: Option<Arc<V>>, changes: &mut Changes<V>) {
-        let old = self.views.get(key);
-        if old != new {
-            self.views.set(key, new.as_ref());
-            changes.push(key, old, new);
-        }
+        changes.show(&self.views, &key, None);
     }
 }
 
@@ -181,7 +173,7 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
         let gone: Vec<_> = gone.map(|(key, _)| Arc::clone(key)).collect();
         for key in gone {
             self.stored.remove(&key);
-            self.show(&key, None, changes);
+            changes.show(&self.views, &key, None);
         }
     }
 

@@ -10,7 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     live_nodes::{Live, LiveNode, Moment, Sight},
-    registers::{Register, Registers, TableWrite},
+    registers::{NodeReports, Register, Registers, TableWrite},
     table::{Changes, TableLogic},
     views::Views,
 };
@@ -32,32 +32,23 @@ pub(crate) trait ViewRule: Send + Sync + 'static {
     fn view(
         &self,
         key: &str,
-        reports: &BTreeMap<NodeId, Register<Self::Value>>,
+        reports: &NodeReports<Self::Value>,
         live: &Live,
         lines: &mut DeferredLogs<'_>,
     ) -> Option<Self::View>;
 
     /// Whether another node's report made this node's obsolete, so that it can be withdrawn.
-    fn is_void(
-        &self,
-        own: &Register<Self::Value>,
-        reports: &BTreeMap<NodeId, Register<Self::Value>>,
-        live: &Live,
-    ) -> bool {
-        let _ = (own, reports, live);
+    fn is_void(_own: &Register<Self::Value>, _reports: &NodeReports<Self::Value>, _live: &Live) -> bool {
         false
     }
 
     /// The longest time to live of a report, if it ends by itself.
-    fn lasts(value: &Self::Value) -> Option<Duration> {
-        let _ = value;
+    fn lasts(_value: &Self::Value) -> Option<Duration> {
         None
     }
 
     /// Called when a view is added, changed or removed.
-    fn count(&self, old: Option<&Self::View>, new: Option<&Self::View>) {
-        let _ = (old, new);
-    }
+    fn count(&self, _old: Option<&Self::View>, _new: Option<&Self::View>) {}
 }
 
 pub(crate) struct Observations<R: ViewRule> {
@@ -170,7 +161,7 @@ impl<R: ViewRule> TableLogic for Observations<R> {
     fn on_change(&mut self, change: &StateChange, epoch: u64, _: Moment, changes: &mut Changes<R::View>) {
         let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else { return };
         let is_void = |reports: &BTreeMap<_, _>| {
-            reports.get(&self.live.me).is_some_and(|own| self.rules.is_void(own, reports, &self.live))
+            reports.get(&self.live.me).is_some_and(|own| R::is_void(own, reports, &self.live))
         };
         if self.registers.get(&key).is_some_and(is_void) {
             self.registers.withdraw(&key);

@@ -25,6 +25,9 @@ pub(crate) struct TableWrite {
     pub(crate) version: Option<u64>,
 }
 
+/// The reports under one key, by node.
+pub(crate) type NodeReports<V> = BTreeMap<NodeId, Register<V>>;
+
 /// One node's report under one key.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Register<V> {
@@ -67,7 +70,7 @@ struct Mine {
 pub(super) struct Registers<V> {
     state_type: StateType,
     me: NodeId,
-    keys: BTreeMap<Arc<str>, BTreeMap<NodeId, Register<V>>>,
+    keys: BTreeMap<Arc<str>, NodeReports<V>>,
     mine: BTreeMap<Arc<str>, Mine>,
     /// Ends of `mine`, the earliest first.
     ends: BTreeSet<(Moment, Arc<str>)>,
@@ -89,6 +92,11 @@ pub(super) fn decode<V: DeserializeOwned>(value: &Value) -> Result<V, Error> {
         Some(0x80..=0x8f | 0xde | 0xdf) => value.decode(),
         _ => Err(Error::Decode { source: "not a map of named fields".into() }),
     }
+}
+
+/// The map's own copy of a key, which spares an allocation, or else a new one.
+pub(super) fn shared_key<V>(map: &BTreeMap<Arc<str>, V>, key: &str) -> Arc<str> {
+    map.get_key_value(key).map_or_else(|| key.into(), |(key, _)| Arc::clone(key))
 }
 
 /// Values that were not of the table's type.
@@ -155,7 +163,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         })
     }
 
-    pub(super) fn get(&self, key: &str) -> Option<&BTreeMap<NodeId, Register<V>>> {
+    pub(super) fn get(&self, key: &str) -> Option<&NodeReports<V>> {
         self.keys.get(key)
     }
 
@@ -209,20 +217,14 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     fn insert(&mut self, key: &str, node: NodeId, register: Register<V>) -> Arc<str> {
-        let key = match self.keys.get_key_value(key) {
-            Some((key, _)) => Arc::clone(key),
-            None => key.into(),
-        };
+        let key = shared_key(&self.keys, key);
         self.keys.entry(Arc::clone(&key)).or_default().insert(node, register);
         key
     }
 
     pub(super) fn remove(&mut self, key: &str, node: &NodeId) -> Option<Arc<str>> {
-        let (key, registers) =
-            self.keys.get_key_value(key).map(|(key, registers)| (Arc::clone(key), registers))?;
-        if !registers.contains_key(node) {
-            return None;
-        }
+        let (key, registers) = self.keys.get_key_value(key).filter(|(_, all)| all.contains_key(node))?;
+        let key = Arc::clone(key);
         if registers.len() == 1 {
             self.keys.remove(&key);
         } else {

@@ -166,6 +166,19 @@ impl<V> Changes<V> {
             self.all.push(Change::Changed { key: key.into(), old, new });
         }
     }
+
+    /// Replaces a key's view and records that, unless the view is unchanged.
+    pub(super) fn show(&mut self, views: &Views<V>, key: &Arc<str>, new: Option<V>)
+    where
+        V: PartialEq,
+    {
+        let old = views.get(key);
+        if old.as_deref() != new.as_ref() {
+            let new = new.map(Arc::new);
+            views.set(key, new.as_ref());
+            self.push(key, old, new);
+        }
+    }
 }
 
 /// A table attached to a cluster. Dropping it detaches it, but does not withdraw its records.
@@ -234,18 +247,21 @@ impl<H: TableLogic> AttachedTable<H> {
     }
 
     pub(super) fn look<R>(&self, look: impl FnOnce(&H) -> R) -> R {
-        if !self.shared.threads.have_begun() {
-            self.shared.catch_up();
-        }
+        self.catch_up();
         look(&read(&self.shared.logic))
     }
 
     /// The views by key, for the path of requests: a reader does not wait for the table's lock.
     pub(super) fn views(&self) -> &Views<H::View> {
-        if !self.shared.threads.have_begun() {
-            self.shared.catch_up();
-        }
+        self.catch_up();
         &self.views
+    }
+
+    /// Runs due timers while the feeder has no thread yet.
+    pub(super) fn catch_up(&self) {
+        if !self.shared.threads.have_begun() {
+            self.shared.run_due_timers();
+        }
     }
 
     /// The views without catching up, for callers that run under the logic's lock.
@@ -386,8 +402,7 @@ impl<H: TableLogic> Shared<H> {
         result
     }
 
-    /// Runs due timers while the feeder has no thread yet.
-    fn catch_up(&self) {
+    fn run_due_timers(&self) {
         let is_due = read(&self.logic).next_timeout().is_some_and(|next| next <= self.now());
         if is_due {
             self.with(H::handle_timeout);
@@ -466,7 +481,7 @@ struct Feeder<H: TableLogic> {
     unsynced: usize,
     /// When the table stops waiting for the sync.
     synced_by: Moment,
-    lagged: bool,
+
     /// Dropped to wake callers that wait for the table to catch up.
     marks: Vec<mpsc::Sender<()>>,
     retry_at: Option<Moment>,
@@ -486,7 +501,7 @@ impl<H: TableLogic> Feeder<H> {
             is_reading: false,
             unsynced: 0,
             synced_by: Moment::ZERO,
-            lagged: false,
+
             marks: Vec::new(),
             retry_at: None,
         };
@@ -552,10 +567,10 @@ impl<H: TableLogic> Feeder<H> {
         let Some(driver) = self.driver.upgrade() else { return Turn::Over };
         let is_full = slice.len() >= SLICE;
         let mut members = self.live_until.is_some_and(|until| until <= shared.now());
-        let mut records = Vec::new();
+        let (mut records, mut lagged) = (Vec::new(), false);
         for news in slice {
             match news {
-                TableInput::Record(StateChange::Lagged { .. }, _) => self.lagged = true,
+                TableInput::Record(StateChange::Lagged { .. }, _) => lagged = true,
                 TableInput::Record(change, epoch) => records.push((change, epoch)),
                 TableInput::Members => members = true,
                 TableInput::Synced => self.unsynced = self.unsynced.saturating_sub(1),
@@ -566,7 +581,7 @@ impl<H: TableLogic> Feeder<H> {
                 TableInput::Mark(mark) => self.marks.push(mark),
             }
         }
-        if std::mem::take(&mut self.lagged) {
+        if lagged {
             self.start_reading(&driver, shared, false);
         }
         if members {

@@ -67,4 +67,11 @@ impl<V> Views<V> {
         }
         all
     }
+
+    pub(super) fn all_cloned(&self) -> BTreeMap<String, V>
+    where
+        V: Clone,
+    {
+        self.all().into_iter().map(|(key, view)| (key, Arc::unwrap_or_clone(view))).collect()
+    }
 }

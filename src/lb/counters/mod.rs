@@ -16,7 +16,7 @@ use super::{
     Change, ChangeStream, check,
     live_nodes::{Live, Moment},
     observations::{Observations, ViewRule},
-    registers::{Register, TableWrite},
+    registers::{NodeReports, Register, TableWrite},
     table::{AttachedTable, Changes, TableLogic},
     views::Views,
 };
@@ -69,7 +69,7 @@ impl ViewRule for SumRule {
     fn view(
         &self,
         _: &str,
-        reports: &BTreeMap<NodeId, Register<CounterPart>>,
+        reports: &NodeReports<CounterPart>,
         live: &Live,
         _: &mut DeferredLogs<'_>,
     ) -> Option<CounterView> {
@@ -333,8 +333,7 @@ impl Counters {
     /// Every counter of which a live node has a part.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, CounterView> {
-        let views = self.0.table.views().all().into_iter();
-        let mut all: BTreeMap<_, _> = views.map(|(name, view)| (name, Arc::unwrap_or_clone(view))).collect();
+        let mut all = self.0.table.views().all_cloned();
         for (name, own) in self.0.windows.parts() {
             all.entry(name).or_default().insert(self.0.table.node(), own);
         }

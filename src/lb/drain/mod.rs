@@ -415,8 +415,7 @@ impl Drains {
     /// Every target for which an order is in force.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, DrainView> {
-        let views = self.0.table.views().all().into_iter();
-        views.map(|(target, view)| (target, Arc::unwrap_or_clone(view))).collect()
+        self.0.table.views().all_cloned()
     }
 
     /// Waits until a target is drained, even if the order has not reached this node yet. A zero limit checks once.

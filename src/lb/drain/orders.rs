@@ -22,7 +22,7 @@ use crate::{
     NodeId, StateChange, StateType, SyncableState,
     lb::{
         live_nodes::{Live, Liveness, Moment, Sight},
-        registers::{Registers, TableWrite, Unreadable, decode},
+        registers::{Registers, TableWrite, Unreadable, decode, shared_key},
         table::{Changes, TableLogic},
         views::Views,
     },
@@ -329,10 +329,7 @@ impl Drained {
             given_at: drain.first_given().unwrap_or(record.timestamp),
             drain,
         };
-        let target: Arc<str> = match self.orders.get_key_value(target) {
-            Some((target, _)) => Arc::clone(target),
-            None => target.into(),
-        };
+        let target = shared_key(&self.orders, target);
         let orders = self.orders.entry(Arc::clone(&target)).or_default();
         let known = orders.get(name).and_then(|known| known.ends);
         // An order without a name is a plain record, whose deadline is only displayed.
@@ -424,13 +421,7 @@ impl Drained {
 
     fn look(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
         let new = self.orders.get(target).map(|orders| self.view_of(target, orders));
-        let old = self.views.get(target);
-        if old.as_deref() == new.as_ref() {
-            return;
-        }
-        let new = new.map(Arc::new);
-        self.views.set(target, new.as_ref());
-        changes.push(target, old, new);
+        changes.show(&self.views, target, new);
     }
 
     fn look_at_all(&mut self, changes: &mut Changes<DrainView>) {

@@ -311,10 +311,10 @@ impl Fleet {
 impl Inner {
     /// Runs the tables' due timers while they have no threads yet.
     fn catch_up(&self) {
-        self.health.table().views();
-        self.circuits.table().views();
-        self.drains.table().views();
-        self.steering.views();
+        self.health.table().catch_up();
+        self.circuits.table().catch_up();
+        self.drains.table().catch_up();
+        self.steering.catch_up();
     }
 
     /// Called when a backend's count of open requests reaches or leaves zero.

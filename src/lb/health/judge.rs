@@ -1,7 +1,6 @@
 //! Computes the verdict on a target as a pure function of the reports and the membership.
 
 use std::{
-    collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     sync::{
         Arc,
@@ -11,11 +10,11 @@ use std::{
 
 use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView, Opinion};
 use crate::{
-    NodeId, StateType,
+    StateType,
     lb::{
         live_nodes::{Live, LiveNode},
         observations::ViewRule,
-        registers::Register,
+        registers::{NodeReports, Register},
         views::Views,
     },
     util::sync::{DeferredLogs, guarded},
@@ -169,7 +168,7 @@ impl ViewRule for Judge {
     fn view(
         &self,
         key: &str,
-        said: &BTreeMap<NodeId, Register<Health>>,
+        said: &NodeReports<Health>,
         live: &Live,
         lines: &mut DeferredLogs<'_>,
     ) -> Option<HealthView> {

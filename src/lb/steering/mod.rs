@@ -325,17 +325,8 @@ impl Steering {
     }
 
     fn show(&self, name: &Arc<str>, changes: &mut Changes<Steered>) {
-        let new = self
-            .members
-            .get(name)
-            .map(|member| self.outcome(member))
-            .filter(|new| *new != Steered::default());
-        let old = self.views.get(name);
-        if old.as_deref() != new.as_ref() {
-            let new = new.map(Arc::new);
-            self.views.set(name, new.as_ref());
-            changes.push(name, old, new);
-        }
+        let new = self.members.get(name).map(|member| self.outcome(member));
+        changes.show(&self.views, name, new.filter(|new| *new != Steered::default()));
     }
 
     /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them health excludes.

@@ -284,7 +284,7 @@ impl LimitRules {
     /// All rules, by name.
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, LimitRule> {
-        self.table.views().all().into_iter().map(|(name, rule)| (name, Arc::unwrap_or_clone(rule))).collect()
+        self.table.views().all_cloned()
     }
 
     /// The rules that match `key`, with their names, except dry runs. The pattern with the most literal text comes first.
