@@ -67,44 +67,32 @@ impl Backend {
 
     /// Also refuses a mistyped IPv4 address, which a stored entry may have.
     pub(crate) fn check_new(&self) -> Result<(), Error> {
-        let mistyped = self.address.as_ref().filter(|address| human::is_mistyped_ip(address));
-        mistyped.map_or_else(
-            || self.check(),
-            |address| {
-                Err(Error::InvalidReport {
-                    what: "the address".into(),
-                    value: format!("{address:?}"),
-                    fault: "an IPv4 address has four numbers from 0 to 255, without leading zeros".into(),
-                })
-            },
-        )
+        if let Some(address) = self.address.as_ref().filter(|address| human::is_mistyped_ip(address)) {
+            let fault = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
+            return Err(check::refused("the address", format!("{address:?}"), fault));
+        }
+        self.check()
     }
 
     fn check(&self) -> Result<(), Error> {
-        if let Some(address) = &self.address {
-            self::address(address).map_err(|fault| Error::InvalidReport {
-                what: "the address".into(),
-                value: format!("{address:?}"),
-                fault,
-            })?;
+        if let Some(address) = self.address.as_ref().filter(|address| !is_address(address)) {
+            let fault = "use ip:port, [ipv6]:port or host:port";
+            return Err(check::refused("the address", format!("{address:?}"), fault));
         }
         let texts = [("the zone", &self.zone), ("the pool", &self.pool), ("the reason", &self.disabled)];
         texts.into_iter().try_for_each(|(what, text)| check::text(what, text.as_deref().unwrap_or_default()))
     }
 }
 
-/// Validates an address and port. Addresses end up in other programs' files, so spaces and quotes must not pass.
-fn address(text: &str) -> Result<(), String> {
+/// Whether a text is a host and port. Addresses end up in other programs' files, so spaces and quotes must not pass.
+fn is_address(text: &str) -> bool {
     let is_name = |host: &str| {
         let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
         (1..=253).contains(&host.len()) && host.bytes().all(is_part)
     };
     let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
     let is_host = || text.rsplit_once(':').is_some_and(|(host, port)| is_name(host) && is_port(port));
-    if text.parse::<SocketAddr>().map_or_else(|_| is_host(), |address| address.port() > 0) {
-        return Ok(());
-    }
-    Err("use ip:port, [ipv6]:port or host:port".into())
+    text.parse::<SocketAddr>().map_or_else(|_| is_host(), |address| address.port() > 0)
 }
 
 impl<'de> Deserialize<'de> for Backend {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{Error, wire::limits};
 
-fn refused(what: &str, value: String, fault: &str) -> Error {
+pub(super) fn refused(what: &str, value: String, fault: &str) -> Error {
     Error::InvalidReport { what: what.into(), value, fault: fault.into() }
 }
 

@@ -33,17 +33,17 @@ pub(crate) fn one_line(text: &str) -> String {
 /// A value, quoted and escaped.
 #[must_use]
 pub fn quoted(text: &str) -> String {
-    brief(text, |text| format!("{text:?}"))
+    brief(text, SHOWN_MAX, |text| format!("{text:?}"))
 }
 
 /// A value escaped but not quoted, for use in a suggested command or line.
 #[must_use]
 pub fn bare(text: &str) -> String {
-    brief(text, |text| text.escape_debug().to_string())
+    brief(text, SHOWN_MAX, |text| text.escape_debug().to_string())
 }
 
-fn brief(text: &str, write: impl Fn(&str) -> String) -> String {
-    match text.char_indices().nth(SHOWN_MAX) {
+fn brief(text: &str, max: usize, write: impl Fn(&str) -> String) -> String {
+    match text.char_indices().nth(max) {
         _ if may_be_key(text) => HIDDEN.into(),
         Some((at, _)) => format!("{}…", write(&text[..at])),
         None => write(text),
@@ -52,11 +52,7 @@ fn brief(text: &str, write: impl Fn(&str) -> String) -> String {
 
 /// The first `max` characters of a name, unescaped.
 pub(crate) fn beginning(text: &str, max: usize) -> String {
-    match text.char_indices().nth(max) {
-        _ if may_be_key(text) => HIDDEN.into(),
-        Some((at, _)) => format!("{}…", &text[..at]),
-        None => text.into(),
-    }
+    brief(text, max, str::to_owned)
 }
 
 /// The whole text, unless it may be a key.

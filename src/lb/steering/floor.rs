@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use serde::{Deserialize, Deserializer, de};
 
-use crate::Error;
+use crate::{Error, lb::check, util::shown};
 
 /// The least part of a pool that must keep taking requests. As text it is a number or a share: `2`, `50%`.
 ///
@@ -48,7 +48,7 @@ impl MinReady {
     }
 }
 
-const VALID: &str = "use a number of backends such as 2, or a share such as \"50%\"";
+const FORMS: &str = "a number of backends such as 2, or a share such as \"50%\"";
 
 impl FromStr for MinReady {
     type Err = Error;
@@ -58,8 +58,7 @@ impl FromStr for MinReady {
             Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::percent),
             None => text.trim().parse().ok().map(Self::count),
         };
-        let (what, value) = ("min-ready".into(), crate::util::shown::quoted(text));
-        parsed.ok_or_else(|| Error::InvalidReport { what, value, fault: VALID.into() })
+        parsed.ok_or_else(|| check::refused("min-ready", shown::quoted(text), &format!("use {FORMS}")))
     }
 }
 
@@ -71,7 +70,7 @@ impl<'de> Deserialize<'de> for MinReady {
             type Value = MinReady;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a number of backends such as 2, or a share such as \"50%\"")
+                f.write_str(FORMS)
             }
 
             fn visit_i64<E: de::Error>(self, count: i64) -> Result<MinReady, E> {

@@ -4,7 +4,7 @@ use std::{fmt, net::IpAddr, str::FromStr};
 
 use serde::Deserialize;
 
-use crate::Error;
+use crate::{Error, lb::check, util::shown};
 
 /// An IP network such as `10.0.0.0/8` or `fd00::/8`, or a single address.
 ///
@@ -49,11 +49,8 @@ impl FromStr for IpNetwork {
             let prefix = parts.next().map_or(Some(len), |prefix| prefix.parse().ok())?;
             (prefix <= len).then_some(Self { address, prefix })
         };
-        parse().ok_or_else(|| Error::InvalidReport {
-            what: "the network".into(),
-            value: crate::util::shown::quoted(text),
-            fault: "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8".into(),
-        })
+        let fault = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
+        parse().ok_or_else(|| check::refused("the network", shown::quoted(text), fault))
     }
 }
 
