@@ -291,19 +291,18 @@ impl Claim {
     }
 
     fn parse(mut bytes: &[u8]) -> Option<Self> {
-        let (flags, rest) = bytes.split_first()?;
+        let flags = bytes.split_off_first()?;
         if flags & !KNOWN != 0 {
             return None;
         }
-        bytes = rest;
         let generation = u32::try_from(take_number(&mut bytes)?).ok()?;
         let created = take_number(&mut bytes)?;
         let last_seen = created.checked_add(take_number(&mut bytes)?)?;
         let (packets, of_bytes) = (take_number(&mut bytes)?, take_number(&mut bytes)?);
         let nat = match flags & (NAT_V4 | NAT_V6) {
             0 => None,
-            NAT_V4 => Some(address(take(&mut bytes, 6)?)?),
-            NAT_V6 => Some(address(take(&mut bytes, 18)?)?),
+            NAT_V4 => Some(address(bytes.split_off(..6)?)?),
+            NAT_V6 => Some(address(bytes.split_off(..18)?)?),
             _ => return None,
         };
         if bytes.len() > EXTRA_LEN_MAX {
@@ -332,8 +331,7 @@ fn put_number(bytes: &mut Vec<u8>, mut number: u64) {
 fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u64;
     for place in 0..10 {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
+        let byte = bytes.split_off_first()?;
         let part = u64::from(byte & 0x7f);
         if place == 9 && part > 1 {
             return None;
@@ -344,12 +342,6 @@ fn take_number(bytes: &mut &[u8]) -> Option<u64> {
         }
     }
     None
-}
-
-fn take<'a>(bytes: &mut &'a [u8], count: usize) -> Option<&'a [u8]> {
-    let (taken, rest) = bytes.split_at_checked(count)?;
-    *bytes = rest;
-    Some(taken)
 }
 
 #[cfg(test)]

@@ -15,10 +15,7 @@ pub(crate) use self::flow::Claim;
 pub use self::flow::{Flow, FlowKey, FlowProtocol};
 pub(crate) use self::ownership::Flows;
 use self::shards::SHARDS;
-use super::{
-    Change, ChangeStream, check,
-    table::{AttachedTable, TableLogic as _},
-};
+use super::{Change, ChangeStream, check, table::AttachedTable};
 use crate::{
     Cluster, Error, NodeId, Subscription,
     driver::{Publishable, Subscribers},
@@ -318,17 +315,6 @@ impl Conntrack {
     /// Returns the table's statistics.
     #[must_use]
     pub fn stats(&self) -> ConntrackStats {
-        self.0.table.look(|logic| {
-            let counts = logic.counts;
-            ConntrackStats {
-                own: counts.own,
-                shadows: logic.len().saturating_sub(counts.own),
-                written: counts.written,
-                promoted: counts.promoted,
-                yielded: counts.yielded,
-                over_cap: counts.over_cap,
-                unreadable: logic.unreadable(),
-            }
-        })
+        self.0.table.look(Flows::stats)
     }
 }

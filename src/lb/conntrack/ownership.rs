@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    ConntrackRules, FlowView, Handover,
+    ConntrackRules, ConntrackStats, FlowView, Handover,
     flow::{Claim, Flow, FlowKey},
     shards::{SHARDS, Shards},
     work::{FlowTask, PAGE, WorkQueue, on_grid},
@@ -145,15 +145,6 @@ impl Entry {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Counts {
-    pub(super) own: usize,
-    pub(super) written: u64,
-    pub(crate) promoted: u64,
-    pub(super) yielded: u64,
-    pub(crate) over_cap: u64,
-}
-
 pub(crate) type HandoverSink = Box<dyn FnMut(Vec<(FlowKey, Handover)>) + Send + Sync>;
 
 /// A pass over all flows, shard by shard.
@@ -190,7 +181,8 @@ pub(crate) struct Flows {
     successors: BTreeMap<NodeId, Moment>,
     handovers: Vec<(FlowKey, Handover)>,
     sink: HandoverSink,
-    pub(crate) counts: Counts,
+    /// The running counts; `stats` adds those that follow from other state.
+    pub(crate) counts: ConntrackStats,
     unreadable: Unreadable,
 }
 
@@ -209,7 +201,7 @@ impl Flows {
             successors: BTreeMap::new(),
             handovers: Vec::new(),
             sink,
-            counts: Counts::default(),
+            counts: ConntrackStats::default(),
             unreadable: Unreadable::default(),
         }
     }
@@ -221,6 +213,11 @@ impl Flows {
 
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
+    }
+
+    pub(super) fn stats(&self) -> ConntrackStats {
+        let shadows = self.len().saturating_sub(self.counts.own);
+        ConntrackStats { shadows, unreadable: self.unreadable.count, ..self.counts }
     }
 
     pub(crate) fn view(&self, key: &FlowKey) -> Option<FlowView> {
@@ -408,26 +405,15 @@ impl Flows {
     fn change(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>, change: impl FnOnce(&mut Entry)) {
         let live = &self.live;
         let look = |entry: &Entry| changes.wanted().then(|| entry.view(key, live)).flatten();
-        let (old, new) = match self.entries.entry(*key) {
-            Slot::Occupied(mut slot) => {
-                let old = look(slot.get());
-                change(slot.get_mut());
-                let new = look(slot.get());
-                if slot.get().claims.is_empty() {
-                    slot.remove();
-                }
-                (old, new)
-            }
-            Slot::Vacant(slot) => {
-                let mut entry = Entry::default();
-                change(&mut entry);
-                let new = look(&entry);
-                if !entry.claims.is_empty() {
-                    slot.insert(entry);
-                }
-                (None, new)
-            }
+        let (old, mut slot) = match self.entries.entry(*key) {
+            Slot::Occupied(slot) => (look(slot.get()), slot),
+            Slot::Vacant(slot) => (None, slot.insert_entry(Entry::default())),
         };
+        change(slot.get_mut());
+        let new = look(slot.get());
+        if slot.get().claims.is_empty() {
+            slot.remove();
+        }
         if old != new {
             changes.push(&key.to_string(), old.map(Arc::new), new.map(Arc::new));
         }
