@@ -327,14 +327,11 @@ fn check_times(rise: u32, fall: u32) -> Result<(), Error> {
 
 /// Targets that this node is to check from now on.
 #[derive(Clone)]
-enum Turns {
-    Targets(Arc<[Arc<str>]>),
-    Lagged,
-}
+struct Turns(Arc<[Arc<str>]>);
 
 impl Publishable for Turns {
     fn lagged(_: u64) -> Self {
-        Self::Lagged
+        Self(Arc::default()) // missed targets are checked at their next interval
     }
 }
 
@@ -405,7 +402,7 @@ impl HealthTable {
         rules.check()?;
         let turns = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
         let subscribers = Arc::clone(&turns);
-        let sink = Box::new(move |targets: Vec<_>| subscribers.publish(Turns::Targets(targets.into())));
+        let sink = Box::new(move |targets: Vec<_>| subscribers.publish(Turns(targets.into())));
         let checks = HealthLogic::new(rules, cluster.node_id(), sink);
         let judge = Arc::clone(&checks.observations.rules);
         Ok(Self(Arc::new(Inner { table: AttachedTable::attach(cluster, checks)?, judge, turns })))
@@ -563,9 +560,7 @@ impl HealthTable {
     /// ```
     pub fn on_turn(&self, callback: impl Fn(&str) + Send + Sync + 'static) -> Subscription {
         self.0.turns.subscribe(Box::new(move |turns| {
-            if let Turns::Targets(targets) = turns {
-                targets.iter().for_each(|target| callback(target)); // missed targets are checked at their next interval
-            }
+            turns.0.iter().for_each(|target| callback(target));
         }))
     }
 
@@ -596,7 +591,7 @@ impl HealthTable {
         let (judge, turns) = (Arc::clone(&self.0.judge), Arc::clone(&self.0.turns));
         move |target, is_wanted| {
             if judge.check_here(target, is_wanted) {
-                turns.publish(Turns::Targets([Arc::clone(target)].into()));
+                turns.publish(Turns([Arc::clone(target)].into()));
             }
         }
     }

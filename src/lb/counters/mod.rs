@@ -149,11 +149,6 @@ impl Counted {
     fn forget_window(&mut self, key: &str) -> bool {
         self.windows.remove(key).inspect(|timer| _ = self.due.remove(timer)).is_some()
     }
-
-    #[cfg(test)]
-    pub(crate) fn view(&self, key: &str) -> Option<Arc<CounterView>> {
-        self.sums.view(key)
-    }
 }
 
 impl TableLogic for Counted {

@@ -34,7 +34,9 @@ use super::{
     views::Views,
 };
 use crate::{
-    Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, driver::Core, util::clock,
+    Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value,
+    driver::{Core, Driver},
+    util::clock,
 };
 
 /// The least time that is left to a repeated order.
@@ -300,8 +302,7 @@ impl Drains {
             deadline.saturating_sub(passed.unwrap_or_default()).max(deadline.min(REST_MIN))
         };
         let options = Options { ttl: drain.deadline.map(rest), urgent: true };
-        let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
-        self.refuse_disabled()?;
+        let driver = self.sharing_driver()?;
         let id = orders::name_of((clock::entropy(), clock::entropy()));
         let (key, old) = (orders::key_of(target, &id), self.0.table.look(|logic| logic.keys(target)));
         let write =
@@ -312,7 +313,7 @@ impl Drains {
         let written = driver.command(write).ok_or(Error::NotRunning)??;
         // Add before removing, so that the target is never active in between.
         self.0.table.act(|logic, now, changes| {
-            logic.give(&written, now, changes);
+            logic.put_order(&written, now, changes);
             for key in &old {
                 logic.take_back(key, changes);
             }
@@ -332,30 +333,25 @@ impl Drains {
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::TypeDisabled`].
     pub fn cancel(&self, target: impl AsRef<str>) -> Result<bool, Error> {
-        self.refuse_disabled()?;
+        let driver = self.sharing_driver()?;
         let keys = self.0.table.look(|logic| logic.keys(target.as_ref()));
-        self.remove(&keys)?;
-        Ok(!keys.is_empty())
-    }
-
-    fn refuse_disabled(&self) -> Result<(), Error> {
-        let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
-        match driver.switch_off(&StateType::DRAIN) {
-            None => Ok(()),
-            Some(key) => Err(Error::TypeDisabled { state_type: StateType::DRAIN.to_string(), key }),
-        }
-    }
-
-    fn remove(&self, keys: &[String]) -> Result<(), Error> {
-        let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
-        for key in keys {
+        for key in &keys {
             let _silence = self.0.table.pause_feeder();
             let removed = driver.command(|protocol, now| protocol.remove(&StateType::DRAIN, key, now));
             if removed.ok_or(Error::NotRunning)?.is_some() {
                 self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
             }
         }
-        Ok(())
+        Ok(!keys.is_empty())
+    }
+
+    /// The node's driver, unless orders cannot be shared.
+    fn sharing_driver(&self) -> Result<Arc<Driver>, Error> {
+        let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
+        match driver.switch_off(&StateType::DRAIN) {
+            None => Ok(driver),
+            Some(key) => Err(Error::TypeDisabled { state_type: StateType::DRAIN.to_string(), key }),
+        }
     }
 
     /// Reports how many connections to a target this node has left.
@@ -475,11 +471,9 @@ impl Drains {
 
     fn too_late(&self, target: &str, limit: Duration) -> Error {
         let view = self.status(target);
-        let name = |node: &NodeId| match view
-            .nodes
-            .get(node)
-            .and_then(|at| at.held.as_ref().or(at.unknown.as_ref()))
-        {
+        let obstacle =
+            |node: &NodeId| view.nodes.get(node).and_then(|at| at.held.as_ref().or(at.unknown.as_ref()));
+        let name = |node: &NodeId| match obstacle(node) {
             Some(held) => format!("{node} ({})", crate::util::shown::one_line(held)),
             None => node.to_string(),
         };

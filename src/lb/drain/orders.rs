@@ -147,11 +147,6 @@ impl Drained {
         Self { doubts_leavers, ..self }
     }
 
-    #[cfg(test)]
-    pub(crate) fn view(&self, target: &str) -> Option<Arc<DrainView>> {
-        self.views.get(target)
-    }
-
     pub(crate) fn asked(&self) -> Arc<Views<AtomicBool>> {
         Arc::clone(&self.asked)
     }
@@ -168,11 +163,6 @@ impl Drained {
             name => key_of(target, name),
         };
         names.map(key).collect()
-    }
-
-    /// An order was written here.
-    pub(crate) fn give(&mut self, record: &SyncableState, now: Moment, changes: &mut Changes<DrainView>) {
-        self.put_order(record, now, changes);
     }
 
     /// An order was removed here.
@@ -311,7 +301,13 @@ impl Drained {
         orders.max_by_key(|(name, stored)| (stored.version, *name)).map(|(name, _)| name.clone())
     }
 
-    fn put_order(&mut self, record: &SyncableState, now: Moment, changes: &mut Changes<DrainView>) {
+    /// Applies an order from the store, or one that was written here.
+    pub(crate) fn put_order(
+        &mut self,
+        record: &SyncableState,
+        now: Moment,
+        changes: &mut Changes<DrainView>,
+    ) {
         if self.removed.contains(&record.key) {
             return;
         }
@@ -403,17 +399,21 @@ impl Drained {
         }
     }
 
-    /// Expires orders that the store has not expired.
-    fn end_orders(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
-        let mut ended = Vec::new();
+    /// Drops the orders that are over, and follows that up for their targets and for those that have `changed`.
+    fn end_orders(
+        &mut self,
+        is_over: impl Fn(&Stored) -> bool,
+        mut changed: BTreeSet<Arc<str>>,
+        changes: &mut Changes<DrainView>,
+    ) {
         for (target, orders) in &mut self.orders {
             let before = orders.len();
-            orders.retain(|_, stored| stored.ends.is_none_or(|ends| ends > now));
+            orders.retain(|_, stored| !is_over(stored));
             if orders.len() != before {
-                ended.push(Arc::clone(target));
+                changed.insert(Arc::clone(target));
             }
         }
-        for target in ended {
+        for target in changed {
             self.follow(&target);
             self.look(&target, changes);
         }
@@ -523,19 +523,8 @@ impl TableLogic for Drained {
     }
 
     fn end_reading(&mut self, _: Moment, changes: &mut Changes<DrainView>) {
-        let mut targets: BTreeSet<Arc<str>> = self.progress.end_reading().into_iter().collect();
-        let reading = self.reading;
-        for (target, orders) in &mut self.orders {
-            let before = orders.len();
-            orders.retain(|_, stored| stored.reading == reading);
-            if orders.len() != before {
-                targets.insert(Arc::clone(target));
-            }
-        }
-        for target in targets {
-            self.follow(&target);
-            self.look(&target, changes);
-        }
+        let (changed, reading) = (self.progress.end_reading().into_iter().collect(), self.reading);
+        self.end_orders(|stored| stored.reading != reading, changed, changes);
     }
 
     fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
@@ -544,7 +533,7 @@ impl TableLogic for Drained {
             self.note_locals(None, true, now, changes);
         }
         self.note_uses(now, changes);
-        self.end_orders(now, changes);
+        self.end_orders(|stored| stored.ends.is_some_and(|ends| ends <= now), BTreeSet::new(), changes);
     }
 
     fn next_timeout(&self) -> Option<Moment> {

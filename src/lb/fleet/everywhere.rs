@@ -11,8 +11,9 @@ use tokio::task::JoinSet;
 
 use super::{Fleet, Inner};
 use crate::{
-    Cluster, DirectFault, Error, NodeId, NodeStatus, Subscription, Value,
+    Cluster, DirectFault, Error, NodeId, NodeStatus, Value,
     lb::{BalancerView, PoolMargin, PoolServer, live_nodes::has_tables, steering::Taken},
+    util::sync::lock,
 };
 
 const LOAD: &str = "phalanx.backends";
@@ -26,29 +27,28 @@ fn out_of_reach(node: &NodeId, channel: &str, helper: &NodeId) -> Error {
     Error::Direct { node_id: node.clone(), channel: channel.into(), fault }
 }
 
-pub(super) fn answer_load(cluster: &Cluster, fleet: &Arc<Inner>) -> Result<Subscription, Error> {
-    let fleet = Arc::downgrade(fleet);
-    cluster.on_value(LOAD, move |_, (): ()| {
-        let all = fleet.upgrade().map(|fleet| Fleet(fleet).balancers());
-        async move { Ok(all.unwrap_or_default()) }
-    })
-}
+impl Inner {
+    /// Registers the handlers for other nodes' queries.
+    pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
+        self.answer(cluster, LOAD, |fleet, (): ()| fleet.balancers())?;
+        self.answer(cluster, MARGINS, |fleet, taken: Vec<Taken>| fleet.margins_of(&taken, false))?;
+        self.answer(cluster, SERVERS, |fleet, words: Vec<String>| fleet.0.drains.locals().servers(&words))
+    }
 
-pub(super) fn answer_margins(cluster: &Cluster, fleet: &Arc<Inner>) -> Result<Subscription, Error> {
-    let fleet = Arc::downgrade(fleet);
-    cluster.on_value(MARGINS, move |_, taken: Vec<Taken>| {
-        let margins =
-            fleet.upgrade().map(|fleet| fleet.steering.look(|steering| steering.margins_of(&taken, false)));
-        async move { Ok(margins.unwrap_or_default()) }
-    })
-}
-
-pub(super) fn answer_servers(cluster: &Cluster, fleet: &Arc<Inner>) -> Result<Subscription, Error> {
-    let fleet = Arc::downgrade(fleet);
-    cluster.on_value(SERVERS, move |_, words: Vec<String>| {
-        let servers = fleet.upgrade().map(|fleet| fleet.drains.locals().servers(&words));
-        async move { Ok(servers.unwrap_or_default()) }
-    })
+    fn answer<Q: DeserializeOwned + Send + 'static, A: Serialize + Default + Send + 'static>(
+        self: &Arc<Self>,
+        cluster: &Cluster,
+        channel: &str,
+        answer: fn(Fleet, Q) -> A,
+    ) -> Result<(), Error> {
+        let fleet = Arc::downgrade(self);
+        let subscription = cluster.on_value(channel, move |_, query| {
+            let answered = fleet.upgrade().map(|fleet| answer(Fleet(fleet), query));
+            async move { Ok(answered.unwrap_or_default()) }
+        })?;
+        lock(&self.subscriptions).push(subscription);
+        Ok(())
+    }
 }
 
 impl Fleet {
@@ -98,7 +98,7 @@ impl Fleet {
         limit: Duration,
     ) -> Result<BTreeMap<NodeId, Result<A, Error>>, Error> {
         let question = Value::encode(question)?.into_bytes();
-        let driver = self.0.driver.upgrade().ok_or(Error::NotRunning)?;
+        let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
         let nodes = driver.presences(has_tables).ok_or(Error::NotRunning)?.into_iter();
         let nodes =
             nodes.filter(|(_, presence, _)| !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left));

@@ -51,10 +51,9 @@ impl Fleet {
     /// backend is in no pool, or is out of use by an order already.
     #[must_use]
     pub fn margins(&self, name: impl AsRef<str>) -> Vec<PoolMargin> {
-        self.0.steering.look(|steering| steering.margins(name.as_ref(), false))
+        self.margins_of(&[(name.as_ref().into(), None)], false)
     }
 
-    #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket asks"))]
     pub(crate) fn margins_of(&self, taken: &[Taken], is_removal: bool) -> Vec<PoolMargin> {
         self.0.steering.look(|steering| steering.margins_of(taken, is_removal))
     }
@@ -111,7 +110,7 @@ impl Fleet {
 
     /// Lets a backend leave its pool at all nodes, even below their floor.
     pub(crate) fn waive_floor(&self, name: &str) -> Result<(), Error> {
-        let driver = self.0.driver.upgrade().ok_or(Error::NotRunning)?;
+        let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
         // No removal is held for longer than its pool's size is remembered.
         let (value, options) = (Value::encode(&true)?, Options { ttl: Some(SIZE_MEMORY), urgent: true });
         let write =
@@ -174,7 +173,7 @@ impl Fleet {
     /// it. Unlike [`is_current`](Self::is_current), this stays true while the node is cut off.
     #[must_use]
     pub fn is_synced(&self) -> bool {
-        let Some(driver) = self.0.driver.upgrade() else { return false };
+        let Some(driver) = self.0.steering.driver() else { return false };
         let (is_whole, is_frozen) =
             self.0.steering.look(|steering| (steering.is_whole(), steering.is_frozen()));
         driver.status() == Status::Running

@@ -14,7 +14,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     path::PathBuf,
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     Cluster, ClusterView, Error, Status, Subscription,
-    driver::{Core, Driver, Threads},
+    driver::{Core, Threads},
     util::sync::lock,
 };
 
@@ -133,7 +133,6 @@ impl Default for FleetRules {
 pub struct Fleet(Arc<Inner>);
 
 struct Inner {
-    driver: Weak<Driver>,
     threads: Arc<Threads>,
     health: HealthTable,
     circuits: CircuitBreakers,
@@ -192,7 +191,6 @@ impl Fleet {
         let shown = FleetViews::follow(&health, &circuits, &drains, &backends, &steering, observe, threads);
         drains.locals().set_fleet(has_tables(&cluster.local_node().tags));
         let inner = Arc::new(Inner {
-            driver: Arc::downgrade(cluster.driver()),
             threads: Arc::clone(threads),
             subscriptions: Mutex::new(memory.iter().map(|file| file.follow(&steering)).collect()),
             health,
@@ -206,10 +204,7 @@ impl Fleet {
             memory,
         });
         inner.note_may_hold();
-        for answer in [everywhere::answer_load, everywhere::answer_margins, everywhere::answer_servers] {
-            let subscription = answer(cluster, &inner)?;
-            lock(&inner.subscriptions).push(subscription);
-        }
+        inner.answer_queries(cluster)?;
         inner.drains.note_locals(None); // orders that were in force before
         Ok(Self(inner))
     }
@@ -258,7 +253,7 @@ impl Fleet {
     /// for this before it takes requests. If it turns `false` later, keep serving with the last view.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        let Some(driver) = self.0.driver.upgrade() else { return false };
+        let Some(driver) = self.0.steering.driver() else { return false };
         let sees_all = |core: &Core| core.is_synced() && core.view() == ClusterView::Connected;
         driver.status() == Status::Running
             && driver.read(sees_all).unwrap_or(false)

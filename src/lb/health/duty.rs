@@ -206,17 +206,14 @@ impl HealthLogic {
     /// Withdraws this node's report of a target that the program does not have any more. Whether there was one.
     pub(crate) fn withdraw(&mut self, target: &str, changes: &mut Changes<HealthView>) -> bool {
         self.streaks.remove(target);
-        if let Some((target, duty)) = self.duties.remove_entry(target) {
-            self.due.remove(&(duty.due, target));
-        }
+        self.take_duty(target);
         self.observations.withdraw(target, changes)
     }
 
     /// Implements `should_check`.
     pub(crate) fn take_turn(&mut self, target: &str, now: Moment, changes: &mut Changes<HealthView>) -> bool {
-        let (target, mut duty) = match self.duties.remove_entry(target) {
+        let (target, mut duty) = match self.take_duty(target) {
             Some((target, duty)) => {
-                self.due.remove(&(duty.due, Arc::clone(&target)));
                 (target, Duty { asked: now, interval: Some(now.saturating_sub(duty.asked)), ..duty })
             }
             None => (target.into(), Duty::new(now)),
@@ -264,8 +261,8 @@ impl HealthLogic {
     }
 
     fn turn(&self, target: &str, vacant: &mut Option<Moment>, now: Moment) -> Turn {
+        let vacant_since = vacant.take(); // only a wait keeps it
         if self.observations.rules.checked_here.look(target, |it| it.is_some()) {
-            *vacant = None;
             return Turn::Check;
         }
         let live: &Live = &self.observations.live;
@@ -287,23 +284,26 @@ impl HealthLogic {
             before += usize::from(stands_before(node) && own.is_none_or(|own| takes_over(report, own)));
         }
         if before >= count {
-            *vacant = None;
             return Turn::Rest;
         }
         let place = || self.candidates(zone).filter(|node| stands_before(node)).count();
         if own.is_some() || place() < count {
-            *vacant = None;
             return Turn::Check;
         }
         if reporters >= count {
-            *vacant = None;
             return Turn::Rest;
         }
         // Stagger by rank, or all nodes would start checking at once.
         let of = self.candidates(zone).count().max(1);
         let share = u32::try_from(place() * 1_000 / of).unwrap_or(1_000);
-        let at = *vacant.get_or_insert(now) + PATIENCE + PATIENCE * share / 1_000;
+        let at = *vacant.insert(vacant_since.unwrap_or(now)) + PATIENCE + PATIENCE * share / 1_000;
         if now >= at { Turn::Check } else { Turn::After(at) }
+    }
+
+    fn take_duty(&mut self, target: &str) -> Option<(Arc<str>, Duty)> {
+        self.duties
+            .remove_entry(target)
+            .inspect(|(target, duty)| _ = self.due.remove(&(duty.due, Arc::clone(target))))
     }
 
     /// Stores a duty, with when it is revised next.
@@ -319,8 +319,7 @@ impl HealthLogic {
 
     /// Reassigns a target, and notifies the program if this node became a checker.
     fn revise(&mut self, target: &str, now: Moment, changes: &mut Changes<HealthView>) {
-        let Some((target, mut duty)) = self.duties.remove_entry(target) else { return };
-        self.due.remove(&(duty.due, Arc::clone(&target)));
+        let Some((target, mut duty)) = self.take_duty(target) else { return };
         if duty.lapses().is_some_and(|lapses| lapses <= now) {
             self.observations.withdraw(&target, changes);
             return;
@@ -431,12 +430,7 @@ impl TableLogic for HealthLogic {
     fn next_timeout(&self) -> Option<Moment> {
         let outdated = (!self.outdated.is_empty()).then_some(self.outdated_since);
         let due = self.due.first().map(|(at, _)| *at).filter(|at| *at < Moment::MAX);
-        outdated
-            .into_iter()
-            .chain(due)
-            .chain(self.succession_until)
-            .chain(self.observations.next_timeout())
-            .min()
+        [outdated, due, self.succession_until, self.observations.next_timeout()].into_iter().flatten().min()
     }
 
     fn has_writes(&self) -> bool {

@@ -21,6 +21,7 @@ use crate::{
 };
 
 /// The health rules, with the counts needed for failing open.
+#[derive(Default)]
 pub(crate) struct Judge {
     pub(super) rules: HealthRules,
     pub(super) targets: AtomicUsize,
@@ -31,12 +32,7 @@ pub(crate) struct Judge {
 
 impl Judge {
     pub(crate) fn new(rules: HealthRules) -> Self {
-        Self {
-            rules,
-            targets: AtomicUsize::new(0),
-            unhealthy: AtomicUsize::new(0),
-            checked_here: Views::default(),
-        }
+        Self { rules, ..Self::default() }
     }
 
     /// Sets whether this node checks a target even if it is not its turn. Returns whether it begins to.

@@ -58,6 +58,7 @@ pub(crate) struct SteeringRules {
     pub(crate) observe: bool,
 }
 
+#[derive(Default)]
 pub(crate) struct Steering {
     rules: SteeringRules,
     members: BTreeMap<Arc<str>, PoolBackend>,
@@ -83,20 +84,7 @@ pub(crate) struct Steering {
 
 impl Steering {
     pub(crate) fn new(rules: SteeringRules) -> Self {
-        Self {
-            rules,
-            members: BTreeMap::new(),
-            pools: BTreeMap::new(),
-            configured: BTreeMap::new(),
-            unsettled: BTreeSet::new(),
-            timed: BTreeSet::new(),
-            awaited: BTreeSet::new(),
-            has_synced: false,
-            is_restored: false,
-            frozen: None,
-            revision: 0,
-            views: Arc::default(),
-        }
+        Self { rules, ..Self::default() }
     }
 
     /// Whether this node may do something else than the fleet's orders say.

@@ -184,12 +184,8 @@ impl Steering {
         Some(Hold { cause, why })
     }
 
-    /// The margins of the pools that a backend would be taken out of. Empty if an obeyed order excludes it already.
-    pub(crate) fn margins(&self, name: &str, is_removal: bool) -> Vec<PoolMargin> {
-        self.margins_of(&[(name.into(), None)], is_removal)
-    }
-
-    /// The margins of the pools that these backends would be taken out of, all at once.
+    /// The margins of the pools that these backends would be taken out of, all at once. A backend that an obeyed order
+    /// excludes already is taken out of none.
     pub(crate) fn margins_of(&self, taken: &[Taken], is_removal: bool) -> Vec<PoolMargin> {
         let (mut by_pool, mut may_go) = (BTreeMap::<&str, BTreeSet<&str>>::new(), is_removal);
         for (name, only) in taken {

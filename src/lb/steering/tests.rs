@@ -171,8 +171,12 @@ fn an_order_is_held_by_any_pool_of_a_balancer() {
     let mut node = Node::with(rules(), "abcd");
     let pools = [("api".into(), [("a".into(), PoolMember::Unchecked)].into())].into();
     node.act(|steering, now, changes| steering.configure("haproxy", pools, now, changes));
-    let margins: Vec<_> =
-        node.steering.margins("a", false).iter().map(|it| (it.to_string(), it.crosses_floor)).collect();
+    let margins: Vec<_> = node
+        .steering
+        .margins_of(&[("a".into(), None)], false)
+        .iter()
+        .map(|it| (it.to_string(), it.crosses_floor))
+        .collect();
     assert_eq!(margins[0], ("pool api would have 0 of 1 backends ready, and its floor is 1".into(), true));
     assert_eq!(margins[1], ("pool web would have 3 of 4 backends ready, and its floor is 2".into(), false));
     node.drain('a', false);

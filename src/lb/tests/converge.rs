@@ -240,7 +240,7 @@ proptest! {
                     let key = super::rules::order(&target, given.len());
                     let drain = Value::encode(&Drain::new("web", "test", "")).unwrap();
                     let written = node.write_by_hand(of.clone(), &key, Some(drain), now);
-                    node.logic.give(&written, now, &mut quiet());
+                    node.logic.put_order(&written, now, &mut quiet());
                     given.insert(key);
                     for key in old {
                         node.write_by_hand(of.clone(), &key, None, now);

@@ -8,3 +8,19 @@ mod foreign;
 mod many;
 mod model;
 mod rules;
+
+use std::sync::Arc;
+
+use super::{CounterView, DrainView, counters::Counted, drain::Drained, table::TableLogic as _};
+
+impl Drained {
+    pub(crate) fn view(&self, target: &str) -> Option<Arc<DrainView>> {
+        self.views().get(target)
+    }
+}
+
+impl Counted {
+    pub(crate) fn view(&self, key: &str) -> Option<Arc<CounterView>> {
+        self.views().get(key)
+    }
+}

@@ -133,7 +133,7 @@ impl SimFleet {
         let drain = Value::encode(&Drain::new("web", "test", "")).expect("an order can be encoded");
         let urgent = Options { ttl: None, urgent: true };
         let written = world.broadcast_with(&host.id, &StateType::DRAIN, &key, drain, urgent);
-        balancer.tables.drains.give(&written, now, &mut Changes::new(false));
+        balancer.tables.drains.put_order(&written, now, &mut Changes::new(false));
         self.ordered[backend] = world.now;
         true
     }

@@ -97,7 +97,7 @@ impl Fleet {
                 let drain = Value::encode(&Drain::new("web", "test", "")).unwrap();
                 let urgent = Options { ttl: None, urgent: true };
                 let written = world.broadcast_with(&id, &StateType::DRAIN, &key, drain, urgent);
-                tables.drains.give(&written, now, &mut Changes::new(true));
+                tables.drains.put_order(&written, now, &mut Changes::new(true));
             }
             7 => {
                 for key in tables.drains.keys(&target) {
