@@ -246,16 +246,10 @@ impl Limits {
     /// The counts of this node.
     #[must_use]
     pub fn stats(&self) -> LimitStats {
-        let (escrow, store) = (self.state().escrow.stats(), self.state().store.counts());
-        LimitStats {
-            allowed: escrow.allowed + store.allowed,
-            denied: escrow.denied + store.denied,
-            cold_keys: store.keys.saturating_sub(store.limited),
-            hot_keys: escrow.hot_keys + store.limited,
-            overflows: escrow.overflows + store.overflows,
-            messages: self.state().messages.load(Relaxed),
-            nodes: escrow.nodes,
-        }
+        let mut stats =
+            LimitStats { messages: self.state().messages.load(Relaxed), ..self.state().escrow.stats() };
+        self.state().store.add_to(&mut stats);
+        stats
     }
 
     /// The keys that the fleet has denied in the last five seconds, the most denied first: up to 100, out of each node's

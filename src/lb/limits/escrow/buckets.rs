@@ -187,7 +187,7 @@ impl Buckets {
         self.shards.iter().map(lock).fold(LimitStats::default(), |sum, shard| LimitStats {
             allowed: sum.allowed + shard.allowed,
             denied: sum.denied + shard.denied,
-            cold_keys: sum.cold_keys + shard.cold.iter().map(ColdKeys::len).sum::<usize>() as u64,
+
             hot_keys: sum.hot_keys + shard.hot.len() as u64,
             overflows: sum.overflows
                 + shard.overflows

@@ -33,6 +33,7 @@ pub(super) struct ColdKeys {
 }
 
 impl ColdKeys {
+    #[cfg(test)]
     pub(super) const fn len(&self) -> usize {
         self.len
     }

@@ -21,6 +21,7 @@ use super::{
 use crate::{
     lb::{
         limits::{
+            escrow::buckets::LimitStats,
             rate::{Allowance, Decision, LimitMode, PERIOD_MAX},
             terms::{BucketTerms, allowed, covers, denied},
         },
@@ -79,16 +80,6 @@ struct Shard {
     limited: DeniedKeys,
     allowed: u64,
     denied: u64,
-}
-
-/// The counts of a store.
-#[derive(Default)]
-pub(crate) struct BucketCounts {
-    pub(crate) allowed: u64,
-    pub(crate) denied: u64,
-    pub(crate) keys: u64,
-    pub(crate) limited: u64,
-    pub(crate) overflows: u64,
 }
 
 pub(crate) struct BucketStore {
@@ -204,15 +195,16 @@ impl BucketStore {
         self.shards.iter().flat_map(report).collect()
     }
 
-    pub(crate) fn counts(&self) -> BucketCounts {
-        let mut counts = BucketCounts { keys: self.budget.len() as u64, ..BucketCounts::default() };
+    /// Adds this store's counts to `stats`. Its keys that are not limited are the cold ones.
+    pub(crate) fn add_to(&self, stats: &mut LimitStats) {
+        stats.cold_keys = self.budget.len() as u64;
         for shard in self.shards.iter().map(lock) {
-            counts.allowed += shard.allowed;
-            counts.denied += shard.denied;
-            counts.limited += shard.limited.len() as u64;
-            counts.overflows += shard.buckets.overflows;
+            stats.allowed += shard.allowed;
+            stats.denied += shard.denied;
+            stats.cold_keys = stats.cold_keys.saturating_sub(shard.limited.len() as u64);
+            stats.hot_keys += shard.limited.len() as u64;
+            stats.overflows += shard.buckets.overflows;
         }
-        counts
     }
 
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
