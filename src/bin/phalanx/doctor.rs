@@ -30,23 +30,15 @@ pub(crate) fn doctor(config: &Path) -> Report {
     let Diagnosis { faults, mut warnings, node_id, cluster, not_after, .. } = diagnosis;
     warnings.extend(further);
     let name = config.display();
-    let mut report = Report::new(
-        "doctor",
-        match faults.len() + of_agent.len() {
-            0 => format!("{name}: no faults found"),
-            1 => format!("{name}: 1 fault; a node would not start"),
-            many => format!("{name}: {many} faults; a node would not start"),
-        },
-    );
-    for fault in &faults {
-        report = report.line(format!("  fault    {fault}"));
-    }
-    for fault in &of_agent {
-        report = report.line(format!("  fault    {fault}"));
-    }
-    for warning in &warnings {
-        report = report.line(format!("  warning  {warning}"));
-    }
+    let mut report = Report::new(match faults.len() + of_agent.len() {
+        0 => format!("{name}: no faults found"),
+        1 => format!("{name}: 1 fault; a node would not start"),
+        many => format!("{name}: {many} faults; a node would not start"),
+    });
+    let all_faults = faults.iter().map(ToString::to_string).chain(of_agent.iter().cloned());
+    report = report
+        .lines(all_faults.map(|fault| format!("  fault    {fault}")))
+        .lines(warnings.iter().map(|warning| format!("  warning  {warning}")));
     if let Some(address) = running {
         report = report.line(format!("  running  the node serves at {address} now"));
     }

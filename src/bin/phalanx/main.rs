@@ -14,37 +14,34 @@ mod skip;
 
 use std::{env, process::ExitCode};
 
-use clap::Parser;
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use phalanx::for_command::{shown, utc};
 
 use self::{
     ca::{authority, inspect, node, rotate},
     options::{Ca, Cli, CliCommand, Crl, NodeCommand, Rotate},
-    report::{Failure, Report},
+    report::Failure,
 };
 
 fn main() -> ExitCode {
-    let options = match options() {
-        Ok(options) => options,
+    let (options, name) = match options() {
+        Ok(parsed) => parsed,
         Err(code) => return code,
     };
     let json = options.json;
-    #[cfg(feature = "agent")]
-    if let CliCommand::Agent(command) = options.command {
-        return run_agent_command(command, options.socket, json)
-            .unwrap_or_else(|failure| failure.print(json));
-    }
-    match run(options.command) {
-        Ok(report) => report.print(json),
-        Err(failure) => failure.print(json),
-    }
+    run(options, &name).unwrap_or_else(|failure| failure.print(&name, json))
 }
 
-/// Parses the arguments. Refuses key material, except as shared state, because messages quote arguments.
-fn options() -> Result<Cli, ExitCode> {
-    let parsed = Cli::try_parse();
+/// Parses the arguments, and returns them with the command's name.
+///
+/// Refuses key material, except as shared state, because messages quote arguments.
+fn options() -> Result<(Cli, String), ExitCode> {
+    let parsed = Cli::command().try_get_matches().and_then(|matches| {
+        let options = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
+        Ok((options, command_name(&matches)))
+    });
     let is_about_key = match &parsed {
-        Ok(options) => {
+        Ok((options, _)) => {
             !options.names_state()
                 && env::args_os().any(|argument| shown::is_pem(&argument.to_string_lossy()))
         }
@@ -59,9 +56,18 @@ fn options() -> Result<Cli, ExitCode> {
     parsed.map_err(|error| error.exit())
 }
 
+/// The field `command` of the JSON output: the subcommands as they were typed, such as `ca rotate begin`.
+fn command_name(matches: &ArgMatches) -> String {
+    let levels = std::iter::successors(matches.subcommand(), |(_, below)| below.subcommand());
+    let words: Vec<_> = levels.map(|(word, _)| word).collect();
+    // `list` is the default of `limits`, so both are one command.
+    if words == ["limits", "list"] { "limits".into() } else { words.join(" ") }
+}
+
 #[cfg(feature = "agent")]
 fn run_agent_command(
     command: client::options::AgentCommand,
+    name: &str,
     socket: Option<std::path::PathBuf>,
     json: bool,
 ) -> Result<ExitCode, Failure> {
@@ -70,26 +76,25 @@ fn run_agent_command(
         time::Duration,
     };
 
-    use clap::CommandFactory;
     use client::options::AgentCommand;
 
     match command {
-        AgentCommand::Ask(ask) => client::run(ask, socket, json),
+        AgentCommand::Ask(ask) => client::run(&ask, name, socket, json),
         AgentCommand::Agent(options) => Ok(match agent::run(&options, socket) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(fault) => Failure::new("agent", fault).print_within(Duration::from_secs(1), json),
+            Err(fault) => Failure::new(fault).print_within(Duration::from_secs(1), name, json),
         }),
         AgentCommand::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "phalanx", &mut script);
-            report::is_read("completions", stdout().write_all(&script).and_then(|()| stdout().flush()))?;
+            report::is_read(stdout().write_all(&script).and_then(|()| stdout().flush()))?;
             Ok(ExitCode::SUCCESS)
         }
     }
 }
 
-fn run(command: CliCommand) -> Result<Report, Failure> {
-    match command {
+fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
+    let report = match options.command {
         CliCommand::Ca(Ca::Init { cluster, home }) => authority::init(&cluster, &home.dir),
         CliCommand::Ca(Ca::Rotate(Rotate::Begin { home })) => rotate::begin(&home.dir),
         CliCommand::Ca(Ca::Rotate(Rotate::Status { home, seen })) => rotate::status(&home.dir, &seen),
@@ -112,6 +117,7 @@ fn run(command: CliCommand) -> Result<Report, Failure> {
         CliCommand::Inspect { file } => inspect::inspect(&file),
         CliCommand::Doctor { config } => Ok(doctor::doctor(&config)),
         #[cfg(feature = "agent")]
-        CliCommand::Agent(_) => Err(Failure::new("agent", "main runs it")),
-    }
+        CliCommand::Agent(command) => return run_agent_command(command, name, options.socket, options.json),
+    };
+    Ok(report?.print(name, options.json))
 }

@@ -23,7 +23,6 @@ const UNHEARD: u8 = 4;
 
 /// The output of a command that ran to its end.
 pub(crate) struct Report {
-    command: &'static str,
     /// The first line says what was done.
     lines: Vec<String>,
     /// The commands to run next, or what to do by hand.
@@ -34,13 +33,18 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    pub(crate) fn new(command: &'static str, done: impl Into<String>) -> Self {
+    pub(crate) fn new(done: impl Into<String>) -> Self {
         let lines = vec![done.into()];
-        Self { command, lines, next: Vec::new(), fields: Map::new(), warning: None, is_no: false }
+        Self { lines, next: Vec::new(), fields: Map::new(), warning: None, is_no: false }
     }
 
     pub(crate) fn line(mut self, line: impl Into<String>) -> Self {
         self.lines.push(line.into());
+        self
+    }
+
+    pub(crate) fn lines(mut self, lines: impl IntoIterator<Item = String>) -> Self {
+        self.lines.extend(lines);
         self
     }
 
@@ -78,13 +82,13 @@ impl Report {
 
     /// The text output, without the next steps.
     #[cfg(feature = "agent")]
-    pub(crate) fn lines(&self) -> &[String] {
+    pub(crate) fn text(&self) -> &[String] {
         &self.lines
     }
 
-    pub(crate) fn into_json(self) -> Value {
+    pub(crate) fn into_json(self, command: &str) -> Value {
         let mut object = self.fields;
-        object.insert("command".into(), self.command.into());
+        object.insert("command".into(), command.into());
         object.insert("ok".into(), (!self.is_no).into());
         object.insert("message".into(), self.lines[0].clone().into());
         object.insert("next".into(), self.next.into());
@@ -92,15 +96,15 @@ impl Report {
         object.into()
     }
 
-    pub(crate) fn print(self, json: bool) -> ExitCode {
-        let (command, code) = (self.command, if self.is_no { NO } else { 0 });
+    pub(crate) fn print(self, command: &str, json: bool) -> ExitCode {
+        let code = if self.is_no { NO } else { 0 };
         if let Some(warning) = &self.warning {
             let _ = writeln!(io::stderr(), "warning: {warning}"); // nowhere else to report it
         }
-        let text = if json { self.into_json().to_string() } else { self.into_text() };
-        match is_read(command, writeln!(stdout(), "{text}")) {
+        let text = if json { self.into_json(command).to_string() } else { self.into_text() };
+        match is_read(writeln!(stdout(), "{text}")) {
             Ok(_) => ExitCode::from(code),
-            Err(failure) => failure.print(false), // standard output may hold part of an object
+            Err(failure) => failure.print(command, false), // standard output may hold part of an object
         }
     }
 
@@ -117,39 +121,38 @@ impl Report {
 /// A command that failed.
 #[derive(Clone)]
 pub(crate) struct Failure {
-    command: &'static str,
     message: String,
     code: u8,
 }
 
 impl Failure {
-    pub(crate) fn new(command: &'static str, error: impl Display) -> Self {
-        Self { command, message: error.to_string(), code: FAILED }
+    pub(crate) fn new(error: impl Display) -> Self {
+        Self { message: error.to_string(), code: FAILED }
     }
 
     /// A negative answer (exit code 1).
     #[cfg(feature = "agent")]
-    pub(crate) fn no(command: &'static str, error: impl Display) -> Self {
-        Self { code: NO, ..Self::new(command, error) }
+    pub(crate) fn no(error: impl Display) -> Self {
+        Self { code: NO, ..Self::new(error) }
     }
 
     /// Wrong arguments (exit code 2, like clap's).
     #[cfg(feature = "agent")]
-    pub(crate) fn usage(command: &'static str, error: impl Display) -> Self {
-        Self { code: 2, ..Self::new(command, error) }
+    pub(crate) fn usage(error: impl Display) -> Self {
+        Self { code: 2, ..Self::new(error) }
     }
 
     /// No agent answers (exit code 4).
     #[cfg(feature = "agent")]
-    pub(crate) fn unheard(command: &'static str, error: impl Display) -> Self {
-        Self { code: UNHEARD, ..Self::new(command, error) }
+    pub(crate) fn unheard(error: impl Display) -> Self {
+        Self { code: UNHEARD, ..Self::new(error) }
     }
 
-    pub(crate) fn print(self, json: bool) -> ExitCode {
+    pub(crate) fn print(self, command: &str, json: bool) -> ExitCode {
         let _ = writeln!(io::stderr(), "error: {}", self.message); // nowhere else to report it
         if json {
             let object = json!({
-                "command": self.command, "ok": false, "message": "failed", "error": self.message, "next": [],
+                "command": command, "ok": false, "message": "failed", "error": self.message, "next": [],
             });
             let _ = writeln!(stdout(), "{object}"); // the exit code still reports the failure
         }
@@ -160,40 +163,32 @@ impl Failure {
 #[cfg(feature = "agent")]
 impl Failure {
     /// Prints the failure, but gives up after `limit`, so that a full pipe cannot keep a service from exiting.
-    pub(crate) fn print_within(self, limit: Duration, json: bool) -> ExitCode {
+    pub(crate) fn print_within(self, limit: Duration, command: &str, json: bool) -> ExitCode {
         let (code, (done, printed)) = (self.code, sync_channel(1));
-        let failure = self.clone();
-        let thread = thread::Builder::new().spawn(move || done.send(failure.print(json)));
+        let (failure, name) = (self.clone(), command.to_owned());
+        let thread = thread::Builder::new().spawn(move || done.send(failure.print(&name, json)));
         if thread.is_err() {
-            return self.print(json);
+            return self.print(command, json);
         }
         let _ = printed.recv_timeout(limit); // the exit code still reports the failure
         ExitCode::from(code)
     }
 }
 
-/// Attaches the command's name to a library error.
-pub(crate) trait Of<T> {
-    fn of(self, command: &'static str) -> Result<T, Failure>;
-}
-
-impl<T> Of<T> for Result<T, Error> {
-    fn of(self, command: &'static str) -> Result<T, Failure> {
-        self.map_err(|error| Failure::new(command, error))
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::new(error)
     }
 }
 
 /// Whether standard output still has a reader. A closed pipe is not an error, but a full disk is.
-pub(crate) fn is_read(command: &'static str, written: io::Result<()>) -> Result<bool, Failure> {
+pub(crate) fn is_read(written: io::Result<()>) -> Result<bool, Failure> {
     match written {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::new(
-            command,
-            format!(
-                "standard output: it cannot be written ({error}); send it elsewhere; the command itself took effect"
-            ),
-        )),
+        Err(error) => Err(Failure::new(format!(
+            "standard output: it cannot be written ({error}); send it elsewhere; the command itself took effect"
+        ))),
     }
 }
 

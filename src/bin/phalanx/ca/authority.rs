@@ -4,21 +4,20 @@ use std::path::Path;
 
 use phalanx::{Authority, Inspected};
 
-use crate::report::{Failure, Of, Report, dir_option, shell, utc};
+use crate::report::{Failure, Report, dir_option, shell, utc};
 
 pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
-    const COMMAND: &str = "ca init";
     if dir.join("ca.pem").exists() || dir.join("ca.key").exists() {
         let text = format!(
             "directory {}: it holds an authority already; choose another directory, or go on with that one",
             dir.display()
         );
-        return Err(Failure::new(COMMAND, text));
+        return Err(Failure::new(text));
     }
-    let authority = Authority::generate(cluster).of(COMMAND)?;
-    authority.write_to(dir).of(COMMAND)?;
+    let authority = Authority::generate(cluster)?;
+    authority.write_to(dir)?;
     let end = utc(authority.not_after());
-    Ok(Report::new(COMMAND, format!("made the authority of cluster {cluster} in {}", dir.display()))
+    Ok(Report::new(format!("made the authority of cluster {cluster} in {}", dir.display()))
         .line(format!("  {}  its certificate, valid until {end}", dir.join("ca.pem").display()))
         .line(format!("  {}  its key: whoever has it can be any node", dir.join("ca.key").display()))
         .line(format!("  {}  its revocation list, still empty", dir.join("crl.pem").display()))
@@ -29,15 +28,14 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
 }
 
 pub(crate) fn publish(dir: &Path, out: &Path) -> Result<Report, Failure> {
-    const COMMAND: &str = "crl publish";
-    let authority = Authority::load(dir).of(COMMAND)?;
-    authority.refresh_crl().of(COMMAND)?;
+    let authority = Authority::load(dir)?;
+    authority.refresh_crl()?;
     // Stored first, so that a CRL number that nodes have seen is never reused.
-    authority.write_to(dir).of(COMMAND)?;
-    authority.write_crl(out).of(COMMAND)?;
-    let mut report = Report::new(COMMAND, format!("wrote the revocation list {}", out.display()));
+    authority.write_to(dir)?;
+    authority.write_crl(out)?;
+    let mut report = Report::new(format!("wrote the revocation list {}", out.display()));
     let mut lists = Vec::new();
-    for found in Inspected::read_file(out).of(COMMAND)? {
+    for found in Inspected::read_file(out)? {
         let Inspected::List(list) = found else { continue };
         let (number, revoked) = (&list.number, list.revoked.len());
         report = report.line(format!("  of {}: number {number}, {revoked} revoked", list.issuer));

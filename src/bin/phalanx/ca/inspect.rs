@@ -5,16 +5,15 @@ use std::path::Path;
 use phalanx::{Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest};
 use serde_json::{Value, json};
 
-use crate::report::{Failure, Of, Report, utc};
+use crate::report::{Failure, Report, utc};
 
 /// The most revoked serial numbers in text output; JSON has all.
 const REVOKED_SHOWN: usize = 20;
 
 pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
-    const COMMAND: &str = "inspect";
-    let found = Inspected::read_file(file).of(COMMAND)?;
+    let found = Inspected::read_file(file)?;
     let things = if found.len() == 1 { "1 item" } else { &format!("{} items", found.len()) };
-    let mut report = Report::new(COMMAND, format!("{}: {things}", file.display()));
+    let mut report = Report::new(format!("{}: {things}", file.display()));
     let mut items = Vec::with_capacity(found.len());
     for one in &found {
         let (lines, item) = match one {
@@ -24,7 +23,7 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
             Inspected::Key(key) => of_key(key),
             _ => continue,
         };
-        report = lines.into_iter().fold(report, Report::line);
+        report = report.lines(lines);
         items.push(item);
     }
     Ok(report.field("file", file.display().to_string()).field("items", items))

@@ -7,33 +7,33 @@ use serde_json::{Value, json};
 
 use crate::{
     options::Terms,
-    report::{Failure, Of, Report, dir_option, shell, utc},
+    report::{Failure, Report, dir_option, shell, utc},
 };
 
 pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<Report, Failure> {
-    const COMMAND: &str = "node issue";
-    let id = NodeId::new(id).of(COMMAND)?;
-    let authority = Authority::load(dir).of(COMMAND)?;
+    let id = NodeId::new(id)?;
+    let authority = Authority::load(dir)?;
     let in_force = |leaf: &Issued| leaf.node_id.as_ref() == Some(&id) && leaf.standing == Standing::Valid;
     if let Some(leaf) = authority.issued().iter().find(|leaf| in_force(leaf)) {
         let (serial, out, dir) = (&leaf.serial, shell(out), dir_option(dir));
-        return Err(Failure::new(
-            COMMAND,
-            format!(
-                "node {id}: it has a certificate already ({serial}, valid until {}); to replace it: phalanx \
+        return Err(Failure::new(format!(
+            "node {id}: it has a certificate already ({serial}, valid until {}); to replace it: phalanx \
                  node renew {id} --out {out}{dir}; two nodes may not share an id",
-                utc(leaf.not_after)
-            ),
-        ));
+            utc(leaf.not_after)
+        )));
     }
-    refuse_foreign_key(COMMAND, out, None)?;
-    let validity = agree(&authority, &id, terms).of(COMMAND)?;
-    let identity = authority.issue_for(&id, validity).of(COMMAND)?;
-    let leaf = Fresh::new(&id, identity.serial(), identity.not_after()).asked(terms, &authority);
-    authority.write_to(dir).of(COMMAND)?;
-    identity.write_to(out).map_err(|error| leaf.unwritten(COMMAND, &error))?;
+    let key = out.join("key.pem");
+    if key.symlink_metadata().is_ok() {
+        let text = format!("private key {}: it is there already; choose another directory", key.display());
+        return Err(Failure::new(text));
+    }
+    let validity = agree(&authority, &id, terms)?;
+    let identity = authority.issue_for(&id, validity)?;
+    let leaf = Fresh::new(&id, identity.serial(), identity.not_after(), terms, &authority);
+    authority.write_to(dir)?;
+    identity.write_to(out).map_err(|error| leaf.unwritten(&error))?;
     let report = leaf
-        .report(COMMAND, format!("issued a certificate to {id}"), out)
+        .report(format!("issued a certificate to {id}"), out)
         .line("  key.pem    its key: move it, do not leave a copy here");
     Ok(report.next(to_node(out)).next("phalanx doctor --config FILE   (on the node, before it starts)"))
 }
@@ -47,16 +47,15 @@ fn agree(authority: &Authority, id: &NodeId, terms: &Terms) -> Result<Validity, 
 }
 
 pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failure> {
-    const COMMAND: &str = "node csr";
-    let id = NodeId::new(id).of(COMMAND)?;
+    let id = NodeId::new(id)?;
     let request = if keep_key {
         SigningRequest::with_key_file(&id, out.join("key.pem"))
     } else {
         SigningRequest::generate(&id)
     };
-    let paths = request.of(COMMAND)?.write_to(out).of(COMMAND)?;
+    let paths = request?.write_to(out)?;
     let made = if keep_key { "the key that was there" } else { "a new key" };
-    Ok(Report::new(COMMAND, format!("made a signing request for {made} of {id}"))
+    Ok(Report::new(format!("made a signing request for {made} of {id}"))
         .line(format!("  {}  the key; it stays here", paths.key.display()))
         .line(format!("  {}  the request, for the authority", paths.csr.display()))
         .next(format!(
@@ -69,15 +68,14 @@ pub(crate) fn csr(id: &str, out: &Path, keep_key: bool) -> Result<Report, Failur
 }
 
 pub(crate) fn sign(dir: &Path, csr: &Path, id: &str, out: &Path, terms: &Terms) -> Result<Report, Failure> {
-    const COMMAND: &str = "node sign";
-    let id = NodeId::new(id).of(COMMAND)?;
-    let authority = Authority::load(dir).of(COMMAND)?;
-    let validity = agree(&authority, &id, terms).of(COMMAND)?;
-    let certificate = authority.sign_csr_file(csr, &id, validity).of(COMMAND)?;
-    let leaf = Fresh::new(&id, certificate.serial(), certificate.not_after()).asked(terms, &authority);
-    authority.write_to(dir).of(COMMAND)?;
-    certificate.write_to(out).map_err(|error| leaf.unwritten(COMMAND, &error))?;
-    let mut report = leaf.report(COMMAND, format!("certified the key of {} as {id}'s", csr.display()), out);
+    let id = NodeId::new(id)?;
+    let authority = Authority::load(dir)?;
+    let validity = agree(&authority, &id, terms)?;
+    let certificate = authority.sign_csr_file(csr, &id, validity)?;
+    let leaf = Fresh::new(&id, certificate.serial(), certificate.not_after(), terms, &authority);
+    authority.write_to(dir)?;
+    certificate.write_to(out).map_err(|error| leaf.unwritten(&error))?;
+    let mut report = leaf.report(format!("certified the key of {} as {id}'s", csr.display()), out);
     let ignored = requested(csr);
     if !ignored.is_empty() {
         report = report.line(format!("  ignored    the request asks for {}", ignored.join(", ")));
@@ -109,61 +107,57 @@ pub(crate) fn renew(
     terms: &Terms,
     keep_key: bool,
 ) -> Result<Report, Failure> {
-    const COMMAND: &str = "node renew";
-    let id = NodeId::new(id).of(COMMAND)?;
-    let authority = Authority::load(dir).of(COMMAND)?;
-    let validity = agree(&authority, &id, terms).of(COMMAND)?;
-    refuse_foreign_key(COMMAND, out, Some(&id))?;
+    let id = NodeId::new(id)?;
+    let authority = Authority::load(dir)?;
+    let validity = agree(&authority, &id, terms)?;
+    refuse_foreign_key(out, &id)?;
     let leaf = if keep_key {
-        let certificate = authority.renew_certificate(&id, validity).of(COMMAND)?;
-        let leaf = Fresh::new(&id, certificate.serial(), certificate.not_after()).asked(terms, &authority);
-        authority.write_to(dir).of(COMMAND)?;
-        certificate.write_to(out).map_err(|error| leaf.unwritten(COMMAND, &error))?;
+        let certificate = authority.renew_certificate(&id, validity)?;
+        let leaf = Fresh::new(&id, certificate.serial(), certificate.not_after(), terms, &authority);
+        authority.write_to(dir)?;
+        certificate.write_to(out).map_err(|error| leaf.unwritten(&error))?;
         leaf
     } else {
-        let identity = authority.renew_for(&id, validity).of(COMMAND)?;
-        let leaf = Fresh::new(&id, identity.serial(), identity.not_after()).asked(terms, &authority);
-        authority.write_to(dir).of(COMMAND)?;
-        identity.write_to(out).map_err(|error| leaf.unwritten(COMMAND, &error))?;
+        let identity = authority.renew_for(&id, validity)?;
+        let leaf = Fresh::new(&id, identity.serial(), identity.not_after(), terms, &authority);
+        authority.write_to(dir)?;
+        identity.write_to(out).map_err(|error| leaf.unwritten(&error))?;
         leaf
     };
     let with = if keep_key { "the key that it has" } else { "a new key" };
-    let report = leaf.report(COMMAND, format!("renewed the certificate of {id}, with {with}"), out);
+    let report = leaf.report(format!("renewed the certificate of {id}, with {with}"), out);
     Ok(report.field("key_kept", keep_key).next(to_node(out)).next("reload the node's identity"))
 }
 
 pub(crate) fn revoke(dir: &Path, what: Option<&str>, cert: Option<&Path>) -> Result<Report, Failure> {
-    const COMMAND: &str = "node revoke";
-    let authority = Authority::load(dir).of(COMMAND)?;
+    let authority = Authority::load(dir)?;
     let revoked = match (what, cert) {
-        (_, Some(cert)) => vec![authority.revoke_certificate_file(cert).of(COMMAND)?],
+        (_, Some(cert)) => vec![authority.revoke_certificate_file(cert)?],
         (Some(what), None) => {
             let known = authority.issued();
             let is_node =
                 known.iter().any(|leaf| leaf.node_id.as_ref().is_some_and(|id| id.as_str() == what));
             // A serial number is also a possible id; what is on record decides.
             match NodeId::new(what) {
-                Ok(id) if is_node => authority.revoke_node(&id).of(COMMAND)?,
+                Ok(id) if is_node => authority.revoke_node(&id)?,
                 Ok(id) => match authority.revoke_serial(what) {
                     Ok(leaf) => vec![leaf],
-                    Err(_) if !looks_like_serial(what) => authority.revoke_node(&id).of(COMMAND)?,
-                    Err(error) => return Err(Failure::new(COMMAND, error)),
+                    Err(_) if !looks_like_serial(what) => authority.revoke_node(&id)?,
+                    Err(error) => return Err(Failure::new(error)),
                 },
-                Err(_) => vec![authority.revoke_serial(what).of(COMMAND)?],
+                Err(_) => vec![authority.revoke_serial(what)?],
             }
         }
         (None, None) => Vec::new(), // clap asks for one of the two
     };
-    authority.write_to(dir).of(COMMAND)?;
-    let mut report = match revoked.len() {
-        0 => Report::new(COMMAND, format!("{}: no certificate of it is in force", what.unwrap_or_default())),
-        1 => Report::new(COMMAND, "revoked 1 certificate"),
-        many => Report::new(COMMAND, format!("revoked {many} certificates")),
+    authority.write_to(dir)?;
+    let report = match revoked.len() {
+        0 => Report::new(format!("{}: no certificate of it is in force", what.unwrap_or_default())),
+        1 => Report::new("revoked 1 certificate"),
+        many => Report::new(format!("revoked {many} certificates")),
     };
-    for leaf in &revoked {
-        report = report.line(format!("  {}  {}", leaf.serial, of_whom(leaf)));
-    }
     Ok(report
+        .lines(revoked.iter().map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf))))
         .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
 }
@@ -173,12 +167,10 @@ fn looks_like_serial(text: &str) -> bool {
 }
 
 pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
-    const COMMAND: &str = "node list";
-    let authority = Authority::load(dir).of(COMMAND)?;
+    let authority = Authority::load(dir)?;
     let issued = authority.issued();
     let count = issued.len();
-    let mut report =
-        Report::new(COMMAND, format!("{count} on record for cluster {}", authority.cluster_name()));
+    let mut report = Report::new(format!("{count} on record for cluster {}", authority.cluster_name()));
     for leaf in &issued {
         let old = if leaf.under_old_root { "  under the old root" } else { "" };
         let (standing, end) = (leaf.standing, utc(leaf.not_after));
@@ -190,11 +182,11 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
         .field("issued", issued.iter().map(described).collect::<Vec<_>>()))
 }
 
-pub(crate) fn of_whom(leaf: &Issued) -> String {
+fn of_whom(leaf: &Issued) -> String {
     leaf.node_id.as_ref().map_or_else(|| "shared by nodes".into(), ToString::to_string)
 }
 
-pub(crate) fn described(leaf: &Issued) -> Value {
+fn described(leaf: &Issued) -> Value {
     json!({
         "serial": leaf.serial,
         "node_id": leaf.node_id.as_ref().map(NodeId::as_str),
@@ -210,40 +202,38 @@ pub(crate) fn described(leaf: &Issued) -> Value {
 struct Fresh<'a> {
     id: &'a NodeId,
     serial: String,
-    not_after: SystemTime,
     end: String,
     /// The reason why its expiry differs from the requested one.
     note: Option<String>,
 }
 
 impl<'a> Fresh<'a> {
-    fn new(id: &'a NodeId, serial: &str, not_after: SystemTime) -> Self {
-        Self { id, serial: serial.to_owned(), not_after, end: utc(not_after), note: None }
-    }
-
-    fn asked(self, terms: &Terms, authority: &Authority) -> Self {
+    fn new(
+        id: &'a NodeId,
+        serial: &str,
+        not_after: SystemTime,
+        terms: &Terms,
+        authority: &Authority,
+    ) -> Self {
         let days = terms.days;
-        let note = if self.not_after > Validity::days(days).not_after {
+        let note = if not_after > Validity::days(days).not_after {
             Some(format!("asked for {days} days: a renewal ends no earlier than what it replaces"))
-        } else if self.not_after == authority.not_after() {
+        } else if not_after == authority.not_after() {
             Some(format!(
                 "asked for {days} days: the authority itself ends then; move to another root: phalanx ca rotate begin"
             ))
         } else {
             None
         };
-        Self { note, ..self }
+        Self { id, serial: serial.to_owned(), end: utc(not_after), note }
     }
 
-    fn report(&self, command: &'static str, done: String, out: &Path) -> Report {
+    fn report(&self, done: String, out: &Path) -> Report {
         let (serial, end) = (self.serial.as_str(), self.end.as_str());
-        let mut report = Report::new(command, done)
+        Report::new(done)
             .line(format!("  in {}", out.display()))
-            .line(format!("  cert.pem   serial number {serial}, valid until {end}"));
-        if let Some(note) = &self.note {
-            report = report.line(format!("             ({note})"));
-        }
-        report
+            .line(format!("  cert.pem   serial number {serial}, valid until {end}"))
+            .lines(self.note.as_ref().map(|note| format!("             ({note})")))
             .line("  ca.pem     the trusted roots")
             .field("dir", out.display().to_string())
             .field("node_id", self.id.as_str())
@@ -253,30 +243,18 @@ impl<'a> Fresh<'a> {
     }
 
     /// The failure for a certificate that is already on record, but whose files could not be written.
-    fn unwritten(&self, command: &'static str, error: &phalanx::Error) -> Failure {
+    fn unwritten(&self, error: &phalanx::Error) -> Failure {
         let (id, serial) = (self.id, &self.serial);
-        Failure::new(
-            command,
-            format!(
-                "{error}; certificate {serial} is on record, but nobody has it: once that is fixed, phalanx \
+        Failure::new(format!(
+            "{error}; certificate {serial} is on record, but nobody has it: once that is fixed, phalanx \
                  node renew {id}, and phalanx node revoke {serial}"
-            ),
-        )
+        ))
     }
 }
 
 /// Refuses to overwrite a key, unless it belongs to `id`.
-fn refuse_foreign_key(command: &'static str, out: &Path, id: Option<&NodeId>) -> Result<(), Failure> {
-    let (key, cert) = (out.join("key.pem"), out.join("cert.pem"));
-    let Some(id) = id else {
-        return if key.symlink_metadata().is_ok() {
-            let text =
-                format!("private key {}: it is there already; choose another directory", key.display());
-            Err(Failure::new(command, text))
-        } else {
-            Ok(())
-        };
-    };
+fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure> {
+    let cert = out.join("cert.pem");
     if !cert.exists() {
         return Ok(());
     }
@@ -285,9 +263,9 @@ fn refuse_foreign_key(command: &'static str, out: &Path, id: Option<&NodeId>) ->
         // The library's remedy assumes that the user named this file.
         phalanx::Error::Identity { what, fault, .. } => {
             let remedy = format!("remove it if the directory is {id}'s, or choose another with --out");
-            Failure::new(command, format!("{what}: {fault}; {remedy}"))
+            Failure::new(format!("{what}: {fault}; {remedy}"))
         }
-        other => Failure::new(command, other),
+        other => Failure::new(other),
     })?;
     let is_own = found.iter().any(|found| {
         matches!(found, Inspected::Certificate(found) if found.name.as_ref().is_some_and(|name| name.ends_with(&wanted)))
@@ -296,7 +274,7 @@ fn refuse_foreign_key(command: &'static str, out: &Path, id: Option<&NodeId>) ->
         return Ok(());
     }
     let text = format!("directory {}: its cert.pem is not {id}'s; choose another directory", out.display());
-    Err(Failure::new(command, text))
+    Err(Failure::new(text))
 }
 
 fn to_node(out: &Path) -> String {

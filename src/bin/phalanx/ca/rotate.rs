@@ -8,17 +8,16 @@ use serde_json::{Value, json};
 use crate::{
     ca::ask,
     options::Seen,
-    report::{Failure, Of, Report, dir_option, shell, utc},
+    report::{Failure, Report, dir_option, shell, utc},
 };
 
 pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
-    const COMMAND: &str = "ca rotate begin";
-    let mut authority = Authority::load(dir).of(COMMAND)?;
-    authority.begin_rotation().of(COMMAND)?;
-    authority.write_to(dir).of(COMMAND)?;
+    let mut authority = Authority::load(dir)?;
+    authority.begin_rotation()?;
+    authority.write_to(dir)?;
     let (bundle, end) = (dir.join("ca.pem"), utc(authority.not_after()));
     let waiting = authority.rotation(&Shown::default()).map_or(0, |rotation| rotation.waiting.len());
-    Ok(Report::new(COMMAND, format!("made a second root for cluster {}", authority.cluster_name()))
+    Ok(Report::new(format!("made a second root for cluster {}", authority.cluster_name()))
         .line(format!("  {}  both roots, the new one first; it ends {end}", bundle.display()))
         .line(format!("  {waiting} certificates are under the old root; from now on the new one issues"))
         .next(format!("copy {} to tls.ca of every node, and reload their identities", shell(&bundle)))
@@ -30,11 +29,10 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
 }
 
 pub(crate) fn status(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
-    const COMMAND: &str = "ca rotate status";
-    let authority = Authority::load(dir).of(COMMAND)?;
-    let shown = shown(COMMAND, seen)?;
+    let authority = Authority::load(dir)?;
+    let shown = shown(seen)?;
     let Some(rotation) = authority.rotation(&shown) else {
-        return Ok(Report::new(COMMAND, "no rotation is under way")
+        return Ok(Report::new("no rotation is under way")
             .field("rotating", false)
             .field("waiting", Vec::<Value>::new())
             .next(format!("phalanx ca rotate begin{}", dir_option(dir))));
@@ -44,25 +42,24 @@ pub(crate) fn status(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
         many => format!("a rotation is under way; {many} certificates of the old root may be in use"),
     };
     let next = next_step(&rotation, seen, dir);
-    Ok(with_waiting(Report::new(COMMAND, done), &rotation, shown.len()).next(next))
+    Ok(with_waiting(Report::new(done), &rotation, shown.len()).next(next))
 }
 
 pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
-    const COMMAND: &str = "ca rotate finish";
-    let mut authority = Authority::load(dir).of(COMMAND)?;
-    let shown = shown(COMMAND, seen)?;
+    let mut authority = Authority::load(dir)?;
+    let shown = shown(seen)?;
     if let Some(rotation) = authority.rotation(&shown)
         && !rotation.waiting.is_empty()
     {
         let many = rotation.waiting.len();
         let done = format!("not finished: {many} certificates of the old root may be in use");
         let next = next_step(&rotation, seen, dir);
-        return Ok(with_waiting(Report::new(COMMAND, done), &rotation, shown.len()).next(next).no());
+        return Ok(with_waiting(Report::new(done), &rotation, shown.len()).next(next).no());
     }
-    authority.finish_rotation(&shown).of(COMMAND)?;
-    authority.write_to(dir).of(COMMAND)?;
+    authority.finish_rotation(&shown)?;
+    authority.write_to(dir)?;
     let ca = dir.join("ca.pem");
-    Ok(Report::new(COMMAND, format!("dropped the old root of cluster {}", authority.cluster_name()))
+    Ok(Report::new(format!("dropped the old root of cluster {}", authority.cluster_name()))
         .line(format!("  {}  the new root alone", ca.display()))
         .next(format!("copy {} to tls.ca of every node", shell(&ca)))
         .next(format!("phalanx crl publish --out crl.pem{}   (if nodes have a tls.crl)", dir_option(dir)))
@@ -72,20 +69,19 @@ pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
 }
 
 /// Collects the certificates given by `--shown` and `--ask`.
-fn shown(command: &'static str, seen: &Seen) -> Result<Shown, Failure> {
+fn shown(seen: &Seen) -> Result<Shown, Failure> {
     let mut shown = Shown::default();
     for path in &seen.shown {
-        shown.add_path(path).of(command)?;
+        shown.add_path(path)?;
     }
     for address in &seen.ask {
-        let der = ask::certificate(address).map_err(|text| Failure::new(command, text))?;
-        shown.add_der(&der).of(command)?;
+        let der = ask::certificate(address).map_err(Failure::new)?;
+        shown.add_der(&der)?;
     }
     Ok(shown)
 }
 
-fn with_waiting(report: Report, rotation: &Rotation, shown: usize) -> Report {
-    let mut report = report;
+fn with_waiting(mut report: Report, rotation: &Rotation, shown: usize) -> Report {
     for leaf in &rotation.waiting {
         let of = leaf.node_id.as_ref().map_or("shared by nodes", NodeId::as_str);
         let how = match (leaf.seen, &leaf.renewed_as) {

@@ -17,8 +17,8 @@ use crate::{
         orders,
         protocol::{LIMIT, REQUEST_LEN_MAX, Request},
         show::{
-            MEMBER, TextTable, ago, array, clean, counted, counters, happening, has_colours, member, painted,
-            plural, shortened, value,
+            MEMBER, ago, array, clean, counted, counters, happening, has_colours, member, painted, plural,
+            report_of, shortened, table, value,
         },
         top,
     },
@@ -28,16 +28,16 @@ use crate::{
 /// Runs a command. With `json`, the value of `set` is parsed as JSON too.
 pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Result<Report, Failure> {
     let request = request(ask, json)?;
-    let mut agent = Agent::connect(name(ask), socket).await?;
+    let mut agent = Agent::connect(socket).await?;
     if let Ask::Forget { node } = ask {
         // `forget` has one error for all refusals, but an unknown node needs exit code 1.
         let (_, known) = agent.ask(&Request::Explain { node: node.clone() }).await?;
         if known["explanation"].is_null() {
-            return Ok(unknown(name(ask), node));
+            return Ok(unknown(node));
         }
     }
-    if !json && !confirm::is_confirmed(&mut agent, &request).await {
-        return Ok(Report::new(name(ask), "nothing was changed").no());
+    if !json && !confirm::ask_for_consent(&mut agent, &request).await {
+        return Ok(Report::new("nothing was changed").no());
     }
     if let Ask::Drain { wait: Some(_), .. } = ask {
         let answer = agent.follow(&request, |item| orders::show_progress(item, json)).await?;
@@ -50,39 +50,6 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
     snapshot.backends.retain(|row| backends::matches(row, filter));
     snapshot.balancers.retain(|row| balancers::matches(row, filter));
     Ok(report.fields(&snapshot))
-}
-
-pub(super) fn name(ask: &Ask) -> &'static str {
-    match ask {
-        Ask::Members { .. } => "members",
-        Ask::Info => "info",
-        Ask::Top { .. } => "top",
-        Ask::Balancers { .. } => "balancers",
-        Ask::Watch { .. } => "watch",
-        Ask::Get { .. } => "get",
-        Ask::Set { .. } => "set",
-        Ask::Remove { .. } => "remove",
-        Ask::Keys { .. } => "keys",
-        Ask::Stats { .. } => "stats",
-        Ask::Explain { .. } => "explain",
-        Ask::Forget { .. } => "forget",
-        Ask::Join { .. } => "join",
-        Ask::Leave => "leave",
-        Ask::Reload => "reload",
-        Ask::Events { .. } => "events",
-        Ask::Backends { about: None, .. } => "backends",
-        Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => "backends show",
-        Ask::Backends { about: Some(BackendsCommand::Add { .. }), .. } => "backends add",
-        Ask::Backends { about: Some(BackendsCommand::Remove { .. }), .. } => "backends remove",
-        Ask::Drain { .. } => "drain",
-        Ask::Undrain { .. } => "undrain",
-        Ask::Enable { .. } => "enable",
-        Ask::Disable { .. } => "disable",
-        Ask::Weight { .. } => "weight",
-        Ask::Freeze => "freeze",
-        Ask::Thaw => "thaw",
-        Ask::Limits { about, .. } => limits::name(about.as_ref()),
-    }
 }
 
 pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
@@ -172,7 +139,7 @@ fn waited(wait: Option<Option<Duration>>, then_close: Option<Duration>) -> Optio
 fn weight(word: Option<String>) -> Result<Option<u32>, Failure> {
     let read = word.and_then(|word| if word == "default" { Some(None) } else { word.parse().ok().map(Some) });
     read.ok_or_else(|| {
-        Failure::usage("weight", "name the backends, and then the weight: use a whole number, or default")
+        Failure::usage("name the backends, and then the weight: use a whole number, or default")
     })
 }
 
@@ -183,9 +150,9 @@ fn given(typed: &str, json: bool) -> Result<Value, Failure> {
         text.clear();
         let most = REQUEST_LEN_MAX as u64;
         let read = stdin().take(most + 1).read_to_string(&mut text);
-        read.map_err(|error| Failure::new("set", format!("the standard input: {error}; give it as UTF-8")))?;
+        read.map_err(|error| Failure::new(format!("the standard input: {error}; give it as UTF-8")))?;
         if text.len() as u64 > most {
-            return Err(Failure::new("set", format!("the standard input has over {most} bytes; write less")));
+            return Err(Failure::new(format!("the standard input has over {most} bytes; write less")));
         }
         if text.ends_with('\n') {
             text.pop(); // the newline that `echo` adds
@@ -196,10 +163,7 @@ fn given(typed: &str, json: bool) -> Result<Value, Failure> {
     }
     serde_json::from_str(&text).map_err(|error| {
         let text = text.chars().take(40).collect::<String>();
-        Failure::new(
-            "set",
-            format!("value {text:?}: not valid JSON ({error}); quote a string, or omit --json"),
-        )
+        Failure::new(format!("value {text:?}: not valid JSON ({error}); quote a string, or omit --json"))
     })
 }
 
@@ -211,86 +175,73 @@ pub(super) fn report(
     before: Option<&Value>,
     json: bool,
 ) -> Result<Report, Failure> {
-    let name = name(ask);
     Ok(match ask {
-        Ask::Balancers { .. } => balancers::list(&typed(name, answer)?),
-        Ask::Members { .. } | Ask::Top { .. } => members(name, answer["members"].take()),
+        Ask::Balancers { .. } => balancers::list(&typed(answer)?),
+        Ask::Members { .. } | Ask::Top { .. } => members(answer["members"].take()),
         Ask::Info => info(answer["info"].take()),
         Ask::Stats { .. } => stats(answer["stats"].take(), before),
         Ask::Get { state_type, key, .. } => records(state_type, key.as_deref(), items, &answer, json),
         Ask::Keys { state_type: None, .. } => types(answer["types"].take()),
         Ask::Keys { state_type: Some(state_type), .. } => {
-            let report = Report::new(name, amount(items.len(), "key", state_type, &answer));
-            let report = items.iter().map(value).fold(report, Report::line);
+            let report =
+                Report::new(amount(items.len(), "key", state_type, &answer)).lines(items.iter().map(value));
             report.field("keys", items).field("more", answer["more"].take())
         }
         Ask::Set { state_type, key, .. } => written(&clean(&format!("{state_type}/{key}")), answer),
         Ask::Remove { state_type, key } => {
             match (clean(&format!("{state_type}/{key}")), answer["removed"].take()) {
                 (record, Value::Null) => orders::unless_stale(
-                    Report::new(name, format!("{record}: there is no such record")).no(),
+                    Report::new(format!("{record}: there is no such record")).no(),
                     answer["current"] != false,
                 ),
-                (record, removed) => Report::new(name, format!("removed {record}")).field("removed", removed),
+                (record, removed) => Report::new(format!("removed {record}")).field("removed", removed),
             }
         }
         Ask::Explain { node } => explained(node, answer),
-        Ask::Forget { node } => Report::new(name, format!("{node} is forgotten")),
+        Ask::Forget { node } => Report::new(format!("{node} is forgotten")),
         Ask::Join { addresses } => {
             let answered = answer["answered"].as_u64().unwrap_or_default();
-            let report = Report::new(name, format!("{answered} of {} answered", addresses.len()));
+            let report = Report::new(format!("{answered} of {} answered", addresses.len()));
             let report = report.field("answered", answered);
             if answered == 0 { report.next("see the agent's log for the reason").no() } else { report }
         }
-        Ask::Leave => Report::new(name, "the node has left, and its agent ends"),
+        Ask::Leave => Report::new("the node has left, and its agent ends"),
         Ask::Reload => reloaded(answer),
-        Ask::Watch { .. } => Report::new(name, "it is shown as it happens"),
+        Ask::Watch { .. } => Report::new("it is shown as it happens"),
         Ask::Events { .. } => events(answer["events"].take()),
-        Ask::Backends { about: None, .. } => backends::list(&typed(name, answer)?),
-        Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => {
-            backends::one(typed(name, answer)?)
-        }
-        Ask::Backends { about: Some(BackendsCommand::Remove { .. }), .. } => {
-            orders::removed(&typed(name, answer)?)
-        }
-        Ask::Freeze | Ask::Thaw => orders::frozen(name, &typed(name, answer)?),
+        Ask::Backends { about: None, .. } => backends::list(&typed(answer)?),
+        Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => backends::one(typed(answer)?),
+        Ask::Backends { about: Some(BackendsCommand::Remove { .. }), .. } => orders::removed(&typed(answer)?),
+        Ask::Freeze | Ask::Thaw => orders::frozen(&typed(answer)?),
         Ask::Backends { about: Some(BackendsCommand::Add { .. }), .. }
         | Ask::Enable { .. }
         | Ask::Disable { .. }
-        | Ask::Weight { .. } => orders::changed(name, &typed(name, answer)?),
-        Ask::Drain { wait, then_close, .. } => {
-            orders::drained(waited(*wait, *then_close), &typed(name, answer)?)
-        }
-        Ask::Undrain { .. } => orders::undrained(&typed(name, answer)?),
+        | Ask::Weight { .. } => orders::changed(&typed(answer)?),
+        Ask::Drain { wait, then_close, .. } => orders::drained(waited(*wait, *then_close), &typed(answer)?),
+        Ask::Undrain { .. } => orders::undrained(&typed(answer)?),
         Ask::Limits { about, .. } => limits::report(about.as_ref(), answer)?,
     })
 }
 
-fn unknown(command: &'static str, node: &str) -> Report {
-    Report::new(command, format!("{}: no node of that name is known", clean(node))).no()
+fn unknown(node: &str) -> Report {
+    Report::new(format!("{}: no node of that name is known", clean(node))).no()
 }
 
 fn events(events: Value) -> Report {
     let all = array(&events);
-    let report = Report::new("events", format!("{} remembered", plural(all.len(), "event")));
-    all.iter().map(happening).fold(report, Report::line).field("events", events)
+    let report = Report::new(format!("{} remembered", plural(all.len(), "event")));
+    report.lines(all.iter().map(happening)).field("events", events)
 }
 
 fn explained(node: &str, mut answer: Value) -> Report {
-    let Some(text) = answer["text"].as_str() else { return unknown("explain", node) };
-    let mut lines = text.lines().map(clean);
-    let report = Report::new("explain", lines.next().unwrap_or_default());
-    lines.fold(report, Report::line).field("explanation", answer["explanation"].take())
+    let Some(text) = answer["text"].as_str() else { return unknown(node) };
+    report_of(text.lines().map(Into::into)).field("explanation", answer["explanation"].take())
 }
 
-fn members(name: &'static str, members: Value) -> Report {
+fn members(members: Value) -> Report {
     let all = array(&members);
-    let mut table = TextTable::new(&MEMBER);
-    for one in all {
-        table.row(member(one));
-    }
-    let mut lines = table.lines().into_iter();
-    let mut report = Report::new(name, counted(&all.iter())).line(lines.next().unwrap_or_default());
+    let mut lines = table(&MEMBER, all.iter().map(member)).into_iter();
+    let mut report = Report::new(counted(&all.iter())).line(lines.next().unwrap_or_default());
     let colours = has_colours();
     for (member, line) in all.iter().zip(lines) {
         report = report.line(painted(member["status"].as_str().unwrap_or_default(), &line, colours));
@@ -299,7 +250,7 @@ fn members(name: &'static str, members: Value) -> Report {
 }
 
 fn info(info: Value) -> Report {
-    let mut report = Report::new("info", format!("{}: {}", value(&info["node_id"]), value(&info["status"])));
+    let mut report = Report::new(format!("{}: {}", value(&info["node_id"]), value(&info["status"])));
     for (name, shown) in info.as_object().into_iter().flatten().filter(|(_, shown)| !shown.is_null()) {
         report = report.line(format!("  {:<16} {}", name.replace('_', " "), value(shown)));
     }
@@ -307,45 +258,40 @@ fn info(info: Value) -> Report {
 }
 
 fn stats(stats: Value, before: Option<&Value>) -> Report {
-    let report = Report::new("stats", format!("what {} counts", value(&stats["membership"]["node_id"])));
-    counters(&stats, before).into_iter().fold(report, Report::line).field("stats", stats)
+    let report = Report::new(format!("what {} counts", value(&stats["membership"]["node_id"])));
+    report.lines(counters(&stats, before)).field("stats", stats)
 }
 
 fn types(types: Value) -> Report {
     let all = array(&types);
-    let mut table = TextTable::new(&["TYPE", "RECORDS", "OF"]);
-    for one in all {
+    let rows = all.iter().map(|one| {
         let of = if one["per_node"] == true { "each node" } else { "all" };
-        table.row([value(&one["state_type"]), one["records"].to_string(), of.into()]);
-    }
-    let report = Report::new("keys", format!("{} of state", plural(all.len(), "type")));
-    let lines = if all.is_empty() { Vec::new() } else { table.lines() };
-    lines.into_iter().fold(report, Report::line).field("types", types)
+        [value(&one["state_type"]), one["records"].to_string(), of.into()]
+    });
+    let lines = if all.is_empty() { Vec::new() } else { table(&["TYPE", "RECORDS", "OF"], rows) };
+    Report::new(format!("{} of state", plural(all.len(), "type"))).lines(lines).field("types", types)
 }
 
 /// Prints a single shared record as its bare value, for scripts, and anything else as a table.
 fn records(state_type: &str, key: Option<&str>, items: Vec<Value>, answer: &Value, json: bool) -> Report {
     let report = match (key, items.as_slice()) {
-        (Some(key), []) => {
-            Report::new("get", clean(&format!("{state_type}/{key}: there is no such record"))).no()
-        }
+        (Some(key), []) => Report::new(clean(&format!("{state_type}/{key}: there is no such record"))).no(),
         (Some(_), [record]) if answer["per_node"] == false => {
             let shown = &record["value"];
             // Control characters are replaced only on a terminal.
             let text = shown.as_str().filter(|_| !stdout().is_terminal());
-            Report::new("get", text.map_or_else(|| value(shown), str::to_owned))
+            Report::new(text.map_or_else(|| value(shown), str::to_owned))
         }
         (_, records) if json || records.is_empty() => {
-            Report::new("get", amount(records.len(), "record", state_type, answer))
+            Report::new(amount(records.len(), "record", state_type, answer))
         }
         (_, records) => {
-            let mut table = TextTable::new(&["KEY", "VALUE", "BY", "AGE"]);
-            for record in records {
+            let rows = records.iter().map(|record| {
                 let (key, by) = (value(&record["key"]), value(&record["source_node"]));
-                table.row([key, shortened(&record["value"]), by, ago(&record["age"])]);
-            }
-            let report = Report::new("get", amount(records.len(), "record", state_type, answer));
-            table.lines().into_iter().fold(report, Report::line)
+                [key, shortened(&record["value"]), by, ago(&record["age"])]
+            });
+            Report::new(amount(records.len(), "record", state_type, answer))
+                .lines(table(&["KEY", "VALUE", "BY", "AGE"], rows))
         }
     };
     report.field("records", items).field("more", answer["more"].clone())
@@ -354,7 +300,7 @@ fn records(state_type: &str, key: Option<&str>, items: Vec<Value>, answer: &Valu
 fn written(name: &str, mut answer: Value) -> Report {
     let record = answer["record"].take();
     let writer = record["source_node"].clone();
-    let report = Report::new("set", format!("{name} = {}", value(&record["value"]))).field("record", record);
+    let report = Report::new(format!("{name} = {}", value(&record["value"]))).field("record", record);
     let report = report.warning(answer["warning"].as_str().map(clean));
     let (reached, missing, silent) =
         (answer["reached"].take(), answer["missing"].take(), answer["silent"].take());
@@ -365,7 +311,7 @@ fn written(name: &str, mut answer: Value) -> Report {
         report = report.line(format!("  {} confirmed second-hand, through {}", clean(node), value(helper)));
     }
     // Older agents do not send `silent`.
-    let is_silent = |node: &&Value| silent.as_array().is_some_and(|silent| silent.contains(node));
+    let is_silent = |node: &&Value| array(&silent).contains(node);
     let (mut mute, lacking): (Vec<_>, Vec<_>) = unknown.iter().partition(is_silent);
     let names = |of: Vec<&Value>| of.into_iter().map(value).collect::<Vec<_>>().join(", ");
     if !lacking.is_empty() {
@@ -387,13 +333,12 @@ fn written(name: &str, mut answer: Value) -> Report {
 
 fn reloaded(mut answer: Value) -> Report {
     let (changes, waiting) = (answer["changes"].take(), answer["needs_restart"].take());
-    let lines =
-        |of: &Value| of.as_array().into_iter().flatten().map(|one| format!("  {}", value(one))).collect();
+    let lines = |of: &Value| array(of).iter().map(|one| format!("  {}", value(one))).collect();
     let (taken, kept): (Vec<_>, Vec<_>) = (lines(&changes), lines(&waiting));
     let text = if taken.is_empty() { "nothing new was taken over" } else { "taken over:" };
-    let mut report = taken.into_iter().fold(Report::new("reload", text), Report::line);
+    let mut report = Report::new(text).lines(taken);
     if !kept.is_empty() {
-        report = kept.into_iter().fold(report.line("not before the agent starts again:"), Report::line);
+        report = report.line("not before the agent starts again:").lines(kept);
     }
     report.field("changes", changes).field("needs_restart", waiting)
 }
@@ -418,9 +363,9 @@ mod tests {
             let record = json!({ "key": "k", "value": long, "source_node": "a", "age": 0 });
             report(&get, vec![record], json!({ "per_node": false }), None, json).ok().unwrap()
         };
-        let row = text(false).lines()[2].clone();
+        let row = text(false).text()[2].clone();
         assert!(row.ends_with("x…  a   0.0 s") && row.chars().count() < 100, "{row}");
-        assert_eq!(text(true).lines(), ["1 record of notes"]);
-        assert_eq!(text(true).into_json()["records"][0]["value"], long);
+        assert_eq!(text(true).text(), ["1 record of notes"]);
+        assert_eq!(text(true).into_json("get")["records"][0]["value"], long);
     }
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::{
     client::{
         protocol::{AtBalancer, BackendList, BackendRow},
-        show::{TextTable, ago, clean, has_colours, has_text, painted, plural, worst_first},
+        show::{ago, clean, has_colours, has_text, painted, plural, report_of, table, worst_first},
     },
     report::Report,
 };
@@ -30,15 +30,13 @@ pub(super) fn list(answer: &BackendList) -> Report {
     };
     let counts: Vec<_> = counts.map(said).collect();
     let colon = if all.is_empty() { "" } else { ": " };
-    let mut report =
-        Report::new("backends", format!("{}{colon}{}", plural(all.len(), "backend"), counts.join(", ")));
+    let mut report = Report::new(format!("{}{colon}{}", plural(all.len(), "backend"), counts.join(", ")));
     if all.is_empty() {
         report = report.next("phalanx backends add NAME HOST:PORT, or connect a balancer: docs/balancers.md");
     }
     let mut sorted: Vec<_> = all.iter().collect();
     sort(&mut sorted);
-    report = rows(&sorted, usize::MAX, has_colours()).into_iter().fold(report, Report::line);
-    report = all.iter().flat_map(differences).fold(report, Report::line);
+    report = report.lines(rows(&sorted, usize::MAX, has_colours())).lines(all.iter().flat_map(differences));
     noted(report, answer).fields(answer)
 }
 
@@ -63,12 +61,10 @@ pub(super) fn rows(all: &[&BackendRow], columns: usize, colours: bool) -> Vec<St
     if rows.is_empty() {
         return Vec::new();
     }
-    let mut table = TextTable::new(&wanted.iter().map(|at| HEADS[*at]).collect::<Vec<_>>());
-    for row in rows {
-        table.row(wanted.iter().map(|at| row[*at].clone()));
-    }
+    let heads: Vec<_> = wanted.iter().map(|at| HEADS[*at]).collect();
+    let lines = table(&heads, rows.iter().map(|row| wanted.iter().map(|at| row[*at].clone())));
     let states = std::iter::once(String::new()).chain(all.iter().map(|one| one.state.to_string()));
-    states.zip(table.lines()).map(|(state, line)| painted(&state, &line, colours)).collect()
+    states.zip(lines).map(|(state, line)| painted(&state, &line, colours)).collect()
 }
 
 fn row(one: &BackendRow) -> [String; 10] {
@@ -166,7 +162,8 @@ pub(super) fn one(mut answer: BackendList) -> Report {
         .since
         .as_ref()
         .map(|since| format!("  since     {since} ({} ago)", ago(&json!(shown.since_ago))));
-    let mut lines = Vec::from_iter(since);
+    let mut lines = vec![format!("{} is {}{}", shown.name, shown.state, said(&shown.why))];
+    lines.extend(since);
     lines.extend(entry_fields(&shown.entry).map(|(name, value)| format!("  {name:<9} {value}")));
     for opinion in shown.health.opinions.iter().flatten() {
         let (node, health) = (&opinion.node, &opinion.health);
@@ -187,11 +184,7 @@ pub(super) fn one(mut answer: BackendList) -> Report {
         lines.push(format!("  drained{by} through {}{limit}{}", order.given_through, said(&drain.why)));
     }
     lines.extend(shown.balancers.iter().map(standing));
-    let report = Report::new(
-        "backends show",
-        clean(&format!("{} is {}{}", shown.name, shown.state, said(&shown.why))),
-    );
-    let report = noted(lines.iter().map(|line| clean(line)).fold(report, Report::line), &answer);
+    let report = noted(report_of(lines), &answer);
     let BackendList { silent, current, frozen, observing, .. } = answer;
     report.fields(&json!({ "backend": shown, "silent": silent, "current": current, "frozen": frozen, "observing": observing }))
 }

@@ -9,8 +9,8 @@ use crate::client::{
     show::clean,
 };
 
-/// Whether the request may be sent.
-pub(super) async fn is_confirmed(agent: &mut Agent, request: &Request) -> bool {
+/// Returns whether the request may be sent, after asking the user where that is needed.
+pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> bool {
     let (backend, also, zone) = match request.clone() {
         _ if !(stdin().is_terminal() && stderr().is_terminal()) => return true,
         Request::Drain { backend, also, zone, below_floor: false, .. }

@@ -26,7 +26,6 @@ pub(super) const GREETING_WITHIN: Duration = Duration::from_secs(5);
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 pub(super) struct Agent {
-    command: &'static str,
     stream: BufReader<UnixStream>,
     /// The partly read line, kept here so that `next` is cancel safe.
     line: Vec<u8>,
@@ -37,9 +36,9 @@ pub(super) struct Agent {
 }
 
 /// Reads an answer as its type.
-pub(super) fn typed<T: DeserializeOwned>(command: &'static str, answer: Value) -> Result<T, Failure> {
+pub(super) fn typed<T: DeserializeOwned>(answer: Value) -> Result<T, Failure> {
     serde_json::from_value(answer).map_err(|error| {
-        Failure::new(command, format!("the agent's answer cannot be read ({error}); upgrade this command"))
+        Failure::new(format!("the agent's answer cannot be read ({error}); upgrade this command"))
     })
 }
 
@@ -47,8 +46,8 @@ impl Agent {
     /// Connects to `socket`, or to the first default path that works, and checks that the agent answers.
     /// The kernel also accepts connections for a stopped process; a separate request detects that within seconds
     /// without limiting slow commands.
-    pub(super) async fn connect(command: &'static str, socket: Option<PathBuf>) -> Result<Self, Failure> {
-        let (mut agent, place) = Self::open(command, socket).await?;
+    pub(super) async fn connect(socket: Option<PathBuf>) -> Result<Self, Failure> {
+        let (mut agent, place) = Self::open(socket).await?;
         let process = agent.stream.get_ref().peer_cred().ok().and_then(|peer| peer.pid());
         if let Ok(greeting) = timeout(GREETING_WITHIN, agent.ask(&Request::Latency {})).await {
             return greeting.map(|(_, end)| Self { is_older: end.get("version").is_none(), ..agent });
@@ -59,18 +58,15 @@ impl Agent {
             "the agent at {shown}{process} has not answered within {seconds} s: it is stopped, or the machine is \
              overloaded; continue it with kill -CONT, or start it again"
         );
-        Err(Failure::unheard(command, fault))
+        Err(Failure::unheard(fault))
     }
 
     /// Connects without timeouts, for views that outlast a pause of the agent.
-    pub(super) async fn connect_patiently(
-        command: &'static str,
-        socket: Option<PathBuf>,
-    ) -> Result<Self, Failure> {
-        Ok(Self { patience: Duration::MAX, ..Self::open(command, socket).await?.0 })
+    pub(super) async fn connect_patiently(socket: Option<PathBuf>) -> Result<Self, Failure> {
+        Ok(Self { patience: Duration::MAX, ..Self::open(socket).await?.0 })
     }
 
-    async fn open(command: &'static str, socket: Option<PathBuf>) -> Result<(Self, PathBuf), Failure> {
+    async fn open(socket: Option<PathBuf>) -> Result<(Self, PathBuf), Failure> {
         let places = socket.map_or_else(|| default_sockets(me()), |socket| vec![socket]);
         let mut faults = Vec::new();
         for place in &places {
@@ -93,8 +89,7 @@ impl Agent {
             let theirs = stream.peer_cred().map(|peer| peer.uid());
             if me() == 0 || theirs.as_ref().is_ok_and(|theirs| *theirs == me() || *theirs == 0) {
                 let stream = BufReader::new(stream);
-                let agent =
-                    Self { command, stream, line: Vec::new(), patience: ANSWER_WITHIN, is_older: false };
+                let agent = Self { stream, line: Vec::new(), patience: ANSWER_WITHIN, is_older: false };
                 return Ok((agent, place.clone()));
             }
             faults.push(format!("{shown}: another user's program listens there"));
@@ -103,7 +98,7 @@ impl Agent {
             "no agent answers ({}); start one with phalanx agent --config FILE, or name its socket with --socket",
             faults.join("; ")
         );
-        Err(Failure::unheard(command, fault))
+        Err(Failure::unheard(fault))
     }
 
     /// Sends a request and returns the answer's items and final line.
@@ -116,7 +111,7 @@ impl Agent {
     /// Sends a request whose answer has no items, and returns that answer.
     pub(super) async fn ask_for<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
         let (_, end) = self.ask(request).await?;
-        typed(self.command, end)
+        typed(end)
     }
 
     /// Sends a request, passes each item to `take` as it arrives, and returns the final line.
@@ -174,20 +169,19 @@ impl Agent {
             Some(error)
                 if ["unknown", "choices", "margins"].iter().any(|field| answer.get(field).is_some()) =>
             {
-                Err(Failure::no(self.command, error))
+                Err(Failure::no(error))
             }
             // Older agents have no code for this, but their text cannot change any more.
             Some(error) if error.starts_with("no request: unknown ") => Err(Failure::new(
-                self.command,
                 "the agent is older than this command and does not know it; upgrade the agent, or ask another",
             )),
-            Some(error) => Err(Failure::new(self.command, error)),
+            Some(error) => Err(Failure::new(error)),
             None => Ok(AnswerLine::End(answer)),
         }
     }
 
     fn failed(&self, error: &impl std::fmt::Display) -> Failure {
-        Failure::unheard(self.command, format!("the connection to the agent failed ({error}); see its log"))
+        Failure::unheard(format!("the connection to the agent failed ({error}); see its log"))
     }
 }
 

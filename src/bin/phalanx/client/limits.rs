@@ -8,23 +8,13 @@ use crate::{
         options::{LimitsCommand, RuleRate},
         orders::unless_stale,
         protocol::{KeyUsage, LimitList, Request, RuleChange, RuleRemoval, RuleRow},
-        show::{TextTable, clean, plural},
+        show::{clean, plural, table},
     },
     report::{Failure, Report},
 };
 
 /// Nodes named in the row of a limited key.
 const NODES_MAX: usize = 4;
-
-pub(super) fn name(command: Option<&LimitsCommand>) -> &'static str {
-    match command {
-        None | Some(LimitsCommand::List) => "limits",
-        Some(LimitsCommand::Set { .. }) => "limits set",
-        Some(LimitsCommand::Remove { .. }) => "limits remove",
-        Some(LimitsCommand::Show { .. }) => "limits show",
-        Some(LimitsCommand::Reset { .. }) => "limits reset",
-    }
-}
 
 pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Request, Failure> {
     Ok(match command {
@@ -33,7 +23,7 @@ pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Req
             if rate.is_none() && (burst.is_some() || strict || shared || dry_run) {
                 let fault =
                     "an unlimited rule counts nothing; leave out --burst, --strict, --shared and --dry-run";
-                return Err(Failure::usage("limits set", fault));
+                return Err(Failure::usage(fault));
             }
             let rate = rate.map(|rate| burst.map_or(rate, |burst| rate.burst(burst)));
             let rate = rate.map(|rate| if strict { rate.strict() } else { rate });
@@ -46,21 +36,20 @@ pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Req
 }
 
 pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<Report, Failure> {
-    let called = name(command);
-    let report = |text: String| Report::new(called, clean(&text));
+    let report = |text: String| Report::new(clean(&text));
     Ok(match command {
-        None | Some(LimitsCommand::List) => list(&typed(called, answer)?),
+        None | Some(LimitsCommand::List) => list(&typed(answer)?),
         Some(LimitsCommand::Set { name, .. }) => {
-            let answer: RuleChange = typed(called, answer)?;
+            let answer: RuleChange = typed(answer)?;
             let replaced = answer.old.iter().filter(|old| **old != answer.rule);
             let lines = replaced.map(|old| clean(&format!("  replaces {}", described(old))));
-            lines
-                .fold(report(format!("{name}: {}", described(&answer.rule))), Report::line)
+            report(format!("{name}: {}", described(&answer.rule)))
+                .lines(lines)
                 .fields(&answer)
                 .warning(answer.warning.as_deref().map(clean))
         }
         Some(LimitsCommand::Show { .. }) => {
-            let answer: KeyUsage = typed(called, answer)?;
+            let answer: KeyUsage = typed(answer)?;
             let summary = match answer.rules.len() {
                 0 => format!("{}: no rule applies, so it is not limited", answer.key),
                 count => format!("{}: {}", answer.key, plural(count, "rule")),
@@ -68,7 +57,7 @@ pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<R
             with_buckets(report(summary), &answer)
         }
         Some(LimitsCommand::Reset { rule, .. }) => {
-            let answer: KeyUsage = typed(called, answer)?;
+            let answer: KeyUsage = typed(answer)?;
             let summary = match (answer.rules.len(), rule) {
                 (0, Some(rule)) => format!("{}: no rule {rule} counts it", answer.key),
                 (0, None) => {
@@ -78,7 +67,7 @@ pub(super) fn report(command: Option<&LimitsCommand>, answer: Value) -> Result<R
             };
             with_buckets(report(summary), &answer)
         }
-        Some(LimitsCommand::Remove { name }) => match typed(called, answer)? {
+        Some(LimitsCommand::Remove { name }) => match typed(answer)? {
             RuleRemoval { removed: true, .. } => {
                 report(format!("removed the rule {name}")).field("removed", true)
             }
@@ -95,23 +84,14 @@ fn with_buckets(report: Report, answer: &KeyUsage) -> Report {
     if answer.rules.is_empty() {
         return report.next("phalanx limits").no();
     }
-    let mut table = TextTable::new(&["RULE", "RATE", "FOR", "USED", "REMAINING", "FULL IN", "KEEPER"]);
-    for row in &answer.rules {
+    let rows = answer.rules.iter().map(|row| {
         let [used, remaining, full_in, keeper] = row.usage.as_ref().map_or_else(
             || ["-"; 4].map(String::from),
             |it| [it.used.to_string(), it.remaining.to_string(), rounded_up(it.full_in), it.keeper.clone()],
         );
-        table.row([
-            row.rule.name.clone(),
-            rate(&row.rule),
-            scope(&row.rule).into(),
-            used,
-            remaining,
-            full_in,
-            keeper,
-        ]);
-    }
-    table.lines().into_iter().fold(report, Report::line)
+        [row.rule.name.clone(), rate(&row.rule), scope(&row.rule).into(), used, remaining, full_in, keeper]
+    });
+    report.lines(table(&["RULE", "RATE", "FOR", "USED", "REMAINING", "FULL IN", "KEEPER"], rows))
 }
 
 fn rounded_up(millis: u64) -> String {
@@ -144,28 +124,24 @@ fn list(answer: &LimitList) -> Report {
     let mut summary =
         format!("{}, {} limited now", plural(rules.len(), "rule"), plural(limited.len() - dry, "key"));
     summary.extend((dry > 0).then(|| format!(", {dry} over a dry run")));
-    let mut report = Report::new("limits", summary);
+    let mut report = Report::new(summary);
     if rules.is_empty() {
         report =
             report.next("phalanx limits set per-client '*' 100/s, and connect a balancer: docs/limits.md");
     } else {
-        let mut table = TextTable::new(&["RULE", "KEYS", "RATE", "FOR"]);
-        for rule in rules {
-            table.row([rule.name.clone(), rule.keys.clone(), rate(rule), scope(rule).into()]);
-        }
-        report = table.lines().into_iter().fold(report, Report::line);
+        let row = |rule: &RuleRow| [rule.name.clone(), rule.keys.clone(), rate(rule), scope(rule).into()];
+        report = report.lines(table(&["RULE", "KEYS", "RATE", "FOR"], rules.iter().map(row)));
     }
     if !limited.is_empty() {
-        let mut table = TextTable::new(&["LIMITED", "LIMIT", "DENIED", "AT"]);
-        for one in limited {
+        let rows = limited.iter().map(|one| {
             let nodes = if one.nodes.len() > NODES_MAX {
                 plural(one.nodes.len(), "node")
             } else {
                 one.nodes.join(", ")
             };
-            table.row([one.key.clone(), marked(&one.limit, one.dry_run), one.denied.to_string(), nodes]);
-        }
-        report = table.lines().into_iter().fold(report.line(""), Report::line);
+            [one.key.clone(), marked(&one.limit, one.dry_run), one.denied.to_string(), nodes]
+        });
+        report = report.line("").lines(table(&["LIMITED", "LIMIT", "DENIED", "AT"], rows));
     }
     report.fields(answer)
 }

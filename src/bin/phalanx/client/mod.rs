@@ -27,11 +27,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::{connection::Agent, options::Ask, protocol::Request};
 use crate::report::Failure;
 
-pub(crate) fn run(ask: Ask, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| Failure::new("ask", format!("{error}; raise this user's limits")))?;
-    runtime.block_on(asked(ask, socket, json))
+pub(crate) fn run(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
+    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(asked(ask, name, socket, json)),
+        Err(error) => Ok(Failure::new(format!("{error}; raise this user's limits")).print("ask", json)),
+    }
 }
 
 /// Whether the agent at `socket` was started with this configuration file.
@@ -40,15 +40,15 @@ pub(crate) fn runs_by(config: &Path, socket: &Path) -> bool {
         return false;
     };
     let file = runtime.block_on(async {
-        let mut agent = Agent::connect("doctor", Some(socket.into())).await.ok()?;
+        let mut agent = Agent::connect(Some(socket.into())).await.ok()?;
         Some(agent.ask(&Request::Info {}).await.ok()?.1["info"]["config"].as_str()?.to_owned())
     });
     let same = |one: &Path, other: &Path| Some(one.canonicalize().ok()? == other.canonicalize().ok()?);
     file.is_some_and(|file| same(Path::new(&file), config) == Some(true))
 }
 
-async fn asked(ask: Ask, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
-    let again = match &ask {
+async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Result<ExitCode, Failure> {
+    let again = match ask {
         Ask::Members { every }
         | Ask::Stats { every }
         | Ask::Backends { every, .. }
@@ -57,12 +57,10 @@ async fn asked(ask: Ask, socket: Option<PathBuf>, json: bool) -> Result<ExitCode
         _ => None,
     };
     match (ask, again) {
-        (Ask::Top { filter }, _) if !json => top::top(socket, filter).await?,
-        (Ask::Watch { state_type, nodes, backends }, _) => {
-            watch::watch(Request::Watch { state_type, nodes, backends }, socket, json).await?;
-        }
-        (ask, Some(every)) => watch::refresh(&ask, every, socket, json).await?,
-        (ask, None) => return Ok(ask::once(&ask, socket, json).await?.print(json)),
+        (Ask::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
+        (Ask::Watch { .. }, _) => watch::watch(ask::request(ask, json)?, socket, json).await?,
+        (_, Some(every)) => watch::refresh(ask, name, every, socket, json).await?,
+        (_, None) => return Ok(ask::once(ask, socket, json).await?.print(name, json)),
     }
     Ok(ExitCode::SUCCESS)
 }

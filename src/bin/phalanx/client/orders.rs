@@ -16,7 +16,7 @@ use crate::{
     client::{
         backends::{entry_fields, standing},
         protocol::{DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, Undrained},
-        show::{clean, plural},
+        show::{clean, plural, report_of},
     },
     report::{Report, shell},
 };
@@ -25,13 +25,6 @@ use crate::{
 pub(super) fn who() -> String {
     let mut named = ["SUDO_USER", "USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
     named.find(|name| !name.is_empty()).unwrap_or_default()
-}
-
-/// Makes a report of lines that may hold text of peers.
-fn report_of(command: &'static str, lines: impl IntoIterator<Item = String>) -> Report {
-    let mut lines = lines.into_iter().map(|line| clean(&line));
-    let report = Report::new(command, lines.next().unwrap_or_default());
-    lines.fold(report, Report::line)
 }
 
 /// Says that "nothing to do" is only this node's view, unless that is current.
@@ -62,23 +55,22 @@ fn words<'a>(backends: impl Iterator<Item = &'a String>) -> String {
 
 pub(super) fn removed(answer: &EntryRemoval) -> Report {
     let done = format!("{} was removed from the shared list", answer.backend);
-    report_of("backends remove", std::iter::once(done).chain(emptied(&answer.emptied))).fields(answer)
+    report_of(std::iter::once(done).chain(emptied(&answer.emptied))).fields(answer)
 }
 
 /// The report of `freeze` and `thaw`.
-pub(super) fn frozen(name: &'static str, answer: &FreezeState) -> Report {
+pub(super) fn frozen(answer: &FreezeState) -> Report {
     let (node, already) = (&answer.node_id, if answer.changed { "" } else { " (unchanged)" });
     let report = if answer.frozen {
-        Report::new(name, format!("{node} is frozen: its balancers ignore the fleet{already}"))
-            .next("phalanx thaw")
+        Report::new(format!("{node} is frozen: its balancers ignore the fleet{already}")).next("phalanx thaw")
     } else {
-        Report::new(name, format!("{node} follows the fleet{already}"))
+        Report::new(format!("{node} follows the fleet{already}"))
     };
     report.fields(answer)
 }
 
 /// The report of a command that edits the shared list.
-pub(super) fn changed(name: &'static str, answer: &ForEach<EntryChange>) -> Report {
+pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
     let field = |(name, value): (&str, String)| match name {
         "disabled" if value.is_empty() => "disabled".into(),
         "disabled" => format!("disabled: {value}"),
@@ -98,7 +90,7 @@ pub(super) fn changed(name: &'static str, answer: &ForEach<EntryChange>) -> Repo
         lines.extend(held.as_ref().map(|held| format!("  at this node, {}", held.why)));
         lines.extend(notes.iter().map(|note| format!("  {note}")));
     }
-    report_of(name, lines.into_iter().chain(emptied(&answer.emptied))).fields(answer)
+    report_of(lines.into_iter().chain(emptied(&answer.emptied))).fields(answer)
 }
 
 /// Prints a drain's progress to standard error, if that is a terminal.
@@ -127,7 +119,7 @@ pub(super) fn drained(waited: Option<Duration>, answer: &ForEach<DrainReport>) -
     if !pending.is_empty() && !answer.current {
         lines.push("  this node is not in sync with its cluster: others may not have the order yet".into());
     }
-    let mut report = report_of("drain", lines.into_iter().chain(emptied(&answer.emptied))).fields(answer);
+    let mut report = report_of(lines.into_iter().chain(emptied(&answer.emptied))).fields(answer);
     if answer.first.balancers.is_none() {
         report = report.field("balancers", Value::Null);
     }
@@ -182,7 +174,7 @@ pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
         BackendState::Ready => format!("{backend} takes requests again"),
         state => format!("{backend} is undrained, but still {state}"),
     };
-    let mut report = report_of("undrain", answer.all().map(line)).fields(answer);
+    let mut report = report_of(answer.all().map(line)).fields(answer);
     if let Some(one) = answer.all().find(|one| one.undrained && one.state != BackendState::Ready) {
         report = report.next(format!("phalanx backends show {}", words(std::iter::once(&one.backend))));
     }

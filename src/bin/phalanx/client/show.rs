@@ -8,6 +8,8 @@ use std::{
 use serde_json::Value;
 use unicode_width::UnicodeWidthChar;
 
+use crate::report::Report;
+
 /// Maximum width of a value in a table. Names are never cut, because people copy them.
 const VALUE_COLUMNS_MAX: usize = 64;
 
@@ -20,6 +22,12 @@ pub(super) fn has_colours() -> bool {
 /// Makes untrusted text safe to print on one line.
 pub(super) fn clean(text: &str) -> String {
     text.chars().map(|c| if c.is_control() || turns(c) { '\u{fffd}' } else { c }).collect()
+}
+
+/// Makes a report of lines that may hold text of peers.
+pub(super) fn report_of(lines: impl IntoIterator<Item = String>) -> Report {
+    let mut lines = lines.into_iter().map(|line| clean(&line));
+    Report::new(lines.next().unwrap_or_default()).lines(lines)
 }
 
 /// Whether a character is a line separator or a bidirectional control, which could disguise a line.
@@ -62,34 +70,26 @@ pub(super) fn array(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-/// A header and rows, printed in aligned columns.
-pub(super) struct TextTable(Vec<Vec<String>>);
-
-impl TextTable {
-    pub(super) fn new(heads: &[&str]) -> Self {
-        Self(vec![heads.iter().map(ToString::to_string).collect()])
-    }
-
-    pub(super) fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        self.0.push(cells.into_iter().map(|cell| clean(&cell)).collect());
-    }
-
-    pub(super) fn lines(&self) -> Vec<String> {
-        let last = self.0[0].len() - 1;
-        let widths: Vec<_> = (0..last)
-            .map(|column| self.0.iter().map(|row| width(&row[column])).max().unwrap_or_default())
-            .collect();
-        let line = |row: &Vec<String>| {
-            let mut line = String::new();
-            for (cell, widest) in row.iter().zip(&widths) {
-                line += cell;
-                line += &" ".repeat(widest - width(cell) + 2);
-            }
-            line += &row[last];
-            line.trim_end().to_owned()
-        };
-        self.0.iter().map(line).collect()
-    }
+/// The lines of a header and its rows, in aligned columns.
+pub(super) fn table<R: IntoIterator<Item = String>>(
+    heads: &[&str],
+    rows: impl IntoIterator<Item = R>,
+) -> Vec<String> {
+    let mut all: Vec<Vec<String>> = vec![heads.iter().map(ToString::to_string).collect()];
+    all.extend(rows.into_iter().map(|cells| cells.into_iter().map(|cell| clean(&cell)).collect()));
+    let last = heads.len() - 1;
+    let widths: Vec<_> =
+        (0..last).map(|column| all.iter().map(|row| width(&row[column])).max().unwrap_or_default()).collect();
+    let line = |row: &Vec<String>| {
+        let mut line = String::new();
+        for (cell, widest) in row.iter().zip(&widths) {
+            line += cell;
+            line += &" ".repeat(widest - width(cell) + 2);
+        }
+        line += &row[last];
+        line.trim_end().to_owned()
+    };
+    all.iter().map(line).collect()
 }
 
 pub(super) const MEMBER: [&str; 8] = ["NODE", "STATUS", "ZONE", "ADDRESS", "RTT", "SEEN", "PROBE", "TAGS"];
@@ -255,24 +255,24 @@ fn backend_change(item: &Value) -> Option<String> {
 
 /// A table of the non-zero counters by path, with their increase since `before`.
 pub(super) fn counters(stats: &Value, before: Option<&Value>) -> Vec<String> {
-    let mut table = TextTable::new(&["COUNTER", "VALUE", if before.is_some() { "NEW" } else { "" }]);
-    add_counters(&mut table, "", stats, before);
-    table.lines()
+    let mut rows = Vec::new();
+    add_counters(&mut rows, "", stats, before);
+    table(&["COUNTER", "VALUE", if before.is_some() { "NEW" } else { "" }], rows)
 }
 
-fn add_counters(table: &mut TextTable, path: &str, value: &Value, before: Option<&Value>) {
+fn add_counters(rows: &mut Vec<[String; 3]>, path: &str, value: &Value, before: Option<&Value>) {
     match value {
         Value::Object(fields) => {
             for (name, value) in fields.iter().filter(|(name, _)| *name != "config") {
                 let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-                add_counters(table, &path, value, before.map(|before| &before[name]));
+                add_counters(rows, &path, value, before.map(|before| &before[name]));
             }
         }
         Value::Number(number) if number.as_f64() != Some(0.0) => {
             let grown = before.and_then(|before| value.as_u64()?.checked_sub(before.as_u64()?));
             let grown =
                 grown.filter(|grown| *grown > 0).map_or_else(String::new, |grown| format!("+{grown}"));
-            table.row([path.to_owned(), number.to_string(), grown]);
+            rows.push([path.to_owned(), number.to_string(), grown]);
         }
         _ => {}
     }
@@ -287,11 +287,10 @@ mod tests {
     #[test]
     fn control_characters_from_peers_are_replaced() {
         let nasty = json!({ "node_id": "lb-1", "zone": "a\x1b[2Jb", "tags": { "k\n": "\r" } });
-        let mut table = TextTable::new(&MEMBER);
-        table.row(member(&nasty));
+        let table = table(&MEMBER, [member(&nasty)]);
         let event = json!({ "text": "x\x07", "timestamp": "2026-01-02T03:04:05.678Z" });
         let put = json!({ "kind": "put", "record": { "key": "\x1b]0;", "value": "\x1b" } });
-        for text in [table.lines().concat(), happening(&event), happening(&put), value(&json!(["\x1b"]))] {
+        for text in [table.concat(), happening(&event), happening(&put), value(&json!(["\x1b"]))] {
             assert!(!text.chars().any(char::is_control), "{text:?}");
         }
         assert_eq!(happening(&event), "03:04:05  x\u{fffd}");
@@ -308,13 +307,8 @@ mod tests {
 
     #[test]
     fn columns_align_with_wide_and_combining_characters() {
-        let lines = |cells: &[[&str; 2]]| {
-            let mut table = TextTable::new(&["KEY", "BY"]);
-            for row in cells {
-                table.row(row.map(str::to_owned));
-            }
-            table.lines()
-        };
+        let lines =
+            |cells: &[[&str; 2]]| table(&["KEY", "BY"], cells.iter().map(|row| row.map(str::to_owned)));
         assert_eq!(lines(&[["名前", "a"], ["e\u{301}", "b"]]), ["KEY   BY", "名前  a", "e\u{301}     b"]);
         // Wider than `format!` can pad. The last column widens no other row.
         let long = "x".repeat(70_000);
@@ -325,8 +319,8 @@ mod tests {
     #[test]
     fn a_long_value_is_cut_and_marked() {
         let shown = |c: &str, count| shortened(&json!(c.repeat(count)));
-        assert_eq!(shown("x", VALUE_COLUMNS_MAX), "x".repeat(VALUE_COLUMNS_MAX));
-        assert_eq!(shown("x", 70_000), "x".repeat(VALUE_COLUMNS_MAX - 1) + "…");
+        assert_eq!(shown(VALUE_COLUMNS_MAX), "x".repeat(VALUE_COLUMNS_MAX));
+        assert_eq!(shown(70_000), "x".repeat(VALUE_COLUMNS_MAX - 1) + "…");
         assert_eq!(shown("字", 70_000), "字".repeat(VALUE_COLUMNS_MAX / 2 - 1) + "…");
     }
 

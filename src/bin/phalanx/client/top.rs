@@ -19,8 +19,8 @@ use crate::{
         protocol::{BackendList, BackendRow, BalancerList, BalancerRow, Request, Summary},
         screen::Screen,
         show::{
-            MEMBER, TextTable, ago, array, clean, counted, happening, has_colours, latency, member,
-            no_answer_for, painted, plural, shortened, value, worst_first, wrapped,
+            MEMBER, ago, array, clean, counted, happening, has_colours, latency, member, no_answer_for,
+            painted, plural, shortened, table, value, worst_first, wrapped,
         },
         stop_signal,
     },
@@ -43,13 +43,13 @@ const OF_BACKENDS: [&str; 7] =
 const KEYS: &str = "Tab: next section   /: filter   q: quit";
 
 pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), Failure> {
-    let info = Agent::connect("top", socket.clone()).await?.ask(&Request::Info {}).await?.1["info"].take();
-    let mut asked = Agent::connect_patiently("top", socket.clone()).await?;
+    let info = Agent::connect(socket.clone()).await?.ask(&Request::Info {}).await?.1["info"].take();
+    let mut asked = Agent::connect_patiently(socket.clone()).await?;
     // An agent of 0.1.0 keeps no history, so its events are followed from here on.
     let mut watch = None;
     if asked.ask(&Request::Events { limit: 1 }).await.is_err() {
         let request = Request::Watch { state_type: None, nodes: true, backends: false };
-        watch.insert(Agent::connect_patiently("top", socket).await?).send(&request).await?;
+        watch.insert(Agent::connect_patiently(socket).await?).send(&request).await?;
     }
     let mut picture = Picture { info, filter, ..Picture::default() };
     let (sender, mut answers) = mpsc::channel(1);
@@ -64,7 +64,7 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
     let mut ticks = interval(EVERY);
     loop {
         let size = screen.is_terminal().then(Screen::size);
-        if !is_read("top", screen.draw(&picture.lines(size, colours)))? || !screen.is_terminal() {
+        if !is_read(screen.draw(&picture.lines(size, colours)))? || !screen.is_terminal() {
             return Ok(());
         }
         tokio::select! {
@@ -297,7 +297,7 @@ impl Picture {
         }
         groups.sort_by_key(|(heading, is_whole, _)| (*is_whole, !heading.starts_with("pool")));
         let all: Vec<_> = groups.iter().flat_map(|(.., all)| all.iter().copied()).collect();
-        let mut rows = backends::rows(&all, columns, colours).into_iter().map(|row| format!("  {row}"));
+        let mut rows = indented(backends::rows(&all, columns, colours));
         let mut lines = vec![if all.is_empty() {
             "No backend matches the filter.".into()
         } else {
@@ -324,7 +324,7 @@ impl Picture {
 
     fn balancers(&self, room: usize, colours: bool) -> Vec<String> {
         let all: Vec<_> = self.balancers.iter().filter(|row| balancers::matches(row, &self.filter)).collect();
-        let mut rows = balancers::rows(&all, colours).into_iter().map(|row| format!("  {row}"));
+        let mut rows = indented(balancers::rows(&all, colours));
         let group = rows.next().map(|heading| Group { heading, rows: rows.collect(), count: all.len() });
         shared_out(group.into_iter().collect(), room)
     }
@@ -338,12 +338,11 @@ impl Picture {
         if shown.is_empty() {
             return vec!["No other state is shared yet.".into()];
         }
-        let mut table = TextTable::new(&["KEY", "WRITER", "AGE", "VALUE"]);
-        for record in shown.iter().copied().flat_map(items) {
+        let cells = shown.iter().copied().flat_map(items).map(|record| {
             let (key, by) = (value(&record["key"]), value(&record["source_node"]));
-            table.row([key, by, ago(&record["age"]), shortened(&record["value"])]);
-        }
-        let mut rows = table.lines().into_iter().map(|row| format!("  {row}"));
+            [key, by, ago(&record["age"]), shortened(&record["value"])]
+        });
+        let mut rows = indented(table(&["KEY", "WRITER", "AGE", "VALUE"], cells));
         let mut lines = vec!["State, by type:".into()];
         lines.extend(rows.next());
         let group = |of: &&Value| {
@@ -365,12 +364,10 @@ impl Picture {
         if self.latencies.is_empty() {
             return vec!["Replication latency: no other node has written anything yet.".into()];
         }
-        let mut table = TextTable::new(&["WRITTEN BY", "CHANGES", "MEDIAN", "99 %"]);
-        for of in &self.latencies {
-            let (writer, changes) = (value(&of["node_id"]), of["changes"].to_string());
-            table.row([writer, changes, latency(&of["median"]), latency(&of["p99"])]);
-        }
-        let rows = table.lines().into_iter().map(|row| format!("  {row}"));
+        let cells = self.latencies.iter().map(|of| {
+            [value(&of["node_id"]), of["changes"].to_string(), latency(&of["median"]), latency(&of["p99"])]
+        });
+        let rows = indented(table(&["WRITTEN BY", "CHANGES", "MEDIAN", "99 %"], cells));
         std::iter::once("Replication latency:".into()).chain(rows).collect()
     }
 }
@@ -390,16 +387,20 @@ fn zones(members: &[Value]) -> String {
 fn nodes(members: &[Value], room: usize, colours: bool) -> Vec<String> {
     let mut members: Vec<_> = members.iter().collect();
     members.sort_by_cached_key(|one| worst_first(&value(&one["status"]), &value(&one["node_id"])));
-    let mut table = TextTable::new(&[&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat());
-    for one in &members {
+    let heads = [&MEMBER[..2], &["FOR"], &MEMBER[2..]].concat();
+    let cells = members.iter().map(|one| {
         let [node, status, rest @ ..] = member(one);
         let since = if one["since_ago"].is_null() { "-".into() } else { ago(&one["since_ago"]) };
-        table.row([node, status, since].into_iter().chain(rest));
-    }
-    let mut lines = table.lines().into_iter().map(|line| format!("  {line}"));
+        [node, status, since].into_iter().chain(rest)
+    });
+    let mut lines = indented(table(&heads, cells));
     let heading = lines.next().unwrap_or_default();
     let rows = members.iter().zip(lines).map(|(one, row)| painted(&value(&one["status"]), &row, colours));
     shared_out(vec![Group { heading, rows: rows.collect(), count: members.len() }], room)
+}
+
+fn indented(lines: Vec<String>) -> impl Iterator<Item = String> {
+    lines.into_iter().map(|line| format!("  {line}"))
 }
 
 struct Group {

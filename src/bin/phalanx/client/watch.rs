@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::{
     client::{
-        ask::{name, report, request},
+        ask::{report, request},
         connection::{Agent, AnswerLine, GREETING_WITHIN},
         options::Ask,
         protocol::Request,
@@ -24,14 +24,14 @@ use crate::{
 
 /// Prints each item of a watch on one line.
 pub(super) async fn watch(request: Request, socket: Option<PathBuf>, json: bool) -> Result<(), Failure> {
-    let mut agent = Agent::connect("watch", socket).await?;
+    let mut agent = Agent::connect(socket).await?;
     agent.send(&request).await?;
     loop {
         let AnswerLine::Item(item) = agent.next().await? else {
-            return Err(Failure::unheard("watch", "the agent has ended; watch again once it is back"));
+            return Err(Failure::unheard("the agent has ended; watch again once it is back"));
         };
         let line = if json { item.to_string() } else { happening(&item) };
-        if !is_read("watch", writeln!(stdout(), "{line}"))? {
+        if !is_read(writeln!(stdout(), "{line}"))? {
             return Ok(());
         }
     }
@@ -40,6 +40,7 @@ pub(super) async fn watch(request: Request, socket: Option<PathBuf>, json: bool)
 /// Repeats a command and redraws its output. With `json`, prints one object per line.
 pub(super) async fn refresh(
     ask: &Ask,
+    name: &str,
     every: Duration,
     socket: Option<PathBuf>,
     json: bool,
@@ -57,9 +58,9 @@ pub(super) async fn refresh(
         let asked = async {
             // Reconnect each time: the agent closes connections that are idle for a minute.
             let mut agent = if is_first {
-                Agent::connect(name(ask), socket.clone()).await?
+                Agent::connect(socket.clone()).await?
             } else {
-                Agent::connect_patiently(name(ask), socket.clone()).await?
+                Agent::connect_patiently(socket.clone()).await?
             };
             agent.ask(&request).await
         };
@@ -72,7 +73,7 @@ pub(super) async fn refresh(
                     silent += GREETING_WITHIN;
                     if let Some(screen) = screen.as_mut().filter(|_| !lines.is_empty()) {
                         let shown = [&lines[..], &[no_answer_for(silent)]].concat();
-                        is_read(name(ask), screen.draw(&shown))?;
+                        is_read(screen.draw(&shown))?;
                     }
                 }
             }
@@ -82,12 +83,12 @@ pub(super) async fn refresh(
         before = Some(stats);
         let shown = match &mut screen {
             Some(screen) => {
-                lines = report.lines().to_vec();
+                lines = report.text().to_vec();
                 screen.draw(&lines)
             }
-            None => writeln!(stdout(), "{}", report.into_json()),
+            None => writeln!(stdout(), "{}", report.into_json(name)),
         };
-        if !is_read(name(ask), shown)? {
+        if !is_read(shown)? {
             return Ok(());
         }
     }
