@@ -7,10 +7,11 @@ use tokio::sync::mpsc;
 
 use super::{
     Reloaded, Service, backends,
-    client::{ControlClient, failure, next},
+    client::{ControlClient, next},
     json::{millis, moment, of_change, of_event, of_record, plain},
     limits,
     protocol::Request,
+    refusal::{Refusal, sent},
 };
 use crate::{
     Cluster, Error, EventKind, NodeId, NodeInfo, NodeStatus, Options, Spread, StateChange, StateType,
@@ -34,23 +35,21 @@ pub(super) async fn answer(
         Request::Latency {} => Ok(json!({ "latencies": service.latencies(), "version": env!("CARGO_PKG_VERSION") })),
         Request::Stats {} => Ok(json!({ "stats": plain(&cluster.stats()) })),
         Request::Explain { node } => explain(cluster, &node),
-        Request::Forget { node } => NodeId::new(node)
-            .and_then(|node| cluster.forget(&node))
-            .map(|()| json!({}))
-            .map_err(|error| error.to_string()),
-        Request::Join { addresses } => match cluster.join(&addresses).await {
-            Ok(answered) => Ok(json!({ "answered": answered })),
-            Err(error) => Err(error.to_string()),
-        },
+        Request::Forget { node } => {
+            NodeId::new(node).and_then(|node| cluster.forget(&node)).map(|()| json!({})).map_err(Refusal::from)
+        }
+        Request::Join { addresses } => {
+            cluster.join(&addresses).await.map(|answered| json!({ "answered": answered })).map_err(Refusal::from)
+        }
         Request::Leave {} => match &service.shared.control.leave {
-            Some(leave) => leave().await.map(|()| json!({})),
-            None => Err(not_by_socket("leaves the cluster when it ends")),
+            Some(leave) => leave().await.map(|()| json!({})).map_err(Refusal::from),
+            None => Err(not_by_socket("leaves the cluster when it ends").into()),
         },
         Request::Reload {} => match &service.shared.control.reload {
-            Some(reload) => reload().await.map(|Reloaded { changes, needs_restart }| {
+            Some(reload) => reload().await.map_err(Refusal::from).map(|Reloaded { changes, needs_restart }| {
                 json!({ "changes": changes, "needs_restart": needs_restart })
             }),
-            None => Err(not_by_socket("reads its configuration when it starts")),
+            None => Err(not_by_socket("reads its configuration when it starts").into()),
         },
         Request::Events { limit } => Ok(json!({ "events": service.shared.control.history.to_json(limit) })),
         Request::Get { state_type, key, limit } => {
@@ -70,33 +69,27 @@ pub(super) async fn answer(
             }
         }
         Request::Remove { state_type, key } => match cluster.remove(named(cluster, &state_type), key) {
-            Ok(None) if !cluster.is_running() => Err(Error::NotRunning.to_string()),
+            Ok(None) if !cluster.is_running() => Err(Error::NotRunning.into()),
             Ok(removed) => Ok(json!({ "removed": removed.as_ref().map(of_record), "current": service.is_current() })),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         },
         Request::Watch { state_type, nodes, backends: false } => {
             return watch(service, state_type, nodes, client).await;
         }
-        Request::Limits {} => limits::all(service).map(|answer| json!(answer)),
+        Request::Limits {} => sent(limits::all(service)),
         Request::SetLimit { name, keys, rate, shared, unlimited, dry_run, who } => {
             let rule = limits::TypedRule { keys, rate, shared, unlimited, dry_run };
-            limits::set(service, &name, &rule, &who).map(|answer| json!(answer))
+            sent(limits::set(service, &name, &rule, &who))
         }
-        Request::ShowLimit { key } => limits::show(service, &key).await.map(|answer| json!(answer)),
-        Request::ResetLimit { key, rule, who } => {
-            limits::reset(service, &key, rule.as_deref(), &who).await.map(|answer| json!(answer))
-        }
-        Request::RemoveLimit { name, who } => limits::remove(service, &name, &who).map(|answer| json!(answer)),
-        of_backends => {
-            let answer = match backends::answer(of_backends, service, client).await? {
-                Some(Ok(answer)) => good(answer),
-                Some(Err(refusal)) => refusal.to_json(),
-                None => return Ok(()), // the client has gone
-            };
-            return client.send(&answer).await;
-        }
+        Request::ShowLimit { key } => sent(limits::show(service, &key).await),
+        Request::ResetLimit { key, rule, who } => sent(limits::reset(service, &key, rule.as_deref(), &who).await),
+        Request::RemoveLimit { name, who } => sent(limits::remove(service, &name, &who)),
+        of_backends => match backends::answer(of_backends, service, client).await? {
+            Some(answered) => answered,
+            None => return Ok(()), // the client has gone
+        },
     };
-    client.send(&answered.map_or_else(|fault| failure(&fault), good)).await
+    client.send(&answered.map_or_else(|refusal| refusal.to_json(), good)).await
 }
 
 /// The error for a request that the embedding program has no callback for.
@@ -165,8 +158,8 @@ async fn info(service: &Service) -> Value {
     })
 }
 
-fn explain(cluster: &Cluster, node: &str) -> Result<Value, String> {
-    let node = NodeId::new(node).map_err(|error| error.to_string())?;
+fn explain(cluster: &Cluster, node: &str) -> Result<Value, Refusal> {
+    let node = NodeId::new(node)?;
     let explained = cluster.explain(&node);
     Ok(json!({ "explanation": explained.as_ref().map(plain), "text": explained.map(|why| why.to_string()) }))
 }
@@ -178,10 +171,10 @@ async fn set(
     value: &Value,
     options: Options,
     wait: Option<Duration>,
-) -> Result<Value, String> {
+) -> Result<Value, Refusal> {
     let state_type = named(cluster, state_type);
     if wait.is_some() && options != Options::default() {
-        return Err("wait cannot be combined with ttl or urgent".into());
+        return Err(Refusal::Fault("wait cannot be combined with ttl or urgent".into()));
     }
     let (record, warning) = write(cluster, &state_type, &key, value, options)?;
     let mut answer = json!({ "record": of_record(&record) });
@@ -208,7 +201,7 @@ fn write(
     key: &str,
     value: &Value,
     options: Options,
-) -> Result<(SyncableState, Option<String>), String> {
+) -> Result<(SyncableState, Option<String>), Refusal> {
     let mut warning = None;
     let written = match cluster.broadcast_with(state_type, key, value, options) {
         Err(Error::Unreadable { fault, expected, .. }) if *state_type != StateType::DRAIN => {
@@ -222,12 +215,11 @@ fn write(
                 .and_then(|value| cluster.write_checked(state_type, key, value, options))
         }
         Err(error @ Error::Unreadable { .. }) if !value.is_object() => {
-            return Err(format!("{error}; give one with --json"));
+            return Err(format!("{error}; give one with --json").into());
         }
         written => written,
     };
-    let record = written.and_then(|record| record.ok_or(Error::NotRunning));
-    Ok((record.map_err(|error| error.to_string())?, warning))
+    Ok((written?.ok_or(Error::NotRunning)?, warning))
 }
 
 /// Streams at most `limit` records; the last line says whether there are more.
@@ -310,8 +302,8 @@ async fn read(
 }
 
 fn types(cluster: &Cluster) -> Vec<Value> {
-    let sent = |(of, records): (StateType, usize)| json!({ "state_type": of.as_str(), "per_node": of.is_per_node(), "records": records });
-    cluster.state_types().into_iter().map(sent).collect()
+    let row = |(of, records): (StateType, usize)| json!({ "state_type": of.as_str(), "per_node": of.is_per_node(), "records": records });
+    cluster.state_types().into_iter().map(row).collect()
 }
 
 /// Streams events until the client disconnects or the socket closes. A slow client gets `lagged` items.

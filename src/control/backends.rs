@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::interval;
 
@@ -20,7 +19,7 @@ use super::{
     floor,
     json::{millis, moment, plain, readable_as},
     protocol::Request,
-    refusal::Refusal,
+    refusal::{Refusal, sent},
     targets::{self, Named, OrderTarget, Purpose},
 };
 use crate::{
@@ -44,23 +43,15 @@ pub(super) async fn answer(
             Err(Refusal::Fault("nothing to add; give an address, a weight, a zone or a pool".into()))
         }
         Request::AddBackend { backend, who, address, weight, zone, pool, below_floor } => {
-            let edit = EntryEdit::of_given(
-                Backend { address, weight, zone, pool, ..Backend::default() },
-                who,
-                below_floor,
-            );
-            sent(entries::edit(service, &[OrderTarget { key: backend, servers: Vec::new() }], &edit).await)
+            let values = Backend { address, weight, zone, pool, ..Backend::default() };
+            let edit = EntryEdit::of_given(values, who, below_floor);
+            sent(entries::edit(service, &[OrderTarget::new(backend)], &edit).await)
         }
         Request::RemoveBackend { backend, who, below_floor } => {
             sent(entries::remove(service, &backend, &who, below_floor).await)
         }
         Request::Enable { backend, also, zone, who } => {
-            let edit = EntryEdit {
-                fields: vec![EntryField::Disabled],
-                values: Backend::default(),
-                who,
-                below_floor: false,
-            };
+            let edit = EntryEdit { fields: vec![EntryField::Disabled], who, ..EntryEdit::default() };
             sent(change(service, &Named::new(backend, also, zone), Purpose::Enable, &edit).await)
         }
         Request::Disable { backend, also, zone, why, who, force, below_floor } => {
@@ -106,10 +97,6 @@ pub(super) async fn answer(
         },
         other => Err(format!("{other:?} is not about backends").into()), // `answer` has answered it
     }))
-}
-
-fn sent(answer: Result<impl Serialize, Refusal>) -> Result<Value, Refusal> {
-    answer.map(|answer| json!(answer))
 }
 
 async fn change(
@@ -172,12 +159,8 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
         row.balancers = seen.of(name, view.drain.is_some());
         row.open = row.balancers.iter().map(|at| at.open).reduce(u64::saturating_add);
         // A backend that none of its balancers can use takes no requests, whatever the fleet says.
-        let unusable = row
-            .balancers
-            .iter()
-            .map(|at| at.unusable.clone())
-            .reduce(|first, next| next.and(first))
-            .flatten();
+        let unusable = row.balancers.first().and_then(|at| at.unusable.clone());
+        let unusable = unusable.filter(|_| row.balancers.iter().all(|at| at.unusable.is_some()));
         row.balancers.extend(view.drain.iter().flat_map(|drain| known.unanswered(drain, &seen)));
         match (row.state, unusable, &view.entry.pool) {
             (BackendState::Ready, Some(why), _) => (row.state, row.why) = (BackendState::Down, why),

@@ -65,7 +65,7 @@ impl ControlClient {
 
     /// Writes one line of an answer; fails if it is not read in time.
     pub(super) async fn send(&mut self, answer: &Value) -> io::Result<()> {
-        timeout(ANSWER_WITHIN, self.0.write_all(&line(answer))).await?
+        timeout(ANSWER_WITHIN, self.send_untimed(answer)).await?
     }
 
     /// Writes one line without a timeout.

@@ -21,6 +21,7 @@ use crate::{
 /// release hold the entry, nobody could merge the two.
 const SYNC_WITHIN: Duration = Duration::from_secs(2);
 
+#[derive(Default)]
 pub(super) struct EntryEdit {
     pub(super) fields: Vec<EntryField>,
     pub(super) values: Backend,
@@ -125,7 +126,7 @@ pub(super) async fn remove(
             if fleet.is_current() { "" } else { " at this node, which is not in sync with its cluster" };
         return Err(Refusal::Unknown { backend: format!("{name}{doubt}"), near, can_force: false });
     }
-    let target = OrderTarget { key: name.into(), servers: Vec::new() };
+    let target = OrderTarget::new(name.into());
     let emptied = floor::check(&[target], fleet.margins_of(&[(name.into(), None)], true), below_floor)?;
     let lines = OrderLine::of_entry(name, &listed.clone().unwrap_or_default(), &Backend::default());
     if below_floor { fleet.remove_below_floor(name) } else { fleet.backends().remove(name) }?;

@@ -82,9 +82,7 @@ impl History {
 
 impl Drop for History {
     fn drop(&mut self) {
-        for subscription in self.subscriptions.drain(..) {
-            subscription.unsubscribe();
-        }
+        self.subscriptions.drain(..).for_each(Subscription::unsubscribe);
     }
 }
 
@@ -98,7 +96,7 @@ fn keep(events: &Kept, event: Value) {
 }
 
 /// The event for a backend's change, or `None` if its state is unchanged.
-pub(super) fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<Value> {
+fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<Value> {
     let state = |view: Option<&BackendView>| view.map(|view| view.state).unwrap_or_default();
     let (was, is) = (state(old), state(new));
     if was == is {

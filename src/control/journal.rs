@@ -86,14 +86,10 @@ impl OrderLine {
             // Nodes expire an order by their own clocks, which differ a little from its author's.
             let passed = last.given_at.elapsed().unwrap_or_default() + Duration::from_secs(1);
             let line = Self::undrain(name);
-            let expired =
-                || Self { why: "its time is over".into(), author: OrderAuthor::Nobody, ..line.clone() };
-            return vec![
-                last.drain
-                    .deadline
-                    .filter(|deadline| passed >= *deadline)
-                    .map_or_else(|| line.clone(), |_| expired()),
-            ];
+            if last.drain.deadline.is_some_and(|deadline| passed >= deadline) {
+                return vec![Self { why: "its time is over".into(), author: OrderAuthor::Nobody, ..line }];
+            }
+            return vec![line];
         }
         let said = |drain: &Drain| Drain { repeats: None, ..drain.clone() };
         let is_repeated =

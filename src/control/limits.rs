@@ -7,6 +7,7 @@ use super::{
     answers::{KeyUsage, LimitList, LimitedRow, RuleChange, RuleRemoval, RuleRow, RuleUsage, UsageRow},
     journal::OrderLine,
     json::readable_as,
+    refusal::Refusal,
 };
 use crate::{
     lb::{LimitRule, LimitUsage, Limits, Rate, typed_limits},
@@ -39,7 +40,7 @@ impl TypedRule {
 }
 
 /// All rules, and the keys that any node has just denied.
-pub(super) fn all(service: &Service) -> Result<LimitList, String> {
+pub(super) fn all(service: &Service) -> Result<LimitList, Refusal> {
     let rules = service.limit_rules()?.all();
     let mut limited: Vec<LimitedRow> = readable_as(&Limits::limited(service.cluster()));
     for row in &mut limited {
@@ -53,7 +54,7 @@ fn rule_of_bucket<'a>(rules: &'a BTreeMap<String, LimitRule>, bucket: &str) -> O
     rules.get(bucket).or_else(|| bucket.rmatch_indices(' ').find_map(|(at, _)| rules.get(&bucket[..at])))
 }
 
-pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) -> Result<RuleChange, String> {
+pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) -> Result<RuleChange, Refusal> {
     let rule = rule.checked()?;
     let (rules, line) = (service.limit_rules()?, OrderLine::of_rule(name, Some(&rule)));
     let answer = RuleChange {
@@ -61,16 +62,16 @@ pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) ->
         old: rules.get(name).map(|old| of_rule(name, &old)),
         warning: typed_limits::warning(&rule.keys),
     };
-    rules.set(name, rule).map_err(|error| error.to_string())?;
+    rules.set(name, rule)?;
     if answer.old.as_ref() != Some(&answer.rule) {
         line.sign(service.cluster(), who);
     }
     Ok(answer)
 }
 
-pub(super) fn remove(service: &Service, name: &str, who: &str) -> Result<RuleRemoval, String> {
+pub(super) fn remove(service: &Service, name: &str, who: &str) -> Result<RuleRemoval, Refusal> {
     let line = OrderLine::of_rule(name, None);
-    let removed = service.limit_rules()?.remove(name).map_err(|error| error.to_string())?;
+    let removed = service.limit_rules()?.remove(name)?;
     if removed {
         line.sign(service.cluster(), who);
     }
@@ -78,7 +79,7 @@ pub(super) fn remove(service: &Service, name: &str, who: &str) -> Result<RuleRem
 }
 
 /// The rules that apply to a key, each with its bucket.
-pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, String> {
+pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refusal> {
     let key = typed_limits::key(key)?;
     let (lower, as_typed) = (typed_limits::with_lower_names(&key), usage(service, key).await?);
     // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
@@ -94,7 +95,7 @@ pub(super) async fn reset(
     key: &str,
     only: Option<&str>,
     who: &str,
-) -> Result<KeyUsage, String> {
+) -> Result<KeyUsage, Refusal> {
     let key = show(service, key).await?.key;
     let mut chosen = service.limit_rules()?.applying(&key);
     chosen.retain(|(name, rule)| !rule.is_unlimited() && only.map_or(!rule.shared, |only| only == &**name));
@@ -108,17 +109,17 @@ pub(super) async fn reset(
     if !rules.is_empty() {
         OrderLine::of_reset(&key, only).sign(service.cluster(), who);
     }
-    fault.map_or_else(|| Ok(KeyUsage { key, rules, current: service.is_current() }), Err)
+    fault
+        .map_or_else(|| Ok(KeyUsage { key, rules, current: service.is_current() }), |fault| Err(fault.into()))
 }
 
-async fn usage(service: &Service, key: String) -> Result<KeyUsage, String> {
+async fn usage(service: &Service, key: String) -> Result<KeyUsage, Refusal> {
     let mut rules = Vec::new();
     for (name, rule) in service.limit_rules()?.applying(&key) {
         let usage = if rule.is_unlimited() {
             None
         } else {
-            let usage = Limits::usage(service.cluster(), &rule.charge(&name, &key)).await;
-            Some(usage.map_err(|error| error.to_string())?)
+            Some(Limits::usage(service.cluster(), &rule.charge(&name, &key)).await?)
         };
         rules.push(of_usage(&name, &rule, usage.as_ref()));
     }

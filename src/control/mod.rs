@@ -221,15 +221,13 @@ impl Control {
     /// Serves on a socket that is already open.
     #[doc(hidden)]
     pub fn serve_at(self, socket: ControlSocket) -> Serving {
-        let ended = self.end.subscribe();
-        let end = Arc::clone(&self.end);
         let shared = Shared {
             control: self,
             socket: socket.path().into(),
             latencies: Arc::default(),
             everywhere: OpenCache::default(),
         };
-        let service = Service { shared: Arc::new(shared), ended };
+        let service = Service { shared: Arc::new(shared) };
         let serving = service.clone();
         let task = tokio::spawn(async move {
             tokio::join!(
@@ -239,7 +237,7 @@ impl Control {
                 socket.serve(&serving)
             );
         });
-        Serving { service, end, task: Some(task) }
+        Serving { service, task: Some(task) }
     }
 }
 
@@ -265,14 +263,13 @@ impl Reloaded {
 #[must_use = "the socket is closed once this is dropped"]
 pub struct Serving {
     service: Service,
-    end: Arc<watch::Sender<bool>>,
     task: Option<JoinHandle<()>>,
 }
 
 impl Serving {
     /// Closes the socket and waits for requests in progress.
     pub async fn close(mut self) {
-        self.end.send_replace(true);
+        self.service.shared.control.end.send_replace(true);
         if let Some(task) = self.task.take() {
             let _ = task.await; // it ends with its runtime at the latest
         }
@@ -287,7 +284,7 @@ impl Serving {
 
 impl Drop for Serving {
     fn drop(&mut self) {
-        self.end.send_replace(true);
+        self.service.shared.control.end.send_replace(true);
     }
 }
 
@@ -302,7 +299,6 @@ impl fmt::Debug for Serving {
 #[derive(Clone)]
 pub struct Service {
     shared: Arc<Shared>,
-    ended: watch::Receiver<bool>,
 }
 
 struct Shared {
@@ -315,7 +311,7 @@ struct Shared {
 impl Service {
     /// Returns once the socket closes.
     async fn stopped(&self) {
-        let _ = self.ended.clone().wait_for(|ended| *ended).await; // a dropped sender also means closed
+        let _ = self.shared.control.end.subscribe().wait_for(|ended| *ended).await; // `self` has the sender
     }
 
     fn cluster(&self) -> &Cluster {

@@ -1,7 +1,9 @@
-//! The reasons for which an order is not given, and their answers.
+//! The reasons for which a request is refused, and their answers.
 
+use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::client::failure;
 use crate::{Error, lb::PoolMargin, util::shown};
 
 /// The choices that a message lists.
@@ -40,11 +42,16 @@ impl From<Error> for Refusal {
     }
 }
 
+/// Turns the result of a handler into the fields of its answer.
+pub(super) fn sent(answer: Result<impl Serialize, Refusal>) -> Result<Value, Refusal> {
+    answer.map(|answer| json!(answer))
+}
+
 impl Refusal {
     /// Names come from peers and may end up on a terminal, so each is cleaned.
     pub(super) fn to_json(&self) -> Value {
         match self {
-            Self::Fault(fault) => json!({ "ok": false, "error": fault }),
+            Self::Fault(fault) => failure(fault),
             Self::Unknown { backend, near, can_force } => {
                 let near_name = near.as_deref().map(shown::bare);
                 let meant = near_name.map(|near| format!("; did you mean {near}?")).unwrap_or_default();

@@ -108,75 +108,56 @@ impl Seen {
     fn summary(&self) -> (Level, String) {
         let all = self.nodes.len();
         let alive = self.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Alive).count();
-        let (mut level, mut parts) = (Level::Ok, Vec::new());
-        let mut wrong = |how_bad: Level, text: String| {
-            level = level.max(how_bad);
-            parts.push(text);
-        };
-        self.certificate.iter().for_each(|(how_bad, text)| wrong(*how_bad, text.clone()));
+        let mut line = SummaryLine::default();
+        if let Some((level, text)) = self.certificate.clone() {
+            line.add(level, text);
+        }
         if self.is_isolated {
-            wrong(Level::Bad, "this node is cut off from most of its cluster, and steers alone".into());
+            line.add(Level::Bad, "this node is cut off from most of its cluster, and steers alone".into());
         }
         for zone in &self.lost_zones {
             let count = self.nodes.iter().filter(|(_, _, of)| of == zone).count();
             let zone =
                 if zone.is_empty() { "the zone without a name".into() } else { format!("zone {zone}") };
-            wrong(Level::Bad, format!("{zone} does not answer ({})", plural(count, "node")));
+            line.add(Level::Bad, format!("{zone} does not answer ({})", plural(count, "node")));
         }
         // Members of an unreachable zone are covered by the zone's entry.
-        let in_state = |wanted| {
-            let nodes = self
-                .nodes
-                .iter()
-                .filter(|(_, status, zone)| *status == wanted && !self.lost_zones.contains(zone));
-            nodes.map(|(name, ..)| name.as_str()).collect::<Vec<_>>()
+        let nodes = |wanted| {
+            let in_state = self.nodes.iter().filter(move |(_, status, _)| *status == wanted);
+            in_state.filter(|(.., zone)| !self.lost_zones.contains(zone)).map(|(name, ..)| name)
         };
-        for (status, how_bad, word) in
-            [(NodeStatus::Dead, Level::Bad, "dead"), (NodeStatus::Suspect, Level::Warn, "suspected")]
-        {
-            let names = in_state(status);
-            if !names.is_empty() {
-                wrong(how_bad, format!("{} {word}: {}", plural(names.len(), "node"), listed(&names)));
-            }
-        }
-        self.report_indirect(&mut wrong);
-        for (state, word) in [(BackendState::Down, "down"), (BackendState::Broken, "broken")] {
-            let names = self.backends.iter().filter(|(_, is)| *is == state);
-            let names: Vec<_> = names.map(|(name, _)| name.as_str()).collect();
-            if !names.is_empty() {
-                wrong(Level::Bad, format!("{} {word}: {}", plural(names.len(), "backend"), listed(&names)));
-            }
-        }
-        let ready = self.backends.iter().filter(|(_, state)| *state == BackendState::Ready).count();
-        let backends = self.backends.len();
+        line.add_named(Level::Bad, "node", "dead", nodes(NodeStatus::Dead));
+        line.add_named(Level::Warn, "node", "suspected", nodes(NodeStatus::Suspect));
+        self.report_indirect(&mut line);
+        let in_state = |state| self.backends.iter().filter(move |(_, is)| *is == state).map(|(name, _)| name);
+        line.add_named(Level::Bad, "backend", "down", in_state(BackendState::Down));
+        line.add_named(Level::Bad, "backend", "broken", in_state(BackendState::Broken));
+        let (ready, backends) = (in_state(BackendState::Ready).count(), self.backends.len());
         if backends > 0 && ready == 0 {
-            wrong(Level::Bad, "no backend takes requests".into());
+            line.add(Level::Bad, "no backend takes requests".into());
         } else if !self.local.empty_pools.is_empty() {
             let pools =
                 self.local.empty_pools.iter().map(|pool| if pool.is_empty() { "(no name)" } else { pool });
-            wrong(
-                Level::Bad,
-                format!("no backend takes requests in pool {}", listed(&pools.collect::<Vec<_>>())),
-            );
+            line.add(Level::Bad, format!("no backend takes requests in pool {}", listed(pools)));
         }
-        self.report_balancers(&mut wrong);
-        self.local.report(&mut wrong);
-        parts.push(match (alive == all, all) {
+        self.report_balancers(&mut line);
+        self.local.report(&mut line);
+        let mut well = match (alive == all, all) {
             (true, 1) => "1 node alive, and no other is known".into(),
             (true, _) => format!("all {all} nodes alive"),
             (false, _) => format!("{alive} of {all} nodes alive"),
-        });
+        };
         if backends > 0 {
-            let last = parts.pop().unwrap_or_default();
-            parts.push(format!("{last}, {ready} of {} ready", plural(backends, "backend")));
+            well = format!("{well}, {ready} of {} ready", plural(backends, "backend"));
         }
-        let text = parts.join("; ");
+        line.add(Level::Ok, well);
+        let text = line.parts.join("; ");
         let first = text.chars().next().map(|first| first.to_uppercase().to_string()).unwrap_or_default();
-        (level, first + text.get(1..).unwrap_or_default())
+        (line.level, first + text.get(1..).unwrap_or_default())
     }
 
     /// Names the zones whose alive members are all reached through others, and then the remaining such members.
-    fn report_indirect(&self, wrong: &mut impl FnMut(Level, String)) {
+    fn report_indirect(&self, line: &mut SummaryLine) {
         let alive = || self.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Alive);
         let with_direct: BTreeSet<_> = alive()
             .filter(|(name, ..)| !self.reached_through.contains_key(name))
@@ -190,61 +171,66 @@ impl Seen {
             group.entry(name.as_str()).or_insert(helper.as_str());
         }
         for (group, what) in [(zones, "zone"), (nodes, "node")] {
-            let helpers = Vec::from_iter(group.values().copied().collect::<BTreeSet<_>>());
-            let names: Vec<_> = group.into_keys().collect();
-            if !names.is_empty() {
-                let (count, helpers) = (plural(names.len(), what), listed(&helpers));
-                wrong(Level::Warn, format!("{count} reached only through {helpers}: {}", listed(&names)));
-            }
+            let helpers = listed(group.values().collect::<BTreeSet<_>>());
+            line.add_named(Level::Warn, what, &format!("reached only through {helpers}"), group.keys());
         }
     }
 
     /// Names the troubled balancers by condition, with the cause at the first of each.
-    fn report_balancers(&self, wrong: &mut impl FnMut(Level, String)) {
+    fn report_balancers(&self, line: &mut SummaryLine) {
         let conditions: BTreeSet<_> = self.balancers.iter().map(|row| row.condition).collect();
         for condition in conditions.into_iter().rev().filter(|condition| *condition != BalancerCondition::Ok)
         {
             let rows: Vec<_> = self.balancers.iter().filter(|row| row.condition == condition).collect();
-            let names: Vec<_> = rows.iter().map(|row| format!("{}/{}", row.node_id, row.balancer)).collect();
-            let names = listed(&names.iter().map(String::as_str).collect::<Vec<_>>());
+            let names = listed(rows.iter().map(|row| format!("{}/{}", row.node_id, row.balancer)));
             // A cause may go on with its remedy, and a semicolon separates the parts of the summary.
             let why = shown::beginning(rows[0].why.split("; ").next().unwrap_or_default(), CAUSE_MAX);
-            wrong(rows[0].level, format!("{} {condition}: {names} ({why})", plural(rows.len(), "balancer")));
+            line.add(
+                rows[0].level,
+                format!("{} {condition}: {names} ({why})", plural(rows.len(), "balancer")),
+            );
         }
         if !self.unused_pools.is_empty() {
-            let pools: Vec<_> = self.unused_pools.iter().map(String::as_str).collect();
-            wrong(Level::Warn, format!("no balancer has pool {}", listed(&pools)));
+            line.add(Level::Warn, format!("no balancer has pool {}", listed(&self.unused_pools)));
         }
     }
 }
 
 impl Local {
-    fn report(&self, wrong: &mut impl FnMut(Level, String)) {
+    fn report(&self, line: &mut SummaryLine) {
         if self.is_frozen {
-            wrong(Level::Warn, "this node is frozen, and ignores the fleet".into());
+            line.add(Level::Warn, "this node is frozen, and ignores the fleet".into());
         }
         if self.is_observing {
-            wrong(Level::Warn, "this node only observes".into());
+            line.add(Level::Warn, "this node only observes".into());
         }
-        let held =
-            |cause| self.held.iter().filter(move |(_, is)| *is == cause).map(|(name, _)| name.as_str());
-        for (names, level, what) in [
-            (held(HoldCause::Health).collect(), Level::Bad, "failing, but kept by the floor"),
-            (
-                held(HoldCause::Order).chain(held(HoldCause::Removal)).collect(),
-                Level::Warn,
-                "with an order held by the floor",
-            ),
-            (held(HoldCause::Address).collect(), Level::Bad, "with a refused address"),
-            (
-                self.unusable.iter().map(String::as_str).collect::<Vec<_>>(),
-                Level::Warn,
-                "that a balancer cannot use",
-            ),
-        ] {
-            if !names.is_empty() {
-                wrong(level, format!("{} {what}: {}", plural(names.len(), "backend"), listed(&names)));
-            }
+        let held = |cause| self.held.iter().filter(move |(_, is)| *is == cause).map(|(name, _)| name);
+        let ordered = held(HoldCause::Order).chain(held(HoldCause::Removal));
+        line.add_named(Level::Bad, "backend", "failing, but kept by the floor", held(HoldCause::Health));
+        line.add_named(Level::Warn, "backend", "with an order held by the floor", ordered);
+        line.add_named(Level::Bad, "backend", "with a refused address", held(HoldCause::Address));
+        line.add_named(Level::Warn, "backend", "that a balancer cannot use", self.unusable.iter());
+    }
+}
+
+/// The parts of a summary, and the worst level among them.
+#[derive(Default)]
+struct SummaryLine {
+    level: Level,
+    parts: Vec<String>,
+}
+
+impl SummaryLine {
+    fn add(&mut self, level: Level, text: String) {
+        self.level = self.level.max(level);
+        self.parts.push(text);
+    }
+
+    /// Adds a part such as `2 nodes dead: lb-1, lb-2`, unless there are no names.
+    fn add_named(&mut self, level: Level, noun: &str, what: &str, names: impl Iterator<Item: AsRef<str>>) {
+        let names: Vec<_> = names.collect();
+        if !names.is_empty() {
+            self.add(level, format!("{} {what}: {}", plural(names.len(), noun), listed(&names)));
         }
     }
 }
@@ -253,10 +239,13 @@ fn plural(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-fn listed(names: &[&str]) -> String {
-    let more = names.len().saturating_sub(NAMES_MAX);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    names[..names.len().min(NAMES_MAX)].join(", ") + &more
+fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
+    let mut names = names.into_iter();
+    let first: Vec<_> = names.by_ref().take(NAMES_MAX).map(|name| name.as_ref().to_owned()).collect();
+    match names.count() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
 }
 
 #[cfg(test)]

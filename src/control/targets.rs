@@ -67,6 +67,13 @@ pub(super) struct OrderTarget {
     pub(super) servers: Vec<PoolServer>,
 }
 
+impl OrderTarget {
+    /// A target whose servers are not listed.
+    pub(super) const fn new(key: String) -> Self {
+        Self { key, servers: Vec::new() }
+    }
+}
+
 /// Returns at least one target, in the order of the words.
 pub(super) async fn resolve(
     service: &Service,
@@ -92,7 +99,7 @@ pub(super) async fn resolve(
             if purpose != (Purpose::Give { force: true }) {
                 known(service, word, purpose.gives()).await?;
             }
-            found.push(OrderTarget { key: word.clone(), servers: Vec::new() });
+            found.push(OrderTarget::new(word.clone()));
         }
         found.retain(|new| targets.iter().all(|target| target.key != new.key));
         targets.extend(found);
@@ -188,7 +195,7 @@ fn lifted(
         keys.clear();
     }
     let own = stands(word).then(|| word.to_owned());
-    Ok(own.into_iter().chain(keys).map(|key| OrderTarget { key, servers: Vec::new() }).collect())
+    Ok(own.into_iter().chain(keys).map(OrderTarget::new).collect())
 }
 
 /// The targets for one word; none if no server has it.
@@ -199,15 +206,19 @@ fn targets_of(
 ) -> Result<Vec<OrderTarget>, Refusal> {
     let named = |name: &str| servers.iter().filter(|server| server.name == name).collect::<Vec<_>>();
     let namesakes = named(word);
-    if !namesakes.is_empty() {
-        if are_several_machines(&namesakes) && purpose == (Purpose::Give { force: false }) {
+    let check_unambiguous = |meant: &[&PoolServer]| {
+        if purpose == (Purpose::Give { force: false }) && are_several_machines(meant) {
             return Err(Refusal::Ambiguous {
                 backend: word.into(),
-                choices: choices(&namesakes),
+                choices: choices(meant),
                 can_force: true,
             });
         }
-        return Ok(vec![OrderTarget { key: word.into(), servers: Vec::new() }]);
+        Ok(())
+    };
+    if !namesakes.is_empty() {
+        check_unambiguous(&namesakes)?;
+        return Ok(vec![OrderTarget::new(word.into())]);
     }
     let is_meant = |server: &PoolServer| {
         let is_host = || {
@@ -217,12 +228,8 @@ fn targets_of(
     };
     let meant: Vec<_> = servers.iter().filter(|server| is_meant(server)).collect();
     let is_by_pool = meant.iter().all(|server| server.scopes().next().is_some_and(|scope| scope == word));
-    if word.contains('/')
-        && is_by_pool
-        && are_several_machines(&meant)
-        && purpose == (Purpose::Give { force: false })
-    {
-        return Err(Refusal::Ambiguous { backend: word.into(), choices: choices(&meant), can_force: true });
+    if word.contains('/') && is_by_pool {
+        check_unambiguous(&meant)?;
     }
     let mut targets = BTreeMap::<String, Vec<PoolServer>>::new();
     for server in meant {
