@@ -114,7 +114,7 @@ impl Bridge {
         let has_orders =
             views.values().any(|view| view.drain.is_some() || fleet.backends().get(&view.name).is_some());
         let is_intact = fleet.is_frozen()
-            || self.continuity.as_mut().is_none_or(|guard| guard.allows(cluster, has_orders));
+            || self.continuity.as_mut().is_none_or(|guard| guard.admit(cluster, has_orders));
         // A restart must not drop the backends whose first lookup is pending. Later lookups delay nothing.
         let (addresses, is_complete) = names.of(&views);
         self.has_resolved |= is_complete;

@@ -33,8 +33,9 @@ impl Continuity {
         Self { is_inherited: marker.exists(), marker, was_empty: false, merging_since: None }
     }
 
-    /// Whether the state of the synced `cluster` may be applied. Once true, always true.
-    pub(super) fn allows(&mut self, cluster: &Cluster, has_orders: bool) -> bool {
+    /// Updates the markers, and returns whether the state of the synced `cluster` may be applied.
+    /// Once true, always true.
+    pub(super) fn admit(&mut self, cluster: &Cluster, has_orders: bool) -> bool {
         let (state_type, key) = (StateType::shared("lb-agent"), "had-orders");
         let (is_recorded, is_marked) = (cluster.get(&state_type, key).is_some(), self.marker.exists());
         if self.is_inherited && is_marked {
