@@ -1,6 +1,7 @@
-//! Reads the durations and paths of the agent's tables as people type them.
+//! Reads the durations, addresses and paths of the agent's tables as people type them.
 
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -8,7 +9,10 @@ use std::{
 use serde::{Deserialize, Deserializer, de::Error as _};
 
 use crate::{
-    client::protocol::{duration, located},
+    client::{
+        options::web_address,
+        protocol::{duration, located},
+    },
     shown,
 };
 
@@ -22,8 +26,7 @@ pub(super) struct GivenDuration {
 
 impl<'de> Deserialize<'de> for GivenDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let value = toml::Value::deserialize(deserializer)?;
-        let text = value.as_str().map_or_else(|| value.to_string(), Into::into);
+        let text = text(deserializer)?;
         let bare = || Duration::try_from_secs_f64(text.trim().parse().ok()?).ok();
         let read = duration(&text)
             .map(|span| Self { span, is_bare: false })
@@ -35,6 +38,19 @@ impl<'de> Deserialize<'de> for GivenDuration {
             ))
         })
     }
+}
+
+/// Reads a string, or any other value as it is written, so that a number may stand with or without quotes.
+pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let value = toml::Value::deserialize(deserializer)?;
+    Ok(value.as_str().map_or_else(|| value.to_string(), Into::into))
+}
+
+/// Reads a port, or an address with one.
+pub(super) fn address<'de, T: From<SocketAddr>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    web_address(&text(deserializer)?).map(T::from).map_err(D::Error::custom)
 }
 
 /// Resolves a path as the node's are: relative to the configuration's directory, and with `~` for the home directory.

@@ -13,6 +13,7 @@ mod policy;
 mod reload;
 mod settings;
 mod stick_tables;
+mod sync;
 mod web;
 
 use std::{

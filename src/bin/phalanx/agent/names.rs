@@ -3,14 +3,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use phalanx::lb::{BackendView, Fleet, HealthStatus};
 use tokio::{sync::watch, time::Instant};
 
-use crate::{agent::clock, client::protocol::is_mistyped_ip};
+use crate::{
+    agent::{clock, sync::lock},
+    client::protocol::is_mistyped_ip,
+};
 
 const REFRESH: Duration = Duration::from_secs(30);
 /// A name that nobody has asked for during this time is forgotten. The longest interval of checks is an hour.
@@ -59,7 +62,7 @@ impl Names {
             let chosen = self.choose(view, text, &found.unwrap_or_default());
             addresses.extend(chosen.first().map(|address| (view.name.clone(), *address)));
         }
-        self.known().chosen.retain(|name, _| addresses.contains_key(name));
+        lock(&self.known).chosen.retain(|name, _| addresses.contains_key(name));
         (addresses, is_complete)
     }
 
@@ -92,7 +95,7 @@ impl Names {
             .filter(|health| health.status == HealthStatus::Healthy)
             .filter_map(|health| health.address)
             .collect();
-        let chosen = &mut self.known().chosen;
+        let chosen = &mut lock(&self.known).chosen;
         let previous = chosen.get(&view.name).copied();
         // Among equals the previous address stays, so that round-robin DNS causes no reloads.
         allowed.sort_by_key(|address| (!passed.contains(address), Some(*address) != previous));
@@ -112,7 +115,7 @@ impl Names {
         if is_mistyped_ip(text) {
             return Some(Vec::new()); // the resolver would turn it into another address
         }
-        let lookups = &mut self.known().lookups;
+        let lookups = &mut lock(&self.known).lookups;
         if lookups.get(text).is_none_or(|lookup| lookup.begun.elapsed() >= REFRESH) {
             let new = || Lookup { found: Vec::new(), begun: clock::now(), has_ended: false };
             lookups.entry(text.into()).or_insert_with(new).begun = clock::now();
@@ -123,7 +126,7 @@ impl Names {
 
     async fn look_up(self, text: String) {
         let found: BTreeSet<_> = tokio::net::lookup_host(&text).await.into_iter().flatten().collect();
-        if let Some(lookup) = self.known().lookups.get_mut(&text) {
+        if let Some(lookup) = lock(&self.known).lookups.get_mut(&text) {
             if !found.is_empty() {
                 lookup.found = found.into_iter().collect();
             }
@@ -134,13 +137,9 @@ impl Names {
 
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer asked for.
     pub(super) fn retain(&self, is_listed: impl Fn(&str) -> bool) {
-        let Known { lookups, chosen } = &mut *self.known();
+        let Known { lookups, chosen } = &mut *lock(&self.known);
         chosen.retain(|backend, _| is_listed(backend));
         lookups.retain(|_, lookup| lookup.begun.elapsed() < UNUSED);
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -109,18 +109,6 @@ impl FleetPolicy {
     pub(super) fn shared_pools(&self) -> BTreeSet<String> {
         self.pools.iter().filter(|(_, pool)| pool.shared_health).map(|(name, _)| name.clone()).collect()
     }
-
-    /// The names of the settings that differ in `new`.
-    pub(super) fn changes_to(&self, new: &Self) -> impl Iterator<Item = String> {
-        let settings = [
-            ("min-ready", self.min_ready != new.min_ready),
-            ("backend-networks", self.networks != new.networks),
-            ("observe", self.observe != new.observe),
-            ("[pool]", self.pools != new.pools),
-            ("[health]", self.health != new.health),
-        ];
-        settings.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.into())
-    }
 }
 
 impl HealthSettings {

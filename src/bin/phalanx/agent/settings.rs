@@ -17,14 +17,14 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use crate::{
     agent::{
         balancers, checks,
-        input::path_below,
+        input::{self, address, path_below},
         limits::{Dialect, LimitSettings},
         policy::{FleetPolicy, HealthSettings, PoolSettings},
         stick_tables::StickTableSettings,
         web,
     },
     client::{
-        options::{AgentOptions, limits_wait, web_address},
+        options::{AgentOptions, limits_wait},
         protocol::{default_sockets, me},
     },
     shown,
@@ -84,17 +84,8 @@ pub(super) struct AgentSettings {
     pub(super) haproxy_peer: Option<StickTableSettings>,
 }
 
-/// A port, as text or number, or an address with one.
-fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SocketAddr>, D::Error> {
-    let given = toml::Value::deserialize(deserializer)?;
-    let text = given.as_str().map_or_else(|| given.to_string(), Into::into);
-    web_address(&text).map(Some).map_err(D::Error::custom)
-}
-
 fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    let given = toml::Value::deserialize(deserializer)?;
-    let text = given.as_str().map_or_else(|| given.to_string(), Into::into);
-    limits_wait(&text).map(Some).map_err(D::Error::custom)
+    limits_wait(&input::text(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
 /// The tables that a configuration file can have.
@@ -312,10 +303,21 @@ impl AgentSettings {
         let pairs = self.fixed().into_iter().zip(new.fixed());
         let changed = pairs.filter(|((_, old), (_, new))| old != new);
         let changed = changed.map(|((key, old), (_, new))| format!("{key}: {old} to {new}"));
-        let checks = (self.checks != new.checks).then(|| "[[check]]".into());
-        let peer = (self.haproxy_peer != new.haproxy_peer).then(|| "[haproxy-peer]".into());
-        let tables = checks.into_iter().chain(peer).chain(self.balancers.changes_to(&new.balancers));
-        changed.chain(tables).chain(self.policy().changes_to(&new.policy())).collect()
+        let others = [
+            ("[[check]]", self.checks != new.checks),
+            ("[haproxy-peer]", self.haproxy_peer != new.haproxy_peer),
+            ("[haproxy]", self.balancers.haproxy != new.balancers.haproxy),
+            ("[envoy]", self.balancers.envoy != new.balancers.envoy),
+            ("[template]", self.balancers.template != new.balancers.template),
+            ("min-ready", self.min_ready != new.min_ready),
+            ("backend-networks", self.backend_networks != new.backend_networks),
+            ("observe", self.observe != new.observe),
+            ("[pool]", self.pools != new.pools),
+            ("[health]", self.health != new.health),
+        ];
+        changed
+            .chain(others.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.into()))
+            .collect()
     }
 
     fn fixed(&self) -> [(&'static str, String); 8] {

@@ -3,10 +3,12 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use phalanx::lb::{Fleet, Health, HealthStatus};
+
+use crate::agent::sync::lock;
 
 /// Prefix that distinguishes these reports from those of the agent's own checks, which take precedence.
 const MARK: &str = "found by ";
@@ -30,7 +32,7 @@ pub(super) struct Findings(Arc<Mutex<BTreeMap<String, BTreeMap<String, Finding>>
 impl Findings {
     /// Replaces the findings of `balancer` and reports them.
     pub(super) fn report(&self, fleet: &Fleet, balancer: &str, found: BTreeMap<String, Finding>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         let mut names: BTreeSet<String> = found.keys().cloned().collect();
         for (name, findings) in &mut *all {
             if findings.remove(balancer).is_some() {

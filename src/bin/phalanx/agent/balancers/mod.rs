@@ -90,16 +90,6 @@ impl BalancerSettings {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
-
-    /// The names of the tables that differ in `new`.
-    pub(super) fn changes_to(&self, new: &Self) -> Vec<String> {
-        let kinds = [
-            ("haproxy", self.haproxy != new.haproxy),
-            ("envoy", self.envoy != new.envoy),
-            ("template", self.template != new.template),
-        ];
-        kinds.into_iter().filter(|(_, is_other)| *is_other).map(|(kind, _)| format!("[{kind}]")).collect()
-    }
 }
 
 /// Reads `[table]` and `[[table]]`.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use phalanx::lb::{BalancerView, Carried};
+use phalanx::lb::{BalancerCondition, BalancerStatus, BalancerView, Carried};
 
 use super::findings::Finding;
 
@@ -39,6 +39,18 @@ impl BalancerReport {
             Gate::Closed | Gate::Open(None) => {}
         }
     }
+
+    /// Takes `why` as the balancer's fault, unless the report has one already.
+    pub(super) fn add_fault(&mut self, condition: BalancerCondition, why: Option<String>) {
+        self.view.fault = self.view.fault.take().or(why.map(|why| BalancerStatus::new(condition, why)));
+    }
+}
+
+/// Counts how often each key occurs.
+pub(super) fn tally<K: Ord>(keys: impl Iterator<Item = K>) -> BTreeMap<K, u64> {
+    let mut counts = BTreeMap::new();
+    keys.for_each(|key| *counts.entry(key).or_default() += 1);
+    counts
 }
 
 /// Appends a text to a backend's notes.

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     hash::{DefaultHasher, Hash as _, Hasher as _},
     net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -19,7 +19,7 @@ use super::{
     probe::{self, CheckFailure},
     settings::{CheckSettings, split},
 };
-use crate::agent::{clock, names::Names};
+use crate::agent::{clock, names::Names, sync::lock};
 
 /// The most addresses of one host name that a check tries.
 const ADDRESSES_MAX: usize = 4;
@@ -51,17 +51,17 @@ struct Reached {
 
 impl Reach {
     pub(super) fn set_backends(&self, tasks: &BTreeMap<String, Task>) {
-        let addresses = &mut self.lock().addresses;
+        let addresses = &mut lock(&self.0).addresses;
         let known = |(name, task): (&String, &Task)| {
             (name.clone(), task.address.parse().ok().or_else(|| *addresses.get(name)?))
         };
         *addresses = tasks.iter().map(known).collect();
     }
 
-    /// Whether the silence of an address may be this node's own: no other backend answers either.
-    async fn is_lost(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
+    /// Tries other backends, and returns whether none answers either. The silence may then be this node's own.
+    async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
         let controls: Vec<_> = {
-            let reached = self.lock();
+            let reached = lock(&self.0);
             if reached.at.is_some_and(|at| at.elapsed() < settings.timeout) {
                 return false;
             }
@@ -75,15 +75,11 @@ impl Reach {
             controls.iter().map(|at| probe::connect(*at, settings.timeout)).collect();
         while let Some(answer) = answers.join_next().await {
             if matches!(answer, Ok(Ok(_) | Err(CheckFailure::Backend(_)))) {
-                self.lock().at = Some(clock::now());
+                lock(&self.0).at = Some(clock::now());
                 return false;
             }
         }
         !controls.is_empty()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Reached> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -145,7 +141,7 @@ impl BackendChecker {
         let host = format!("{}:{}", split(text).0, address.port());
         let found = probe::check(address, &host, settings).await;
         {
-            let mut reached = self.reach.lock();
+            let mut reached = lock(&self.reach.0);
             reached.addresses.entry(self.name.clone()).and_modify(|known| *known = Some(address));
             if matches!(found, Ok(()) | Err(CheckFailure::Backend(_))) {
                 reached.at = Some(clock::now());
@@ -153,7 +149,7 @@ impl BackendChecker {
         }
         match found {
             Ok(()) => Health::healthy(),
-            Err(CheckFailure::Silent(_)) if self.reach.is_lost(address, settings).await => {
+            Err(CheckFailure::Silent(_)) if self.reach.probe_for_lost_route(address, settings).await => {
                 no_result("it reaches no backend")
             }
             Err(CheckFailure::Backend(reason) | CheckFailure::Silent(reason)) => Health::unhealthy(reason),

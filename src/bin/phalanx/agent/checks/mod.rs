@@ -6,7 +6,7 @@ mod settings;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use phalanx::lb::{Backend, Change, Fleet};
@@ -21,7 +21,7 @@ use self::{
     checker::{BackendChecker, Reach, Task},
     settings::Selection,
 };
-use crate::agent::names::Names;
+use crate::agent::{names::Names, sync::lock};
 
 /// The most and the fewest concurrent checks of one pool.
 const AT_ONCE_MAX: usize = 256;
@@ -90,10 +90,6 @@ pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
         Some((format!("check-{}", index + 1), names.collect()))
     };
     checks.iter().enumerate().filter_map(pool).collect()
-}
-
-fn lock(all: &All) -> std::sync::MutexGuard<'_, BTreeMap<String, Running>> {
-    all.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The check of each backend. The first table that selects a backend wins.

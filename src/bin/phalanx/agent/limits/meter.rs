@@ -1,14 +1,12 @@
 //! The metrics of rate limit checks.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use metrics::{Counter, counter, describe_counter, describe_gauge, gauge};
 use phalanx::{NodeId, lb::Limits};
 use tokio::time::sleep;
+
+use crate::agent::sync::lock;
 
 const CHECKS: &str = "phalanx_limit_checks_total";
 const KEYS: &str = "phalanx_limit_keys";
@@ -45,7 +43,7 @@ impl LimitMeter {
     }
 
     pub(super) fn count(&self, rule: &str, outcome: CheckOutcome) {
-        let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rules = lock(&self.rules);
         let rule = if rules.len() < RULES_MAX || rules.contains_key(rule) { rule } else { "other" };
         if !rules.contains_key(rule) {
             rules.insert(

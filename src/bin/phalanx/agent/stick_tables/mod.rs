@@ -27,7 +27,7 @@ mod tests;
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -50,7 +50,7 @@ use self::{
     layout::Millis,
     records::{STATE_TYPE, StickRecord},
 };
-use super::clock;
+use super::{clock, sync::lock};
 
 /// The interval at which changes are published and sums are sent. A count waits for one at each end.
 const TICK: Duration = Duration::from_millis(20);
@@ -151,7 +151,7 @@ impl StickTables {
 impl Shared {
     /// Reads the clock under the lock, so that the aggregator never sees time go back.
     fn with<T>(&self, call: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
-        let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut aggregator = lock(&self.aggregator);
         call(&mut aggregator, (clock::now() - self.started).as_millis().try_into().unwrap_or(Millis::MAX))
     }
 

@@ -2,9 +2,9 @@
 
 use std::{net::SocketAddr, num::NonZeroUsize};
 
-use serde::{Deserialize, Deserializer, de::Error as _};
+use serde::Deserialize;
 
-use crate::client::options::web_address;
+use crate::agent::input::address;
 
 /// Room for a table of `size 200k`.
 const MAX_KEYS: usize = 250_000;
@@ -23,9 +23,4 @@ impl StickTableSettings {
     pub(super) fn max_keys(self) -> usize {
         self.max_keys.map_or(MAX_KEYS, NonZeroUsize::get)
     }
-}
-
-fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
-    let given = toml::Value::deserialize(deserializer)?;
-    web_address(&given.as_str().map_or_else(|| given.to_string(), Into::into)).map_err(D::Error::custom)
 }

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use phalanx::lb::{BalancerCondition, BalancerStatus};
+use phalanx::lb::BalancerCondition;
 
 use super::{Envoy, eds};
 use crate::agent::{
@@ -54,19 +54,11 @@ impl Envoy {
                     target.address != Some(*address) || !self.settings.has_in(name, target)
                 }) {
                     let (open, gate) = self.load(name, *address, trouble.as_deref());
-                    self.bridge.count(
-                        &mut report,
-                        &target.map_or((name.clone(), backend.clone()), DesiredBackend::in_pool),
-                        open,
-                        &gate,
-                    );
+                    let server = target.map_or((name.clone(), backend.clone()), DesiredBackend::in_pool);
+                    self.bridge.count(&mut report, &server, open, &gate);
                 }
             }
-            report.view.fault = report
-                .view
-                .fault
-                .take()
-                .or(trouble.map(|why| BalancerStatus::new(BalancerCondition::Outdated, why)));
+            report.add_fault(BalancerCondition::Outdated, trouble);
         }
         self.bridge.cannot_close(&mut report);
         self.bridge.report(report);

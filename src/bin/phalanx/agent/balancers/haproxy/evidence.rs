@@ -55,11 +55,7 @@ impl HaProxy {
                 (Gate::Open(_), Some(cause), _) | (_, _, Some(cause)) => Gate::Unknown(cause.clone()),
                 (gate, ..) => gate,
             };
-            report.view.fault = report
-                .view
-                .fault
-                .take()
-                .or(trouble.map(|why| BalancerStatus::new(BalancerCondition::Refusing, why)));
+            report.add_fault(BalancerCondition::Refusing, trouble);
             self.bridge.count(report, &backend, traffic.open, &gate);
             // A server that DNS has given another address keeps the connections to its previous one.
             let mut own: BTreeSet<String> = self.bridge.scopes.of(&backend).map(Into::into).collect();

@@ -1,17 +1,12 @@
 //! Tries an HAProxy's sockets and files for `phalanx doctor`.
 
-use super::{
-    old::old_workers,
-    report::{QUERY, RuntimeState},
-    settings::HaProxySettings,
-    socket::ask,
-};
+use super::{old::listed_workers, settings::HaProxySettings, socket::runtime_state};
 use crate::agent::balancers::file::unwritable;
 
 /// Returns a warning for each thing that the agent could not do.
 pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> Vec<String> {
     let (socket, mut warnings) = (settings.socket.display(), Vec::new());
-    match ask(&settings.socket, QUERY).await.map(|answer| RuntimeState::read(&answer)) {
+    match runtime_state(&settings.socket).await {
         Err(error) => {
             warnings
                 .push(format!("HAProxy does not answer at {socket} ({error}); drains wait until it does"));
@@ -29,7 +24,7 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
         }
     }
     if let Some(master) = &settings.master
-        && ask(master, "show proc").await.ok().and_then(|answer| old_workers(&answer)).is_none()
+        && listed_workers(master).await.is_none()
     {
         warnings.push(format!(
             "no master answers at {}; after a reload, drains wait for the old workers to end",

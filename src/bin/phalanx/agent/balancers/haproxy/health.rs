@@ -10,7 +10,7 @@ use super::{
     settings::HaProxySettings,
     slots::SpareServers,
 };
-use crate::agent::balancers::{findings::Finding, target::DesiredBackend};
+use crate::agent::balancers::{findings::Finding, report::tally, target::DesiredBackend};
 
 /// A server with everything that its health depends on.
 pub(super) struct SectionServer<'a> {
@@ -107,12 +107,9 @@ impl CheckResults {
         settings: &HaProxySettings,
     ) -> BTreeMap<String, Finding> {
         let mut before = std::mem::take(&mut self.0);
-        let (mut sections, mut hosts) = (BTreeMap::<_, usize>::new(), BTreeMap::<_, usize>::new());
         let checked = || report.rows.iter().filter(|row| settings.has_pool(row.pool()) && row.has_checks());
-        for row in checked() {
-            *sections.entry(row.name()).or_default() += 1;
-            *hosts.entry((row.pool(), row.host_name())).or_default() += 1;
-        }
+        let sections = tally(checked().map(Row::name));
+        let hosts = tally(checked().map(|row| (row.pool(), row.host_name())));
         let listed: BTreeMap<_, _> = targets.iter().map(|target| (target.name.as_str(), target)).collect();
         let (mut findings, mut ambiguous) = (BTreeMap::new(), BTreeSet::new());
         for row in checked().filter(|row| row.order() != AdminState::Maint && !row.is_unresolved()) {
@@ -122,12 +119,9 @@ impl CheckResults {
             let Some(mut finding) = report.traffic_of(row).finding.clone().or_else(earlier) else { continue };
             let target = listed.get(name);
             let (listed_pool, listed_at) = target.map_or((None, None), |it| (it.pool.as_deref(), it.address));
-            // DNS fills the servers of a template in another order at each balancer.
-            let is_template =
-                row.has_srv_record() || (row.host_name().is_some() && hosts[&(pool, row.host_name())] > 1);
             let is_named = slots.has(&place)
                 || (listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool)
-                    && listed_at.map_or(!is_template, |listed| listed == address));
+                    && listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address));
             (finding.pool, finding.address) =
                 ((!is_named || listed_at.is_none()).then(|| pool.into()), Some(address));
             let key = if is_named { name.into() } else { service_target(pool, address) };

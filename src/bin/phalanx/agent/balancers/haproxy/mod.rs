@@ -30,8 +30,8 @@ use self::{
     health::{CheckResults, SectionServer},
     old::OldProcesses,
     plan::{Inputs, Reconciler, SetServer},
-    report::{AdminState, QUERY, Row, RuntimeState, ServerId},
-    socket::ask,
+    report::{AdminState, Row, RuntimeState, ServerId},
+    socket::{ask, runtime_state},
     sticky::StickyClients,
 };
 use crate::agent::balancers::{bridge::Bridge, target::DesiredBackend};
@@ -70,7 +70,7 @@ impl HaProxy {
     /// Reports HAProxy's sections to the fleet, which needs them for the floor before it has any order.
     pub(super) async fn new(bridge: Bridge, settings: HaProxySettings, notes: PathBuf) -> Self {
         let (files, rows, notes) = StateFiles::open(settings.state_file.clone(), notes);
-        let answer = ask(&settings.socket, QUERY).await.map(|answer| RuntimeState::read(&answer));
+        let answer = runtime_state(&settings.socket).await;
         let rows = answer.ok().filter(|report| report.process.is_some()).map_or(rows, |report| report.rows);
         let mut haproxy = Self {
             bridge,
@@ -118,14 +118,9 @@ impl HaProxy {
             let commands = self.settle();
             sent = self.order(commands).await;
         }
-        match ask(&self.settings.socket, QUERY).await {
-            Ok(answer) => {
-                let report = RuntimeState::read(&answer);
-                if report.process.is_none() {
-                    return self.on_unreachable("the reply is not from a stats socket".into());
-                }
-                self.answered(report, sent).await;
-            }
+        match runtime_state(&self.settings.socket).await {
+            Ok(report) if report.process.is_some() => self.answered(report, sent).await,
+            Ok(_) => self.on_unreachable("the reply is not from a stats socket".into()),
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) =>
             {
@@ -156,7 +151,7 @@ impl HaProxy {
         if !commands.is_empty() {
             let sent = self.order(commands).await;
             // Only HAProxy's own word shows that it obeys, and counts the requests that arrived until it did.
-            let after = ask(&self.settings.socket, QUERY).await.map(|answer| RuntimeState::read(&answer));
+            let after = runtime_state(&self.settings.socket).await;
             match after.ok().filter(|after| after.process == self.last.process) {
                 Some(after) => self.last = after,
                 None => self.is_settled = false,

@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use super::{
@@ -88,7 +88,7 @@ impl OldProcesses {
 
     pub(super) async fn poll(&mut self) -> OldTraffic {
         let listed = match &self.master {
-            Some(master) => ask(master, "show proc").await.ok().and_then(|answer| old_workers(&answer)),
+            Some(master) => listed_workers(master).await,
             None => None,
         };
         let is_listed = |id: &u32| listed.as_ref().is_none_or(|listed| listed.contains(id));
@@ -139,8 +139,13 @@ impl OldProcesses {
     }
 }
 
+/// Asks a master for its old workers; `None` if none answers.
+pub(super) async fn listed_workers(master: &Path) -> Option<BTreeSet<u32>> {
+    old_workers(&ask(master, "show proc").await.ok()?)
+}
+
 /// Parses the output of `show proc`; `None` if it is not that of a master.
-pub(super) fn old_workers(processes: &str) -> Option<BTreeSet<u32>> {
+fn old_workers(processes: &str) -> Option<BTreeSet<u32>> {
     let old = processes.lines().skip_while(|line| !line.starts_with("# old workers")).skip(1);
     let old = old
         .take_while(|line| !line.starts_with('#'))

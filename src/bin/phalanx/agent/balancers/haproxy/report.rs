@@ -144,7 +144,13 @@ impl Row {
         Some(self.0[field::HOST_NAME].as_str()).filter(|name| *name != "-")
     }
 
-    pub(super) fn has_srv_record(&self) -> bool {
+    /// Whether the server is one of a DNS template, whose servers DNS fills in another order at each balancer. `hosts`
+    /// counts the servers by section and host name.
+    pub(super) fn is_dynamic(&self, hosts: &BTreeMap<(&str, Option<&str>), u64>) -> bool {
+        self.has_srv_record() || (self.host_name().is_some() && hosts[&(self.pool(), self.host_name())] > 1)
+    }
+
+    fn has_srv_record(&self) -> bool {
         self.0[field::SRV_RECORD] != "-"
     }
 
@@ -173,17 +179,16 @@ impl Row {
 
     /// The row without the fields that change with every check.
     pub(super) fn lasting(&self) -> String {
-        let fields = &self.0;
-        let (check, agent) = (
-            self.number(field::CHECK_STATE) & ENABLED,
-            self.number(field::AGENT_STATE) & (CONFIGURED | ENABLED),
-        );
-        format!(
-            "{} 2 {} 0 1 0 0 {check} {agent} {}",
-            fields[..5].join(" "),
-            fields[6..9].join(" "),
-            fields[15..].join(" ")
-        )
+        let check = self.number(field::CHECK_STATE) & ENABLED;
+        self.unchecked_line(false, check, self.number(field::AGENT_STATE) & (CONFIGURED | ENABLED))
+    }
+
+    /// The row with these states of its check and its `agent-check`. Their other fields say "not checked yet".
+    fn unchecked_line(&self, is_down: bool, check: u32, agent: u32) -> String {
+        // The operational state is 0 for stopped and 2 for running.
+        let running = if is_down { 0 } else { 2 };
+        let [server, orders, rest] = [&self.0[..5], &self.0[6..9], &self.0[15..]].map(|part| part.join(" "));
+        format!("{server} {running} {orders} 0 1 0 0 {check} {agent} {rest}")
     }
 
     /// A row for the state file. `None` leaves a value to the configuration; for the port that is not possible, and
@@ -208,17 +213,9 @@ impl Row {
         if let Some(port) = port {
             row.0[field::PORT] = port.to_string();
         }
-        // The operational state is 0 for stopped and 2 for running. The fields of the checks say "not checked yet".
-        let (fields, running) = (&row.0, if is_down { 0 } else { 2 });
         // An `agent-check` that is off stays off while the server is out, or it would end the order.
         let is_paused = self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
-        let agent = if is_paused { CONFIGURED } else { 0 };
-        format!(
-            "{} {running} {} 0 1 0 0 0 {agent} {}",
-            fields[..5].join(" "),
-            fields[6..9].join(" "),
-            fields[15..].join(" ")
-        )
+        row.unchecked_line(is_down, 0, if is_paused { CONFIGURED } else { 0 })
     }
 
     pub(super) fn set_order(&mut self, order: AdminState) {
@@ -268,7 +265,7 @@ pub(super) struct Traffic {
 impl Traffic {
     /// Whether HAProxy judges the server's health itself: by its checks, an `agent-check`, or `track`.
     pub(super) fn is_judged(&self, row: &Row) -> bool {
-        row.has_checks() || row.number(field::AGENT_STATE) & ENABLED != 0 || self.is_tracking
+        row.has_checks() || row.is_agent_check_on() || self.is_tracking
     }
 }
 

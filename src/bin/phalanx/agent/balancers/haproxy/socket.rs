@@ -8,7 +8,13 @@ use tokio::{
     time::timeout,
 };
 
+use super::report::{QUERY, RuntimeState};
+
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn runtime_state(socket: &Path) -> io::Result<RuntimeState> {
+    Ok(RuntimeState::read(&ask(socket, QUERY).await?))
+}
 
 /// Sends one command line and returns the whole reply.
 pub(super) async fn ask(socket: &Path, question: &str) -> io::Result<String> {

@@ -53,12 +53,13 @@ pub(super) struct ClientsAndUpstreams {
 impl Finder {
     /// Returns nginx's workers that accept requests, without the cost of counting connections.
     pub(super) fn accepting(&mut self) -> BTreeSet<HostProcess> {
-        self.processes().0.into_iter().filter(|process| process.words().join(" ") == ACCEPTING).collect()
+        self.processes().into_iter().filter(|process| process.words().join(" ") == ACCEPTING).collect()
     }
 
     pub(super) fn take_census(&mut self) -> Census {
         let at = clock::now();
-        let (processes, is_running) = self.processes();
+        let processes = self.processes();
+        let is_running = !processes.is_empty();
         let mut census = Census {
             at,
             is_running,
@@ -119,42 +120,33 @@ impl Finder {
         census
     }
 
-    /// The program's processes, and whether it runs.
-    fn processes(&mut self) -> (Vec<HostProcess>, bool) {
+    /// The program's processes.
+    fn processes(&mut self) -> Vec<HostProcess> {
         let is_named = |id: &u32| {
             let name = fs::read(format!("/proc/{id}/comm")).unwrap_or_default();
             let is = |wanted: &str| name.trim_ascii_end() == &wanted.as_bytes()[..wanted.len().min(NAME_MAX)];
             self.name.as_deref().map_or_else(|| is("nginx") || is("openresty"), is)
         };
         if self.name.is_none() && !self.is_nginx {
-            return (Vec::new(), false);
+            return Vec::new();
         }
         let named: Vec<_> =
             HostProcess::all_ids().filter(is_named).filter_map(HostProcess::with_parent).collect();
-        let masters = if self.is_nginx {
-            Some(self.own_masters(&named))
-        } else {
-            self.master_by_pid_file().map(|id| id.into_iter().collect())
-        };
+        let masters = self.master_by_pid_file().or_else(|| self.is_nginx.then(|| self.own_masters(&named)));
         let is_own = |(process, parent): &(HostProcess, u32)| {
             masters.as_ref().is_none_or(|ids| ids.contains(&process.id) || ids.contains(parent))
         };
-        let own: Vec<_> = named.into_iter().filter(is_own).map(|(process, _)| process).collect();
-        let is_running = !own.is_empty();
-        (own, is_running)
+        named.into_iter().filter(is_own).map(|(process, _)| process).collect()
     }
 
-    /// `None` without the setting.
-    #[expect(clippy::option_option, reason = "no setting, or no running program")]
-    fn master_by_pid_file(&self) -> Option<Option<u32>> {
-        self.pid_file.as_ref().map(|path| fs::read_to_string(path).ok()?.trim().parse().ok())
+    /// `None` without the setting, and empty if the program does not run.
+    fn master_by_pid_file(&self) -> Option<BTreeSet<u32>> {
+        let text = fs::read_to_string(self.pid_file.as_ref()?).unwrap_or_default();
+        Some(text.trim().parse().into_iter().collect())
     }
 
     /// The nginx masters that read the target. If none is known to, a lone one counts, unless the agent has known another.
     fn own_masters(&mut self, named: &[(HostProcess, u32)]) -> BTreeSet<u32> {
-        if let Some(id) = self.master_by_pid_file() {
-            return id.into_iter().collect();
-        }
         let is_master =
             |process: &HostProcess| process.words().join(" ").starts_with("nginx: master process");
         let masters: Vec<_> = named.iter().map(|(process, _)| *process).filter(is_master).collect();

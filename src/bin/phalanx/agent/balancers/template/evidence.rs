@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use phalanx::lb::{BackendState, BalancerCondition, BalancerStatus};
+use phalanx::lb::{BackendState, BalancerCondition};
 use tokio::time::Instant;
 
 use super::{
@@ -158,15 +158,15 @@ impl Program {
         self.targets.iter().flatten().map(addresses).collect()
     }
 
+    /// Says that the program has not loaded its file in time.
+    pub(super) fn rejection(&self) -> String {
+        format!("the program has not loaded {}; see its log", self.settings.target.display())
+    }
+
     /// The reason why the program does not use the file that the fleet's state gives.
     fn lag(&self) -> Option<String> {
-        let overdue = self.awaited.as_ref().filter(|awaited| awaited.is_overdue()).map(|awaited| {
-            let target = self.settings.target.display();
-            awaited
-                .fault
-                .clone()
-                .unwrap_or_else(|| format!("the program has not loaded {target}; see its log"))
-        });
+        let overdue = self.awaited.as_ref().filter(|awaited| awaited.is_overdue());
+        let overdue = overdue.map(|awaited| awaited.fault.clone().unwrap_or_else(|| self.rejection()));
         let failed = self.failed.as_ref().map(|failed| failed.why.clone());
         failed.or(overdue).or_else(|| self.difference.clone().filter(|_| !self.bridge.is_observing()))
     }
@@ -217,7 +217,7 @@ impl Program {
             };
             report.view.differs.extend(difference.or_else(lags).map(|text| (target.name.clone(), text)));
         }
-        report.view.fault = lag.map(|why| BalancerStatus::new(BalancerCondition::Outdated, why));
+        report.add_fault(BalancerCondition::Outdated, lag);
         report.view.pools = self.source.pools();
         self.bridge.cannot_close(&mut report);
         self.bridge.report(report);

@@ -234,9 +234,7 @@ impl Program {
         }
         self.report(); // new drains must wait for the backends that this reload brings in
         fs::write(self.pending(), "").map_err(|error| self.unwritable(&error))?;
-        let rejected =
-            || format!("the program has not loaded {}; see its log", self.settings.target.display());
-        let rejection = is_rejected.then(rejected);
+        let rejection = is_rejected.then(|| self.rejection());
         let Some(why) = self.reload(&contents).await.err().or(rejection) else {
             self.failed = None;
             return Ok(Some(contents));

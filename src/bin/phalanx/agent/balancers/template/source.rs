@@ -1,7 +1,7 @@
 //! A template's source file and the values that it can use. An edit goes live only once it is complete.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs,
     hash::{DefaultHasher, Hash as _, Hasher as _},
     path::{Path, PathBuf},
@@ -11,7 +11,10 @@ use std::{
 use tokio::time::Instant;
 
 use super::language::{Fields, Scene, TRUE, Template};
-use crate::agent::{balancers::target::DesiredBackend, clock};
+use crate::agent::{
+    balancers::{report::tally, target::DesiredBackend},
+    clock,
+};
 
 /// An edited template must stay unchanged for this long: editors and deployment tools write files in place.
 const SETTLED: Duration = Duration::from_secs(1);
@@ -166,10 +169,7 @@ fn uses_backends(text: &str) -> bool {
 fn scene(targets: &[DesiredBackend], node: &str, zone: &str) -> Scene {
     let truth = |holds: bool| if holds { TRUE.to_owned() } else { String::new() };
     let is_up = |target: &DesiredBackend| target.is_ready() && target.weight != Some(0);
-    let mut up: BTreeMap<_, usize> = BTreeMap::new();
-    for target in targets.iter().filter(|target| is_up(target) && target.address.is_some()) {
-        *up.entry(&target.pool).or_default() += 1;
-    }
+    let up = tally(targets.iter().filter(|it| is_up(it) && it.address.is_some()).map(|it| &it.pool));
     let fields = |target: &DesiredBackend| -> Fields {
         let address = target.address;
         [

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{census::Census, sockets::SocketPair};
-use crate::agent::balancers::process::HostProcess;
+use crate::agent::balancers::{process::HostProcess, report::tally};
 
 /// Backends with their addresses. Port 0 stands for any port.
 pub(super) type Addresses = BTreeMap<String, BTreeSet<SocketAddr>>;
@@ -98,9 +98,7 @@ impl Usage {
     }
 
     pub(super) fn open(&self) -> BTreeMap<&str, u64> {
-        let mut open = BTreeMap::new();
-        self.owners.values().flatten().for_each(|name| *open.entry(name.as_str()).or_default() += 1);
-        open
+        tally(self.owners.values().flatten().map(String::as_str))
     }
 
     pub(super) fn is_live(&self, name: &str) -> bool {

@@ -24,7 +24,7 @@ use super::{
     slots::{Shortage, SpareServers, UNRESOLVED},
 };
 use crate::agent::balancers::{
-    report::note,
+    report::{note, tally},
     scopes::Scopes,
     target::{DesiredBackend, weights_up_to},
 };
@@ -86,16 +86,13 @@ impl Reconciler {
 
     /// The managed servers that have a backend, under its name.
     pub(super) fn pool_servers(&self, report: &RuntimeState, settings: &HaProxySettings) -> Vec<PoolServer> {
-        let mut hosts = BTreeMap::<_, usize>::new();
-        report.rows.iter().for_each(|row| *hosts.entry((row.pool(), row.host_name())).or_default() += 1);
+        let hosts = tally(report.rows.iter().map(|row| (row.pool(), row.host_name())));
         let server = |row: &Row| {
             let (place, mut server) = (row.place(), PoolServer::default());
             (server.pool, server.name) = (row.pool().into(), self.slots.backend_at(&place)?.into());
             server.address = row.address().filter(|_| !row.is_unresolved());
             if !self.slots.has(&place) {
-                // DNS fills the servers of a template in another order at each balancer.
-                server.is_dynamic = row.has_srv_record()
-                    || (row.host_name().is_some() && hosts[&(row.pool(), row.host_name())] > 1);
+                server.is_dynamic = row.is_dynamic(&hosts);
                 server.host = row.host_name().filter(|_| !server.is_dynamic).map(Into::into);
             }
             Some(server)
@@ -203,10 +200,7 @@ impl Reconciler {
     ) -> BTreeMap<ServerId, DesiredServer> {
         let by_name: BTreeMap<_, _> =
             inputs.targets.iter().map(|target| (target.name.as_str(), target)).collect();
-        let mut sections = BTreeMap::<_, usize>::new();
-        for row in &report.rows {
-            *sections.entry(row.name()).or_default() += 1;
-        }
+        let sections = tally(report.rows.iter().map(Row::name));
         let mut wishes = BTreeMap::new();
         for (pool, rows) in report.sections(inputs.settings) {
             let target = |row: &&Row| {
