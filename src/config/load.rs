@@ -8,7 +8,7 @@ use std::{
 use toml::de::{DeTable, DeValue};
 
 use super::{
-    Config, Profile,
+    Config,
     check::{FaultList, add_unreported, read_bounded},
     keys::{ConfigField, Given, PROFILE, file_keys, slot, unquoted, variable},
     misplaced,

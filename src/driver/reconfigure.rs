@@ -175,7 +175,7 @@ impl Driver {
                 Sign::Claims if config.sign_types.is_empty() => Signed::None,
                 Sign::Claims => Signed::Types(config.sign_types.iter().cloned().collect()),
             },
-            without: rules_switched_off(),
+            without: BTreeSet::new(),
         };
         if config.fast_detection { settings.detecting_fast() } else { settings }
     }
@@ -223,11 +223,4 @@ impl Driver {
         self.providers.offer_if(|of| on && switch.types.contains(of));
         true
     }
-}
-
-/// The rules that `PHALANX_WITHOUT` names, for `docs/experiments/rules.py`. Only a build with the simulator obeys.
-fn rules_switched_off() -> BTreeSet<crate::proto::Rule> {
-    let names = std::env::var("PHALANX_WITHOUT").unwrap_or_default();
-    let is_named = |rule: &crate::proto::Rule| names.split(',').any(|name| name == format!("{rule:?}"));
-    crate::proto::Rule::ON_TRIAL.into_iter().filter(is_named).collect()
 }

@@ -1,10 +1,6 @@
 //! The result types of `Cluster::start`, `wait_synced` and `explain`.
 
-use std::{
-    fmt,
-    net::SocketAddr,
-    time::{Duration, SystemTime},
-};
+use std::{fmt, net::SocketAddr, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 

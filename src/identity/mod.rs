@@ -20,7 +20,6 @@ mod signer;
 pub(crate) mod spiffe;
 mod term;
 mod trust;
-mod verified;
 mod x509;
 
 use std::{

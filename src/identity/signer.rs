@@ -17,7 +17,6 @@ use super::{
     file::fault,
     spiffe::SpiffeName,
     term,
-    verified::VerifiedSignatures,
     x509::{self, Facts},
 };
 use crate::{Error, NodeId};
@@ -107,7 +106,7 @@ fn checked(
     answer: SignResult,
 ) -> Result<Bytes, String> {
     let signature = encode_signature(scheme, &answer?);
-    let fits = verify_signature(leaf, message, &signature, None);
+    let fits = verify_signature(leaf, message, &signature);
     fits.then_some(signature).ok_or_else(|| UNFIT.into())
 }
 
@@ -133,7 +132,7 @@ impl Trust {
         let Some(chain) = decode_chain(chain) else { return false };
         let Ok(peer) = self.judge(&chain, Role::Signer, ANY_TIME) else { return false };
         let may_claim = peer.node.as_ref().is_none_or(|named| named == node) && peer.may_be_in(zone);
-        may_claim && verify_signature(&chain[0], message, signature, Some(&self.verified))
+        may_claim && verify_signature(&chain[0], message, signature)
     }
 
     /// Whether `chain` leads to the roots and names `node`, which a shared certificate never does. Expiry and
@@ -156,7 +155,7 @@ impl Trust {
 
 /// Whether the key of a validated chain made `signature` over `message`.
 pub(crate) fn is_by(chain: &[u8], message: &[u8], signature: &[u8]) -> bool {
-    decode_chain(chain).is_some_and(|chain| verify_signature(&chain[0], message, signature, None))
+    decode_chain(chain).is_some_and(|chain| verify_signature(&chain[0], message, signature))
 }
 
 /// Checks with a test signature that an external key matches the certificate.
@@ -176,12 +175,7 @@ pub(super) fn check_signs_for(
     checked(leaf, MESSAGE, signer.scheme(), Ok(signature)).map(drop).map_err(|text| fault(what, text, remedy))
 }
 
-fn verify_signature(
-    leaf: &CertificateDer<'_>,
-    message: &[u8],
-    signature: &[u8],
-    verified: Option<&VerifiedSignatures>,
-) -> bool {
+fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
     let (Some((scheme, signature)), Ok(leaf)) =
         (signature.split_first_chunk::<2>(), EndEntityCert::try_from(leaf))
     else {
@@ -194,10 +188,7 @@ fn verify_signature(
     // The first of a scheme's algorithms is the one that TLS 1.3 means: P-256 with SHA-256, not with others.
     let mapping = super::provider().signature_verification_algorithms.mapping;
     let algorithm = mapping.iter().find(|(mapped, _)| *mapped == scheme).and_then(|(_, all)| all.first());
-    algorithm.is_some_and(|algorithm| match verified {
-        Some(verified) => leaf.verify_signature(&verified.around(*algorithm), message, signature).is_ok(),
-        None => leaf.verify_signature(*algorithm, message, signature).is_ok(),
-    })
+    algorithm.is_some_and(|algorithm| leaf.verify_signature(*algorithm, message, signature).is_ok())
 }
 
 fn encode_chain(chain: &[CertificateDer<'_>]) -> Bytes {

@@ -16,7 +16,6 @@ use super::{
     crl::{self, RevocationList},
     crypto::{algorithm, provider},
     file::fault,
-    verified::VerifiedSignatures,
     x509::{self, Facts},
 };
 use crate::{Error, NodeId};
@@ -108,7 +107,6 @@ pub(crate) struct Trust {
     cluster: String,
     policy: Policy,
     provider: Arc<CryptoProvider>,
-    pub(super) verified: VerifiedSignatures,
 }
 
 impl Trust {
@@ -131,7 +129,6 @@ impl Trust {
             cluster: identity.cluster_name().into(),
             policy,
             provider: provider(),
-            verified: VerifiedSignatures::default(),
         })
     }
 
@@ -223,9 +220,7 @@ impl Trust {
         usage: KeyUsage,
         rules: &PathRules<'_>,
     ) -> Result<ValidPath, webpki::Error> {
-        let algorithms = self.provider.signature_verification_algorithms.all.iter();
-        let algorithms: Vec<_> = algorithms.map(|algorithm| self.verified.around(*algorithm)).collect();
-        let algorithms: Vec<_> = algorithms.iter().map(|algorithm| algorithm as _).collect();
+        let algorithms = self.provider.signature_verification_algorithms.all;
         let issuers = self.authorities.with_intermediates(issuers);
         let longest = Cell::new(None::<ValidPath>);
         let check = |path: &VerifiedPath<'_>| {
@@ -239,7 +234,7 @@ impl Trust {
             if is_longest { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
         };
         let anchors = self.authorities.anchors();
-        let result = end.verify_for_usage(&algorithms, anchors, &issuers, time, usage, None, Some(&check));
+        let result = end.verify_for_usage(algorithms, anchors, &issuers, time, usage, None, Some(&check));
         longest.take().ok_or_else(|| result.err().unwrap_or(webpki::Error::UnknownIssuer))
     }
 

@@ -76,7 +76,7 @@ pub(crate) enum Rule {
     SharedSchedule,
     /// A node declares a member dead only after its own last check.
     VerifyFirst,
-    /// Slow acks and late wake-ups delay accusations, retries and dials.
+    /// Slow acks and late wake-ups delay accusations and retries.
     Overload,
     /// Recent false suspicions delay accusations. Needs `VoidProbes`.
     FalseAlarms,
@@ -84,37 +84,10 @@ pub(crate) enum Rule {
     ForgetSlowStart,
     /// The wall clock times each probe, and a node probes a prober whose ping is missing. Needs `SharedSchedule`.
     Turns,
-    /// A new connection that seems slow is measured again.
-    Remeasure,
     /// Claims that a push-pull has brought are spread.
     Announcements,
-    /// A leaf of the relay tree may delay its ack.
-    DelayedAcks,
-    /// A seed announces many joiners in one batch.
-    GatherJoiners,
-    /// After a mass start, the seed relays for all until the overlay stands.
-    Hub,
-    /// A member that has just started relays as little as possible.
-    SpareNewRelays,
     /// A node that has just started dials only when its member table is stable, and not on demand.
     PatientDials,
-}
-
-impl Rule {
-    /// The rules that `simulate rules` switches off in turn.
-    pub(crate) const ON_TRIAL: [Self; 11] = [
-        Self::Overload,
-        Self::FalseAlarms,
-        Self::ForgetSlowStart,
-        Self::Turns,
-        Self::Remeasure,
-        Self::Announcements,
-        Self::DelayedAcks,
-        Self::GatherJoiners,
-        Self::Hub,
-        Self::SpareNewRelays,
-        Self::PatientDials,
-    ];
 }
 
 impl ProtocolConfig {

@@ -192,7 +192,7 @@ impl Protocol {
             self.hear(from, now);
             parts.into_iter().try_for_each(|part| self.handle_part(from, part, now))
         });
-        self.spreader.acks.acknowledge(&mut self.io, &self.members, from, now);
+        self.spreader.acknowledge(&mut self.io, &self.members, from);
         self.io.counters.malformed += u64::from(result.is_err());
         result
     }
@@ -207,7 +207,7 @@ impl Protocol {
             Part::NeedClaim(need) => self.io.send_claim(&self.members, from, &need.node_id),
             Part::Solicit(solicit) => self.on_solicit(from, &solicit, now),
             Part::Spread(body) => self.on_spread(from, &body, now)?,
-            Part::AckLater => self.spreader.acks.allow_delay(),
+            Part::AckLater => {}
             Part::Took(took) => self.on_took(from, &took, now),
             Part::News(news) => self.on_news(from, &news, now),
             Part::Pull(pull) => self.on_pull(from, &pull, now),

@@ -11,7 +11,7 @@ use crate::{
     NodeId, StateType,
     proto::{
         Now, Protocol, ProtocolConfig,
-        membership::table::{chains::chain_hash, claims::is_future},
+        membership::table::{claims::is_future, stored_claim::chain_hash},
         records::expiry_guesses::ExpiryGuesses,
         store::{Effect, EntryKey, Store, Vector, ranges::Ranges},
     },

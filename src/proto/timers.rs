@@ -28,12 +28,8 @@ pub(crate) enum Timer {
     PortCheck(NodeId),
     /// Choose the connections to keep.
     Overlay,
-    /// Announces the joiners gathered in a mass start.
-    Joiners,
     /// Probe the next untested port.
     PortTest,
-    /// Ping a new connection to measure it; with the number of earlier pings.
-    Measure(NodeId, u32),
     /// A member that joined or restarted is past its start.
     Settled(NodeId),
     /// Spread a death that a closed port revealed.
@@ -56,8 +52,6 @@ pub(crate) enum Timer {
     Announce,
     /// Send the next batch to the relays.
     Flush,
-    /// Send the delayed acks of hand-offs.
-    Acks,
     /// A hand-off was not acknowledged in time.
     Handoff(u64),
     Gossip,

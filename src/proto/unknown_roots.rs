@@ -10,7 +10,7 @@ use crate::{
     proto::{
         CoreCrypto, Now, Protocol, ProtocolConfig, Time,
         io::Io,
-        membership::table::{chains::chain_hash, claims::signed_message},
+        membership::table::{claims::signed_message, stored_claim::chain_hash},
         store::{EntryKey, ranges::Ranges},
     },
     wire::message::{ClaimBody, SignedClaim, Wants},

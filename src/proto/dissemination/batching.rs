@@ -171,10 +171,6 @@ impl Protocol {
             payload: payload.into_parts(),
             urgent,
             has_local_writes,
-            allows_late_acks: has_local_writes
-                && !urgent
-                && !is_bulk
-                && self.config.has(crate::proto::Rule::DelayedAcks),
             repetitions: 0,
         });
         batcher.bulk.retain(|batch| batch.strong_count() > 0);

@@ -3,13 +3,12 @@
 //!
 //! - This file: sending a hand-off.
 //! - `batching`: the origin's side. `relaying`: the receiver's side.
-//! - `acks`: when a hand-off is acknowledged. `retries`: what its sender does with the ack, or without it.
+//! - `retries`: what a hand-off's sender does with the ack, or without it.
 //! - `relays`: splitting the ring and choosing a relay for each range.
 //! - `helpers`: ranges that only another member can reach.
 //! - `gossip`: digests that repair what the relays lose.
 //! - `confirm`: confirmed writes. `forwarded_polls`: their polls of members that the writer cannot reach.
 
-mod acks;
 mod batching;
 pub(super) mod confirm;
 mod forwarded_polls;
@@ -24,7 +23,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use self::{
-    acks::{ACK_DELAY_MAX, HandoffAcks, offer_late_ack},
     batching::Batcher,
     forwarded_polls::ForwardedPolls,
     helpers::{HelpRequests, is_handing_back},
@@ -33,10 +31,10 @@ use self::{
 };
 use crate::{
     NodeId,
-    proto::{Now, Protocol, Time, timers::Timer},
+    proto::{Now, Protocol, Time, io::Io, membership::table::members::Members, timers::Timer},
     wire::{
         codec::{self, Packet},
-        message::{Span, SpreadHead, kind},
+        message::{Span, SpreadHead, Took, kind},
         version_1,
     },
 };
@@ -59,20 +57,14 @@ struct Batch {
     payload: Bytes,
     urgent: bool,
     has_local_writes: bool,
-    /// Its leaves may delay their acks.
-    allows_late_acks: bool,
     /// The number of its ranges that this node has served. Counted only in the overlay, whose trees are deep.
     repetitions: usize,
 }
 
 impl Batch {
-    fn begins_with_claim(&self) -> bool {
-        self.payload.first() == Some(&kind::CLAIM)
-    }
-
     /// Whether to send copies rather than make a new member dial. It cannot relay claims to members that it lacks.
-    fn is_worth_copying(&self, len_max: usize) -> bool {
-        self.payload.len() <= len_max || self.begins_with_claim()
+    fn is_worth_copying(&self) -> bool {
+        self.payload.len() <= BATCH_LEN || self.payload.first() == Some(&kind::CLAIM)
     }
 
     fn needs_stream(&self) -> bool {
@@ -91,7 +83,6 @@ struct Route {
 
 /// An unacknowledged request to serve a range.
 #[derive(Clone, Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct Handoff {
     batch: Arc<Batch>,
     span: Span,
@@ -103,8 +94,6 @@ struct Handoff {
     leaf: bool,
     /// A relay outside the range may serve it.
     may_detour: bool,
-    /// The receiver has nobody to relay to and may delay its ack.
-    acks_late: bool,
     /// The timeout was already extended once because of an overload.
     excused: bool,
 }
@@ -116,14 +105,18 @@ pub(super) struct Spreader {
     handoffs: BTreeMap<u64, Handoff>,
     retries: Retries,
     seen: SeenBatches,
-    pub(super) acks: HandoffAcks,
+    /// The hand-offs of the message that is being handled, which one ack answers.
+    taken: Vec<u64>,
     pub(super) help_requests: HelpRequests,
     polls: ForwardedPolls,
 }
 
 impl Spreader {
-    pub(super) fn new() -> Self {
-        Self::default()
+    /// Acknowledges the hand-offs of the message that has just been handled.
+    pub(super) fn acknowledge(&mut self, io: &mut Io, members: &Members, to: &NodeId) {
+        if !self.taken.is_empty() {
+            io.send_part(members, to, kind::TOOK, &Took { handoffs: std::mem::take(&mut self.taken) });
+        }
     }
 
     pub(super) fn sweep(&mut self, now: Time) {
@@ -153,19 +146,16 @@ impl Protocol {
         self.spreader.last_handoff += 1;
         self.spreader.retries.earn(batch);
         let number = self.spreader.last_handoff;
-        let mut packet = Packet::new();
-        let acks_late = batch.allows_late_acks && offer_late_ack(&mut self.members, &mut packet, &to, &span);
-        let delay = if acks_late { ACK_DELAY_MAX } else { Duration::ZERO };
-        let wait = self.retry_wait().of(&self.members, &to, batch.payload.len()) + delay;
-        self.send_handoff(packet, number, batch, &to, &span);
+        let wait = self.retry_wait().of(&self.members, &to, batch.payload.len());
+        self.send_handoff(number, batch, &to, &span);
         let (batch, tried, sent) = (Arc::clone(batch), Vec::new(), now.time);
-        let handoff =
-            Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, acks_late, excused: false };
+        let handoff = Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, excused: false };
         self.io.timers.set(Timer::Handoff(number), now.time + wait);
         self.spreader.handoffs.insert(number, handoff);
     }
 
-    fn send_handoff(&mut self, mut packet: Packet, number: u64, batch: &Batch, to: &NodeId, span: &Span) {
+    fn send_handoff(&mut self, number: u64, batch: &Batch, to: &NodeId, span: &Span) {
+        let mut packet = Packet::new();
         let head = codec::encode(&SpreadHead {
             handoff: number,
             origin: batch.origin.clone(),

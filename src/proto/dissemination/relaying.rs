@@ -111,7 +111,6 @@ impl Protocol {
             self.io.counters.handoffs_refused += 1;
             return Ok(()); // without an ack, another relay gets the range
         }
-        let last_handoff = self.spreader.last_handoff;
         let key = (head.origin.clone(), head.epoch, head.number, self.members.hash_of(&payload));
         let spans = self.spreader.seen.spans.get(&key).map_or(&[][..], Vec::as_slice);
         let (known, repetitions) =
@@ -139,18 +138,15 @@ impl Protocol {
                 payload,
                 urgent: false,
                 has_local_writes: false,
-                allows_late_acks: self.spreader.acks.may_wait(),
                 repetitions,
             });
             // Relay first, so that the next hop need not wait for the merge.
-            if self.sync_state.is_synced() || !self.is_left_to_push_pull(&batch, now) {
-                self.delegate(&batch, Some(&head.span), Some(from), now);
-            }
+            self.delegate(&batch, Some(&head.span), Some(from), now);
             if !known {
                 self.deliver_all(from, parts, now);
             }
         }
-        self.spreader.acks.add(head.handoff, known || self.spreader.last_handoff != last_handoff);
+        self.spreader.taken.push(head.handoff);
         Ok(())
     }
 

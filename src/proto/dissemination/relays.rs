@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    BATCH_LEN, Batch, Route,
+    Batch, Route,
     helpers::{HelpRequests, is_within, route_through_helpers},
 };
 use crate::{
@@ -12,8 +12,8 @@ use crate::{
         Now, Protocol,
         io::Io,
         membership::table::{
-            mass_start::is_settling,
             members::{self, Member, Members, RingPlace},
+            settling::is_settling,
         },
     },
     wire::message::Span,
@@ -26,9 +26,6 @@ const FAN: usize = 8;
 const DRAWS: usize = 4;
 /// The largest range served directly when all its possible relays have just started; it bounds the copies.
 const DIRECT_MAX: usize = 2 * FAN;
-/// The largest batch of records that is copied to each member that has just started. It trades the bytes of the copies
-/// against that member's dials.
-const COPIED_LEN_MAX: usize = 8 * 1024;
 
 /// The routes of one batch from this node, as they are chosen.
 struct Routing<'a> {
@@ -68,14 +65,7 @@ impl Protocol {
                 }
                 let whole = Span { zone: zone[0].zone.clone(), lo: 0, hi: u64::MAX };
                 if whole.zone == my_zone {
-                    match self
-                        .swim
-                        .hub(&self.io, &self.members, &self.config)
-                        .filter(|_| batch.is_worth_copying(COPIED_LEN_MAX))
-                    {
-                        Some(hub) => routing.add(hub.clone(), whole),
-                        None => self.split(zone, &whole, from, &mut routing),
-                    }
+                    self.split(zone, &whole, from, &mut routing);
                 } else {
                     // One copy crosses to each other zone.
                     let nodes: Vec<_> = zone.iter().collect();
@@ -94,7 +84,7 @@ impl Protocol {
         let may_detour = span.is_none_or(|span| is_within(self.members.me(), span));
         let except: Vec<_> = [Some(&batch.origin), from].into_iter().flatten().cloned().collect();
         for Route { to, span, .. } in routes.iter_mut().filter(|route| !route.leaf) {
-            self.avoid_dial(&ring, span, &except, to, may_detour, now);
+            self.avoid_dial(&ring, span, &except, to, may_detour);
         }
         // Members that still await their first dial catch up by push-pull. But in a small cluster, a few handshakes
         // cost less than a write that stays at its writer for a second. A node that leaves has no later chance.
@@ -112,7 +102,7 @@ impl Protocol {
 
     /// Cuts a range of one zone into about `FAN` ranges, and finds a relay for each.
     fn split(&mut self, ring: &[RingPlace], span: &Span, from: Option<&NodeId>, routing: &mut Routing<'_>) {
-        let Routing { batch, now, .. } = *routing;
+        let batch = routing.batch;
         let nodes: Vec<_> = members::within(ring, span)
             .iter()
             .filter(|at| at.node_id != batch.origin && Some(&at.node_id) != from)
@@ -137,8 +127,7 @@ impl Protocol {
             }
             let hole = holes.iter().find(|hole| **hole > first).copied();
             let stretch = &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
-            let is_new = |member: &Member| self.members.is_new_relay(&self.config, member, now);
-            let end = at + routing.first_range_len(&self.members, stretch, size, is_new);
+            let end = at + routing.first_range_len(&self.members, stretch, size);
             // Extend to the next range, to cover members that this node does not know.
             let next = nodes.get(end).map_or(span.hi, |next| next.hash.saturating_sub(1).min(span.hi));
             let hi = hole.map_or(next, |hole| next.min(hole - 1)).max(nodes[end - 1].hash);
@@ -157,32 +146,17 @@ impl Protocol {
         except: &[NodeId],
         to: &mut NodeId,
         may_detour: bool,
-        now: Now,
     ) {
         if can_relay(&self.members, to) {
             return;
         }
         if !self.members.is_meshed(&self.config) {
-            approach(&mut self.io, &self.members, ring, span, except, to);
+            return approach(&mut self.io, &self.members, ring, span, except, to);
         }
-        // Any connected member is better connected than a new node. Only a node inside its own range may detour, which
-        // prevents loops.
-        let takes_any = self.members.is_meshed(&self.config)
-            || self.members.is_new_relay(&self.config, self.members.me(), now);
-        if !may_detour || !takes_any || can_relay(&self.members, to) {
-            return;
-        }
-        let near = relays_outside(&self.members, ring, span, except);
-        let settled: Vec<_> =
-            near.iter().filter(|member| !self.members.is_new_relay(&self.config, member, now)).collect();
-        let chosen = match settled.len() {
-            0 => near
-                .iter()
-                .find(|member| Some(&member.body.node_id) == self.swim.dials.first_peer(&self.members))
-                .or(near.first()),
-            count => Some(settled[self.io.rng.usize(..count)]),
-        };
-        if let Some(member) = chosen {
+        // Only a node inside its own range may detour, which prevents loops.
+        if may_detour
+            && let Some(member) = self.io.rng.choice(relays_outside(&self.members, ring, span, except))
+        {
             self.io.counters.detours += 1;
             *to = member.body.node_id.clone();
         }
@@ -195,21 +169,13 @@ impl Routing<'_> {
     }
 
     /// The length of the first range in a stretch of the ring, ideally `size`. In the overlay it ends halfway between
-    /// two connected members, so that every range has one. A member that has just started relays as little as possible.
-    fn first_range_len(
-        &self,
-        members: &Members,
-        stretch: &[&RingPlace],
-        size: usize,
-        is_new: impl Fn(&Member) -> bool,
-    ) -> usize {
+    /// two connected members, so that every range has one.
+    fn first_range_len(&self, members: &Members, stretch: &[&RingPlace], size: usize) -> usize {
         if self.is_meshed {
             return size.min(stretch.len());
         }
         let mut relays = (0..stretch.len()).filter(|at| can_relay(members, &stretch[*at].node_id));
         let Some(mut last) = relays.next() else { return stretch.len() };
-        let is_new = members.get(&stretch[last].node_id).is_some_and(is_new);
-        let size = if is_new && self.batch.is_worth_copying(COPIED_LEN_MAX) { 1 } else { size };
         for next in relays {
             if next >= size {
                 return last.midpoint(next) + 1;
@@ -250,7 +216,7 @@ impl Routing<'_> {
         let settling =
             members.get(relay).is_some_and(|member| member.linked && is_settling(member, self.now));
         self.help_requests.needs_help(members, relay, self.now)
-            || settling && nodes <= DIRECT_MAX && self.batch.is_worth_copying(BATCH_LEN)
+            || settling && nodes <= DIRECT_MAX && self.batch.is_worth_copying()
     }
 
     /// Sends a copy to each connected node of a range, and one to each run of unconnected nodes.

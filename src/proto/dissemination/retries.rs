@@ -2,24 +2,20 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Batch, Handoff, SPANS_RETRIED, Spreader, acks::ACK_DELAY_MAX, relays::choose_relay};
+use super::{Batch, Handoff, SPANS_RETRIED, Spreader, relays::choose_relay};
 use crate::{
     NodeId, NodeStatus,
     proto::{
         Now, Protocol, Time,
-        inbox::{self, Part},
         io::Io,
         membership::{
             detection::closed_port::PortCue,
-            table::members::{self, Member, Members},
+            table::members::{self, Members},
             timeouts::RetryWait,
         },
         timers::Timer,
     },
-    wire::{
-        codec::Packet,
-        message::{Span, Took},
-    },
+    wire::message::{Span, Took},
 };
 
 /// A longer payload has a large value, since a bulk batch is full at half of this.
@@ -149,17 +145,6 @@ impl Handoff {
         self.tried.iter().rposition(|other| other == relay)
     }
 
-    /// The round trip that an ack of the first attempt shows.
-    fn round_trip(&self, members: &Members, now: Time) -> Duration {
-        let took = now.since(self.sent);
-        if !self.acks_late {
-            return took;
-        }
-        // The actual delay is unknown, so only the time beyond the longest one counts as queueing.
-        let least = members.get(&self.to).and_then(Member::rtt).map_or(took, |rtt| rtt.least);
-        took.saturating_sub(ACK_DELAY_MAX).max(least.min(took))
-    }
-
     /// Whether this hand-off went on a stream to a relay that has been silent since. QUIC retransmits it, and a copy
     /// would only queue behind it.
     fn is_still_in_stream(&self, members: &Members) -> bool {
@@ -177,12 +162,7 @@ impl Handoff {
 
 impl Protocol {
     pub(in crate::proto) fn retry_wait(&self) -> RetryWait {
-        self.swim.timeouts.before_retry(
-            &self.config,
-            self.members.is_meshed(&self.config),
-            self.swim.connecting_spread(&self.io, &self.members, &self.config),
-            self.io.entered,
-        )
+        self.swim.timeouts.before_retry(&self.config, self.members.is_meshed(&self.config), self.io.entered)
     }
 
     pub(in crate::proto) fn on_took(&mut self, from: &NodeId, took: &Took, now: Now) {
@@ -199,7 +179,7 @@ impl Protocol {
             if let Some(handoff) = self.spreader.end_handoff(&mut self.io, from, *number)
                 && handoff.tried.is_empty()
             {
-                let took = handoff.round_trip(&self.members, now.time);
+                let took = now.time.since(handoff.sent);
                 self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
             }
         }
@@ -218,20 +198,14 @@ impl Protocol {
     pub(in crate::proto) fn redelegate(&mut self, number: u64, now: Now) {
         let Some(mut handoff) = self.spreader.handoffs.remove(&number) else { return };
         let late = now.time.since(handoff.sent + handoff.wait);
-        let is_busy = late > handoff.wait / 2
-            || self.swim.timeouts.overload_delay(self.members.is_meshed(&self.config), self.io.entered)
-                > handoff.wait;
-        if is_busy && !std::mem::replace(&mut handoff.excused, true) {
+        let busy = self.retry_wait().busy;
+        if (late > handoff.wait / 2 || busy > handoff.wait) && !std::mem::replace(&mut handoff.excused, true)
+        {
             // The ack may be waiting unread.
-            let extension = late.max(handoff.wait).max(
-                self.swim.timeouts.overload_delay(self.members.is_meshed(&self.config), self.io.entered),
-            );
+            let extension = late.max(handoff.wait).max(busy);
             self.io.timers.set(Timer::Handoff(number), now.time + extension);
             self.spreader.handoffs.insert(number, handoff);
             return;
-        }
-        if self.is_left_to_push_pull(&handoff.batch, now) {
-            return self.resume_spreading(now);
         }
         let silent = handoff.to.clone();
         self.io.counters.handoffs_lost += 1;
@@ -262,7 +236,7 @@ impl Protocol {
             self.retry_wait().of(&self.members, &handoff.to, handoff.batch.payload.len())
         };
         if times == 0 || !is_in_transit && !handoff.is_still_in_stream(&self.members) {
-            self.send_handoff(Packet::new(), number, &handoff.batch, &handoff.to, &handoff.span);
+            self.send_handoff(number, &handoff.batch, &handoff.to, &handoff.span);
         }
         handoff.sent = now.time;
         self.io.timers.set(Timer::Handoff(number), now.time + handoff.wait);
@@ -287,7 +261,7 @@ impl Protocol {
         if let Some(helper) = handoff.next_helper(&self.members, helpers_into) {
             handoff.to = helper;
         }
-        self.avoid_dial(&ring, &handoff.span, &except, &mut handoff.to, handoff.may_detour, now);
+        self.avoid_dial(&ring, &handoff.span, &except, &mut handoff.to, handoff.may_detour);
         // One lost packet is likelier than a death, and a second copy is quicker than a handshake.
         if !self.members.is_meshed(&self.config)
             && handoff.tried.len() == 1
@@ -297,18 +271,6 @@ impl Protocol {
             handoff.to = silent.clone();
         }
         self.members.put_ring(ring);
-    }
-
-    /// Whether a batch only has the gathered joiners of a mass start, which dials and retries would delay.
-    pub(super) fn is_left_to_push_pull(&self, batch: &Batch, now: Now) -> bool {
-        let is_join = |part: &Part| {
-            let Part::Claim(claim) = part else { return false };
-            claim.checked_body(now).is_some_and(|body| body.node_id != batch.origin && !body.left)
-        };
-        batch.begins_with_claim()
-            && self.members.is_mass_start(now)
-            && inbox::spread_parts(&batch.payload)
-                .is_ok_and(|parts| parts.len() > 1 && parts.iter().all(is_join))
     }
 
     pub(super) fn probe_silent(&mut self, id: &NodeId, now: Now) {

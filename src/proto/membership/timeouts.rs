@@ -1,6 +1,6 @@
 //! Decides how long to wait for an ack, before an accusation, and before a retry.
 //!
-//! A path's `round_trip` gives the base. Local health (`awareness`), `overload`, `false_alarms` and a mass start
+//! A path's `round_trip` gives the base. Local health (`awareness`), `overload` and `false_alarms`
 //! lengthen it. Other files report their evidence to these parts, and ask here for the resulting wait.
 
 use std::time::Duration;
@@ -22,8 +22,6 @@ const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_UNMEASURED: Duration = Duration::from_millis(50);
 /// A retry waits a millisecond longer for this much payload, which allows for a link of about 130 Mbit/s.
 const RETRY_BYTES_PER_MS: usize = 16 * 1024;
-/// While the dials of a mass start are spread out, retries wait for this part of their span.
-const CONNECTING_PART: u32 = 8;
 
 /// The evidence that lengthens waits.
 #[derive(Clone, Debug)]
@@ -150,21 +148,16 @@ impl Timeouts {
 
 /// Waits before a retry.
 impl Timeouts {
-    /// The wait before a hand-off is repeated. It grows under overload, and with the `connecting_spread` of a mass start.
+    /// The wait before a hand-off is repeated. It grows under overload, except in a full mesh, whose trees are too shallow
+    /// for retries to multiply.
     pub(in crate::proto) fn before_retry(
         &self,
         config: &ProtocolConfig,
         is_meshed: bool,
-        connecting_spread: Duration,
         now: Time,
     ) -> RetryWait {
-        let busy = self.overload_delay(is_meshed, now).max(connecting_spread / CONNECTING_PART);
+        let busy = if is_meshed { Duration::ZERO } else { self.overload.delay(now) };
         RetryWait { path_max: config.gossip_interval / 2, busy }
-    }
-
-    /// The extra wait for retries and dials. The trees of a full mesh are too shallow for retries to multiply.
-    pub(in crate::proto) fn overload_delay(&self, is_meshed: bool, now: Time) -> Duration {
-        if is_meshed { Duration::ZERO } else { self.overload.delay(now) }
     }
 }
 
@@ -173,8 +166,8 @@ impl Timeouts {
 pub(in crate::proto) struct RetryWait {
     /// Caps the term for the path.
     path_max: Duration,
-    /// The allowance for an overload or a mass start.
-    busy: Duration,
+    /// The allowance for an overload.
+    pub(in crate::proto) busy: Duration,
 }
 
 impl RetryWait {

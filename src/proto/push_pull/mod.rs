@@ -43,7 +43,7 @@ use crate::{
     proto::{
         Now, Output, Protocol, Time,
         io::Io,
-        membership::table::{mass_start::is_settling, members::Members},
+        membership::table::{members::Members, settling::is_settling},
         records::old_file::PeerMemory,
         store::{EntryKey, ranges::Ranges},
         timers::Timer,
@@ -232,7 +232,7 @@ impl Protocol {
         let next = if synced || alone {
             regular_interval(&self.members, interval, now)
         } else {
-            join_retry(self.swim.hub(&self.io, &self.members, &self.config)).min(interval)
+            JOIN_RETRY.min(interval)
         };
         let jitter = self.io.jitter(next / 8);
         self.io.timers.set(Timer::PushPull, now.time + next - next / 16 + jitter);
@@ -339,11 +339,6 @@ impl Protocol {
     pub(super) fn has_purges(&self) -> bool {
         !self.sync_state.purges.is_empty()
     }
-}
-
-/// The wait before an unsynced node asks again. It is longer in a mass start, where all would ask the same hub.
-fn join_retry(hub: Option<&NodeId>) -> Duration {
-    if hub.is_some() { JOIN_RETRY * 4 } else { JOIN_RETRY }
 }
 
 /// The interval between periodic exchanges, which is shorter while this node is new.

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Exchange, PushPull, REFUSED_MAX, join_retry, restart_stall_timer};
+use super::{Exchange, JOIN_RETRY, PushPull, REFUSED_MAX, restart_stall_timer};
 use crate::{
     NodeId, StateType,
     proto::{
@@ -43,8 +43,7 @@ impl Protocol {
             StreamEvent::Lost => {
                 if self.sync.remove(&mut self.io, stream).is_some() && !self.sync_state.is_synced() {
                     // The peer may be at its limit because many nodes started together.
-                    let wait =
-                        self.io.jitter(join_retry(self.swim.hub(&self.io, &self.members, &self.config)));
+                    let wait = self.io.jitter(JOIN_RETRY);
                     self.io.timers.set_by(Timer::PushPull, now.time + wait);
                 }
             }

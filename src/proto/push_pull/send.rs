@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
-use super::{Exchange, PushPull, divergence::add_leases, join_retry, restart_stall_timer};
+use super::{Exchange, JOIN_RETRY, PushPull, divergence::add_leases, restart_stall_timer};
 use crate::{
     NodeId, StateType,
     proto::{
@@ -210,14 +210,8 @@ impl Protocol {
             // Try new peers at once, and the others later, when they may be synced.
             let is_new =
                 |(id, member): (&NodeId, &Member)| member.is_live() && !self.bootstrap.has_exchanged(id);
-            let wait = if is_progress
-                && self.swim.hub(&self.io, &self.members, &self.config).is_none()
-                && self.members.others().any(is_new)
-            {
-                Duration::ZERO
-            } else {
-                join_retry(self.swim.hub(&self.io, &self.members, &self.config))
-            };
+            let wait =
+                if is_progress && self.members.others().any(is_new) { Duration::ZERO } else { JOIN_RETRY };
             self.io.timers.set_by(Timer::PushPull, now.time + wait);
         }
     }

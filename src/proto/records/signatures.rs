@@ -16,7 +16,7 @@ use crate::{
     proto::{
         CoreCrypto, Now, ProtoCounters, Protocol, Time,
         io::Io,
-        membership::table::{chains::chain_hash, members::Members},
+        membership::table::{members::Members, stored_claim::chain_hash},
         store::{Alike, Store},
     },
     wire::{

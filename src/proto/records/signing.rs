@@ -9,7 +9,7 @@ use crate::{
     proto::{
         CoreCrypto, Now, Protocol, ProtocolConfig, Time,
         io::Io,
-        membership::table::{chains::chain_hash, members::Members},
+        membership::table::{members::Members, stored_claim::chain_hash},
         store::{Store, signer_of},
         timers::Timer,
     },

@@ -9,7 +9,7 @@ use crate::{
     NodeId,
     proto::{
         CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time,
-        membership::table::{chains::chain_hash, claims::signed_message},
+        membership::table::{claims::signed_message, stored_claim::chain_hash},
     },
     wire::{
         hello::VERSION_MAX,

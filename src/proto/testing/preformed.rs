@@ -8,10 +8,7 @@ use crate::{
         Now, Protocol,
         membership::{
             detection::round_trip::Rtt,
-            table::{
-                chains::Chains,
-                members::{Member, PortTrust},
-            },
+            table::members::{Member, PortTrust},
         },
     },
 };
@@ -20,18 +17,18 @@ use crate::{
 pub(crate) struct Formed {
     /// Each row in an unconnected and a connected variant.
     rows: Vec<(NodeId, [Arc<Member>; 2])>,
-    chains: Arc<Chains>,
+    chains: Arc<std::collections::BTreeMap<u64, bytes::Bytes>>,
     hash: Option<u64>,
 }
 
 impl Formed {
     pub(crate) fn of<'a>(cores: impl Iterator<Item = &'a Protocol>, rtt: Duration) -> Self {
-        let mut chains = Chains::default();
+        let mut chains = std::collections::BTreeMap::new();
         let mut rows: Vec<_> = cores
             .map(|core| {
                 let me = core.members.me();
                 if let Some(chain) = core.members.chain(me.signed.chain_hash) {
-                    chains.insert(me.signed.chain_hash, &chain);
+                    chains.insert(me.signed.chain_hash, chain);
                 }
                 let mut apart = me.clone();
                 apart.cause = "the cluster was formed with it".into();

@@ -112,7 +112,7 @@ impl Wire<'_> {
             let (stream, input) = match output {
                 Output::Send { to, bytes } => {
                     let mut kinds = codec::parts(bytes).into_iter().flatten().map(|(kind, _)| kind);
-                    let kind = kinds.find(|kind| *kind != kind::ACK_LATER);
+                    let kind = kinds.next();
                     if *to == peer && kind.is_some_and(|kind| !self.lost.contains(&kind)) {
                         self.cores[1 - end].handle_message(&me, bytes, at(ms));
                     }

@@ -1,6 +1,5 @@
 //! Tests of the core's rules: bytes in, outputs out. Whole clusters are tested in `sim`.
 
-mod acks;
 mod ages;
 mod backlog;
 mod bad_input;

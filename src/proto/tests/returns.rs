@@ -9,8 +9,8 @@ use crate::{
     proto::{
         Output, Protocol,
         membership::table::{
-            chains::chain_hash,
             claims::{ClaimOrigin, signed_message},
+            stored_claim::chain_hash,
         },
         testing::{fixtures::seal, support::*},
     },

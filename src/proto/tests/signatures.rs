@@ -437,7 +437,7 @@ fn untrusted_certificates_are_refused_and_their_sender_is_reported() {
     let mut batch = written(&mut a, "x", 5, 10);
     let chain = Bytes::from_static(b"mallory");
     let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();
-    proof.chain_hash = crate::proto::membership::table::chains::chain_hash(&chain);
+    proof.chain_hash = crate::proto::membership::table::stored_claim::chain_hash(&chain);
     batch.records[0].proof = codec::encode(&proof).into();
     tell(&mut c, "m", &batch, 20);
     drain(&mut c);
@@ -454,7 +454,7 @@ fn a_record_signed_under_an_unknown_root_names_nobody_and_its_certificates_are_a
     let mut batch = written(&mut a, "x", 5, 10);
     let chain = Bytes::from_static(b"a.gone");
     let mut proof: Proof = codec::decode(&batch.records[0].proof).unwrap();
-    proof.chain_hash = crate::proto::membership::table::chains::chain_hash(&chain);
+    proof.chain_hash = crate::proto::membership::table::stored_claim::chain_hash(&chain);
     batch.records[0].proof = codec::encode(&proof).into();
     let need = message(kind::NEED_CHAIN, &NeedChain { node_id: id("a"), chain_hash: proof.chain_hash });
     let asked =

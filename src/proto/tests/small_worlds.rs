@@ -45,7 +45,7 @@ type Letter = (usize, usize, Bytes);
 /// Unwraps a hand-off, so that delivery does not depend on duplicate suppression.
 fn bare(bytes: &Bytes) -> Bytes {
     match &codec::parts(bytes).unwrap()[..] {
-        [(kind::SPREAD, body)] | [(kind::ACK_LATER, _), (kind::SPREAD, body)] => {
+        [(kind::SPREAD, body)] => {
             let mut packet = Packet::new();
             packet.push_parts(&codec::head_and_rest(body).unwrap().1);
             packet.into_bytes()

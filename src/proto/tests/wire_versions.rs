@@ -97,3 +97,25 @@ fn a_proof_with_unknown_fields_is_verified() {
     reader.handle_message(writer.id(), &packet.into_bytes(), at(6));
     assert!(reader.get(&"routes".into(), "k").is_some());
 }
+
+#[test]
+fn a_hand_off_whose_ack_an_older_node_would_wait_for_is_acknowledged_at_once() {
+    use crate::wire::{
+        codec::{self, Packet},
+        message::{Span, SpreadHead, kind},
+    };
+
+    let (mut a, mut b) = (core("a"), core("b"));
+    connect(&mut a, &mut b, at(0));
+    drain(&mut b);
+    let span = Span { zone: None, lo: 0, hi: u64::MAX };
+    let head =
+        codec::encode(&SpreadHead { handoff: 77, origin: id("a"), epoch: a.config.epoch, number: 77, span });
+    let mut packet = Packet::new();
+    packet.push_raw(kind::ACK_LATER, &[]);
+    packet.push_raw(kind::SPREAD, &[&codec::prefix(head.len()), &head]);
+    b.handle_message(&id("a"), &packet.into_bytes(), at(2));
+    let mut parts = sent(&drain(&mut b)).into_iter().flat_map(|(_, bytes)| codec::parts(&bytes).unwrap());
+    assert!(parts.any(|(kind, _)| kind == kind::TOOK));
+    assert_eq!(b.io.counters.parts_skipped, 0);
+}

@@ -23,6 +23,15 @@ pub(super) const COMMAND: Command = Command {
     run,
 };
 
+/// The rules that are switched off in turn. `lifeguard` has the others.
+const ON_TRIAL: [Rule; 6] = [
+    Rule::Overload,
+    Rule::FalseAlarms,
+    Rule::ForgetSlowStart,
+    Rule::Turns,
+    Rule::Announcements,
+    Rule::PatientDials,
+];
 /// The time that a starting node takes for each input. It is a tenth of a handshake's.
 const INPUT_COST: Duration = Duration::from_micros(100);
 const LIMIT: Duration = Duration::from_secs(120);
@@ -43,8 +52,8 @@ fn run(args: &Args) -> Result<(), Failure> {
     let (nodes, runs): (usize, u64) = (args.get("nodes")?, args.get("runs")?);
     let mut rows = vec![Vec::new()];
     match args.text("without") {
-        "each" => rows.extend(Rule::ON_TRIAL.map(|rule| vec![rule])),
-        _ => rows.extend(args.kinds("without", Rule::ON_TRIAL.into())?.map(Vec::from_iter)),
+        "each" => rows.extend(ON_TRIAL.map(|rule| vec![rule])),
+        _ => rows.extend(args.kinds("without", ON_TRIAL.into())?.map(Vec::from_iter)),
     }
     let is_asked =
         |(columns, _): &&Trial| args.text("cases").split(',').any(|case| columns[0].starts_with(case));

@@ -23,38 +23,6 @@ fn started(world: &mut World) -> Vec<NodeId> {
 
 #[test]
 #[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
-fn a_seed_announces_a_crowd_of_joiners_in_one_batch() {
-    seeds(0..3, |world| {
-        started(world);
-        assert!(handoffs(world) < 5 * NODES, "{}", handoffs(world));
-    });
-}
-
-#[test]
-#[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
-fn overloaded_nodes_dial_slowly_and_their_updates_go_through_the_seed() {
-    seeds(0..3, |world| {
-        let nodes = started(world);
-        for node in &nodes {
-            world.pause(node, ms(700));
-        }
-        world.run(ms(750));
-        for origin in &nodes {
-            let (made, before) = (world.conns.len(), handoffs(world));
-            world.broadcast(origin, &StateType::DRAIN, "b1", origin.as_str());
-            world.run_until(ms(10), |world| world.all_read(&StateType::DRAIN, "b1", Some(origin.as_str())));
-            if nodes[..12].contains(origin) {
-                assert_eq!(handoffs(world) - before, NODES - 1, "no detours");
-            }
-            world.run(ms(100));
-            assert!(world.conns.len() - made < NODES, "{} handshakes", world.conns.len() - made);
-        }
-        world.run_until(secs(4), |world| world.procs.iter().all(|it| it.core.is_synced()));
-    });
-}
-
-#[test]
-#[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
 fn an_update_gets_past_a_seed_that_crashes_during_the_start() {
     seeds(0..3, |world| {
         let nodes = started(world);

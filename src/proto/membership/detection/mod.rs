@@ -1,6 +1,6 @@
 //! Failure detection, in order: `schedule`, `probe`, `suspicion`, `last_check`.
 //!
-//! `round_trip`, which `remeasure` corrects, `awareness`, `overload` and `false_alarms` hold the evidence for
+//! `round_trip`, `awareness`, `overload` and `false_alarms` hold the evidence for
 //! `membership::timeouts`. `zones` picks peers by zone. `lost_zones` and `isolation` distinguish partitions from deaths.
 //! `closed_port` detects killed processes early, where `port_trust` allows it.
 
@@ -13,7 +13,6 @@ pub(super) mod lost_zones;
 pub(super) mod overload;
 pub(super) mod port_trust;
 pub(super) mod probe;
-mod remeasure;
 pub(in crate::proto) mod round_trip;
 pub(in crate::proto) mod schedule;
 pub(super) mod suspicion;

@@ -1,7 +1,8 @@
-//! Detects that this node or its surroundings are overloaded. Accusations, retries and dials then wait, or they would
+//! Detects that this node or its surroundings are overloaded. Accusations and retries then wait, or they would
 //! feed the overload until it sustains itself.
 //!
-//! The rule and its constants date from starts of 128 nodes on two cores, where ten updates grew into 75,000 hand-offs.
+//! On a congested network the rule more than halves the copies of an update (`docs/experiments/rules.md`). Its constants
+//! were tuned on starts of 128 nodes on two cores.
 
 use std::time::Duration;
 
@@ -68,10 +69,6 @@ impl Overload {
     /// The extra time to allow for a round trip.
     pub(in crate::proto::membership) fn delay(&self, now: Time) -> Duration {
         self.delay.filter(|(_, until)| now < *until).map_or(Duration::ZERO, |(delay, _)| delay)
-    }
-
-    pub(in crate::proto) fn was_ever_seen(&self) -> bool {
-        self.delay.is_some()
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// A round trip up to this long needs no second look: it leaves the timeouts of pings at their minimum.
-pub(super) const SHORT: Duration = Duration::from_millis(2);
+/// A round trip up to this long leaves the timeouts of pings at their minimum.
+const SHORT: Duration = Duration::from_millis(2);
 
 /// A path's round trip, smoothed (RFC 6298).
 #[derive(Clone, Copy, Debug)]

@@ -94,7 +94,7 @@ impl Dials {
     }
 }
 
-/// Planned dials, which follow the overlay and slow down during a mass start.
+/// Planned dials, which follow the overlay.
 impl Swim {
     /// Schedules a dial to a live member ahead of need, if there is room.
     pub(in crate::proto) fn plan_dial(
@@ -114,16 +114,15 @@ impl Swim {
         let Some(member) = members.get(id).filter(|member| member.is_live() && !member.linked) else {
             return;
         };
-        let connecting_spread = self.connecting_spread(io, members, config);
         let back_off = match member.failed_dials {
             0 if members.my_id() < id => Duration::ZERO,
-            0 => DIAL_WAIT + connecting_spread,
+            0 => DIAL_WAIT,
             failed => DIAL_WAIT.saturating_mul(1 << failed.min(6)).min(DIAL_BACK_OFF_MAX),
         };
         let peers = if members.is_meshed(config) { members.live() } else { config.kept_connections };
         let peers = u32::try_from(peers).unwrap_or(u32::MAX);
         let spread = DIAL_SPREAD_PER_MEMBER.saturating_mul(peers).min(DIAL_SPREAD_MAX);
-        let jitter = io.jitter(spread.max(if back_off.is_zero() { connecting_spread } else { back_off / 4 }));
+        let jitter = io.jitter(spread.max(back_off / 4));
         io.timers.set(Timer::Dial(id.clone()), now.time + back_off + jitter);
     }
 
@@ -140,9 +139,7 @@ impl Swim {
     ) -> bool {
         let is_new = |member: &Member| !member.linked && member.rtt().is_none() && member.failed_dials == 0;
         members.get(id).is_some_and(is_new)
-            && (!self.dials.due.is_empty()
-                || members.is_starting(config, sync_state, now)
-                || self.mass_start.is_connecting(io, members, config))
+            && (!self.dials.due.is_empty() || members.is_starting(config, sync_state, now))
             && (self.dials.is_pending(io, id) || io.timers.at(&Timer::Overlay).is_some())
     }
 
@@ -161,10 +158,9 @@ impl Swim {
     }
 
     fn dial_next(&mut self, io: &mut Io, members: &Members, config: &ProtocolConfig, now: Now) {
-        let ahead = if self.connecting_spread(io, members, config).is_zero() { DIALS_AHEAD } else { 1 };
         let Dials { due, running, .. } = &mut self.dials;
         running.retain(|_, begun| now.time.since(*begun) < DIAL_MAX);
-        while running.len() < ahead
+        while running.len() < DIALS_AHEAD
             && let Some(id) = due.pop_front()
         {
             let is_wanted =
@@ -243,12 +239,10 @@ impl Protocol {
         }
     }
 
-    /// Starts a planned dial once there is room, or plans it anew during a mass start.
+    /// Starts a planned dial once there is room, or plans it anew while this node starts and members still join.
     pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId, now: Now) {
-        let overload_delay =
-            self.swim.timeouts.overload_delay(self.members.is_meshed(&self.config), self.io.entered);
         let Self { swim, io, members, config, sync_state, .. } = self;
-        if swim.mass_start.delays_dials(io, members, config, sync_state, overload_delay, now) {
+        if members.is_starting(config, sync_state, now) && members.is_growing(now) {
             return swim.plan_dial(io, members, config, id, now);
         }
         if !swim.dials.due.contains(id) {

@@ -118,8 +118,12 @@ impl Protocol {
         let known = self.members.get(peer).is_some();
         let was_forgotten = self.members.forgotten(peer).is_some();
         let claimed = self.on_claim(peer, &hello.claim, ClaimOrigin::Directly, now);
-        if claimed == ClaimOutcome::News && introduction.your_epoch == 0 {
-            self.announce_joiner(peer, known, now);
+        // It has entered the cluster here, so no other member may know it.
+        if claimed == ClaimOutcome::News
+            && introduction.your_epoch == 0
+            && let Some(claim) = self.members.claim_with_chain(peer)
+        {
+            self.spread(codec::Packet::of(kind::CLAIM, &claim), false, now);
         }
         if self.members.get(peer).is_none() {
             return; // its claim was refused, which was counted
@@ -136,9 +140,9 @@ impl Protocol {
         self.on_member(peer, MemberChange::Connected, now);
         self.hear(peer, now);
         self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, peer, now);
-        self.members.plan_measurement(&mut self.io, peer, 0, now);
-        let Self { swim, io, members, config, sync_state, .. } = self;
-        swim.mass_start.await_settling(io, members, config, sync_state, peer, now);
+        if !self.members.is_starting(&self.config, &self.sync_state, now) {
+            self.members.await_settling(&mut self.io, peer, now);
+        }
         self.raise_epoch_for_peer(introduction.your_epoch, now);
         if was_forgotten {
             // The other members forgot it too, and readmit it only with a higher incarnation.

@@ -35,7 +35,7 @@ impl Swim {
             return (near, Vec::new());
         };
         let known = self.indirect.helpers_of_any(members, [id]);
-        if !self.seems_out_of_reach(io, members, config, id) {
+        if !self.seems_out_of_reach(members, config, id) {
             let third = one_of_each_third_zone(&mut io.rng, members, &place);
             let further = known.iter().chain(&third).filter(|other| *other != id && !near.contains(other));
             let further = distinct(further, SEARCH_MAX.saturating_sub(count));
@@ -62,12 +62,10 @@ impl Swim {
 
     /// Whether there is evidence that the direct path is at fault. A member that falls silent must not qualify at once,
     /// or every prober would ask a liar, which could then hide any death.
-    fn seems_out_of_reach(&self, io: &Io, members: &Members, config: &ProtocolConfig, id: &NodeId) -> bool {
+    fn seems_out_of_reach(&self, members: &Members, config: &ProtocolConfig, id: &NodeId) -> bool {
         members.get(id).is_some_and(|member| {
-            let is_unmet = member.heard.is_none()
-                && !member.linked
-                && self.overlay.keeps(members, config, id)
-                && !self.mass_start.is_connecting(io, members, config);
+            let is_unmet =
+                member.heard.is_none() && !member.linked && self.overlay.keeps(members, config, id);
             member.indirect || member.missed || is_unmet || member.is_alive_but_unreached()
         })
     }

@@ -222,15 +222,8 @@ impl Protocol {
         }
         if is_new {
             self.members.touch();
-            // In a mass start, slow handshakes made the path, and further probes would add more.
-            if !self.swim.mass_start.is_connecting(&self.io, &self.members, &self.config)
-                && !self.members.is_mass_start(now)
-            {
-                for other in
-                    follow_ups(&self.members, &self.config, id, |member| self.lacks_path(member), now)
-                {
-                    self.probe_now(&other, now);
-                }
+            for other in follow_ups(&self.members, &self.config, id, |member| self.lacks_path(member), now) {
+                self.probe_now(&other, now);
             }
         }
     }

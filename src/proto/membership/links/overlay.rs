@@ -116,7 +116,6 @@ impl Protocol {
 
     /// Chooses the members to keep, and plans the dials that are missing.
     pub(in crate::proto) fn plan_overlay(&mut self, now: Now) {
-        self.swim.mass_start.detect(&self.members, now);
         let chosen = self.choose_overlay();
         self.swim.overlay.revision = self.members.revision();
         self.swim.overlay.kept =

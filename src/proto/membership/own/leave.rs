@@ -48,7 +48,6 @@ impl Protocol {
         if self.swim.leave.has_begun() {
             return;
         }
-        self.announce_gathered(now);
         self.update_claim(now, |body| {
             body.left = true;
             body.incarnation = body.incarnation.saturating_add(1);

@@ -10,7 +10,9 @@ use crate::{
         ChainTerm, CoreCrypto, Now, Protocol, ProtocolConfig,
         io::Io,
         membership::table::{
-            chains::chain_hash, claims::signed_message, members::Member, stored_claim::StoredClaim,
+            claims::signed_message,
+            members::Member,
+            stored_claim::{StoredClaim, chain_hash},
         },
         timers::Timer,
     },

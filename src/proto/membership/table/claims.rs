@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    chains::chain_hash,
     members::{MEMBERS_MAX, Member, Members},
+    stored_claim::chain_hash,
 };
 use crate::{
     EventKind, NodeId, NodeStatus,

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::{
-    chains::chain_hash,
     claims::is_signed,
     members::{Member, Members, rank},
     rate_limit::RateLimit,
+    stored_claim::chain_hash,
 };
 use crate::{
     EventData, EventKind, NodeId,

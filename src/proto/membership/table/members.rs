@@ -11,7 +11,6 @@ use std::{
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
-use super::chains::Chains;
 pub(crate) use super::member::{Member, PortTrust, rank};
 use crate::{
     NodeId, NodeStatus,
@@ -75,7 +74,7 @@ pub(crate) struct Members {
     live: usize,
     forgotten: BTreeMap<NodeId, Forgotten>,
     last_departure: Option<Time>,
-    chains: Arc<Chains>,
+    chains: Arc<BTreeMap<u64, Bytes>>,
     /// A member was removed since the last sweep, so its chain may be unused.
     has_shrunk: bool,
     /// The other live members in ring order, built on first use.
@@ -287,7 +286,7 @@ impl Members {
     }
 
     pub(crate) fn chain(&self, hash: u64) -> Option<Bytes> {
-        self.chains.get(hash)
+        self.chains.get(&hash).cloned()
     }
 
     /// The chain that a claim carries, or else the stored one that it names.
@@ -308,12 +307,12 @@ impl Members {
         if self.chains.len() >= 2 * self.table.len() + 64 {
             self.drop_unused_chains();
         }
-        Arc::make_mut(&mut self.chains).insert(hash, chain);
+        Arc::make_mut(&mut self.chains).insert(hash, chain.clone());
     }
 
     fn drop_unused_chains(&mut self) {
         let used: BTreeSet<_> = self.table.values().map(|member| member.signed.chain_hash).collect();
-        Arc::make_mut(&mut self.chains).retain(|hash| used.contains(&hash));
+        Arc::make_mut(&mut self.chains).retain(|hash, _| used.contains(hash));
     }
 
     /// Replaces the table with the rows of a whole cluster, including this node's.
@@ -321,7 +320,7 @@ impl Members {
     pub(crate) fn begin_with(
         &mut self,
         rows: impl Iterator<Item = (NodeId, Arc<Member>)>,
-        chains: &Arc<Chains>,
+        chains: &Arc<BTreeMap<u64, Bytes>>,
         hash: Option<u64>,
     ) {
         self.table = rows.collect();

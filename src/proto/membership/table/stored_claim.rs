@@ -1,6 +1,9 @@
 //! A member's signed claim in the form that the table keeps: one allocation, without the certificates.
 
+use std::hash::Hasher as _;
+
 use bytes::Bytes;
+use siphasher::sip::SipHasher13;
 
 use crate::wire::{message::SignedClaim, version_1};
 
@@ -36,4 +39,11 @@ impl StoredClaim {
         let signature = body.split_off(self.body_len);
         SignedClaim { body, signature, chain_hash: self.chain_hash, chain }
     }
+}
+
+/// Identifies a certificate chain. Not collision-resistant.
+pub(crate) fn chain_hash(chain: &[u8]) -> u64 {
+    let mut hasher = SipHasher13::new_with_keys(0, 0);
+    hasher.write(chain);
+    hasher.finish()
 }

@@ -1,0 +1,55 @@
+//! Treats nodes that have just started with patience. Their member tables still change, so they wait before they dial,
+//! and their first acks are slow, so peers forget those. `docs/experiments/rules.md` has the measurements.
+
+use std::time::Duration;
+
+use super::members::{Member, Members};
+use crate::{
+    NodeId,
+    proto::{
+        Now, ProtocolConfig, Rule, io::Io, membership::detection::round_trip::Rtt, sync_state::SyncState,
+        timers::Timer,
+    },
+};
+
+/// A node this young is not fully connected yet: 512 nodes that start together are synced after about that long. Clock
+/// skew only costs a few extra copies or dials.
+const SETTLING_MS: u64 = 4_000;
+/// A new node starts dialling once its member table has been stable for this long. Less wastes handshakes on an
+/// overlay that still changes; more keeps the load on the seed.
+const STABLE_FOR: Duration = Duration::from_secs(1);
+
+/// Whether a member has just started. An epoch far in the future was raised, and says nothing about the start.
+pub(crate) fn is_settling(member: &Member, now: Now) -> bool {
+    now.wall_ms.abs_diff(member.body.epoch) < SETTLING_MS
+}
+
+impl Members {
+    /// Whether this node has just started. In a large cluster that lasts until it is synced.
+    pub(in crate::proto) fn is_starting(&self, config: &ProtocolConfig, sync: &SyncState, now: Now) -> bool {
+        config.has(Rule::PatientDials)
+            && (is_settling(self.me(), now) || !sync.is_synced() && !self.is_meshed(config))
+    }
+
+    /// Whether members have joined so recently that more are likely to follow.
+    pub(in crate::proto) fn is_growing(&self, now: Now) -> bool {
+        now.time.since(self.changed) < STABLE_FOR
+    }
+
+    /// Sets `Timer::Settled` for a member that has just started.
+    pub(in crate::proto) fn await_settling(&self, io: &mut Io, id: &NodeId, now: Now) {
+        if let Some(member) = self.get(id).filter(|member| is_settling(member, now)) {
+            let rest = member.body.epoch.saturating_add(SETTLING_MS).saturating_sub(now.wall_ms);
+            io.timers.set(Timer::Settled(id.clone()), now.time + Duration::from_millis(rest));
+        }
+    }
+
+    /// Starts the estimate of a round trip again from the shortest one, if that lowers it.
+    pub(in crate::proto) fn forget_slow_start(&mut self, config: &ProtocolConfig, id: &NodeId) {
+        let Some(rtt) = self.get(id).and_then(Member::rtt) else { return };
+        let fresh = Rtt::sampled(None, rtt.least);
+        if config.has(Rule::ForgetSlowStart) && fresh.bound() < rtt.bound() {
+            self.note(id, |member| member.notes_mut().rtt = Some(fresh));
+        }
+    }
+}
