@@ -390,7 +390,11 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     refuse(&source.code, "unbounded_channel", "a queue has a bound and says what it does when full");
     refuse(&source.code, "todo!", "finish it");
     refuse(&source.code, "unimplemented!", "finish it");
-    refuse(&source.code, "#[ignore]", "say why only .ci/run has the time for it");
+    refuse(
+        &source.code,
+        "#[ignore]",
+        "say what it needs; a test that only takes long goes into a module named slow",
+    );
     refuse(&source.raw, concat!("FIX", "ME"), "mend it");
     faults
 }

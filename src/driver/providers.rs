@@ -649,31 +649,35 @@ mod tests {
         assert!(newest.values().all(|version| *version > 95_000));
     }
 
-    #[test]
-    #[ignore = "takes over a second"]
-    fn the_newest_version_is_never_lost_nor_overtaken_by_an_older_one() {
-        use proptest::prelude::*;
-        let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);
-        proptest!(crate::dev::cases::proptest(32), |(steps in steps)| {
-            let (mut pending, mut version) = (Pending::default(), 0);
-            let (mut written, mut heard) = (HashMap::new(), HashMap::<String, u64>::new());
-            let mut hear = |batch: Vec<SyncableState>| for record in batch {
-                let before = heard.insert(record.key, record.version);
-                assert!(before.is_none_or(|before| before < record.version));
-            };
-            for (pushes, takes) in steps {
-                for _ in 0..pushes {
-                    version += 1;
-                    let new = record(usize::try_from(version * 7_919 % 6_007).unwrap(), version);
-                    written.insert(new.key.clone(), version);
-                    pending.push(new);
+    #[cfg(feature = "slow-tests")]
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn the_newest_version_is_never_lost_nor_overtaken_by_an_older_one() {
+            use proptest::prelude::*;
+            let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);
+            proptest!(crate::dev::cases::proptest(32), |(steps in steps)| {
+                let (mut pending, mut version) = (Pending::default(), 0);
+                let (mut written, mut heard) = (HashMap::new(), HashMap::<String, u64>::new());
+                let mut hear = |batch: Vec<SyncableState>| for record in batch {
+                    let before = heard.insert(record.key, record.version);
+                    assert!(before.is_none_or(|before| before < record.version));
+                };
+                for (pushes, takes) in steps {
+                    for _ in 0..pushes {
+                        version += 1;
+                        let new = record(usize::try_from(version * 7_919 % 6_007).unwrap(), version);
+                        written.insert(new.key.clone(), version);
+                        pending.push(new);
+                    }
+                    hear(pending.take(takes));
                 }
-                hear(pending.take(takes));
-            }
-            while !pending.is_empty() {
-                hear(pending.take(100));
-            }
-            prop_assert_eq!(written, heard);
-        });
+                while !pending.is_empty() {
+                    hear(pending.take(100));
+                }
+                prop_assert_eq!(written, heard);
+            });
+        }
     }
 }

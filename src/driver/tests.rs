@@ -150,30 +150,6 @@ async fn runs_that_start_from_one_file_with_an_epoch_ahead_of_the_clock_draw_the
     assert!(epochs.iter().any(|epoch| *epoch != epochs[0]), "{epochs:?}");
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn on_a_lossy_network_nobody_is_taken_for_dead_and_everything_arrives() {
-    let weather =
-        Weather { loss: 0.03, duplication: 0.02, jitter: Duration::from_millis(2), ..Weather::default() };
-    let world = world(weather);
-    let fleet = world.fleet(5).await;
-    for round in 0..40_u32 {
-        let writer = &fleet[round as usize % 5];
-        writer.broadcast("routes", format!("k{}", round % 7), &round).unwrap();
-        sleep(Duration::from_millis(500)).await;
-    }
-    let newest = |node: &Cluster| {
-        let mut records: Vec<_> =
-            node.states(&"routes".into()).into_iter().map(|record| (record.key, record.version)).collect();
-        records.sort();
-        records
-    };
-    until("all hold the same", || fleet.iter().all(|node| newest(node) == newest(&fleet[0]))).await;
-    assert_eq!(newest(&fleet[0]).len(), 7);
-    let deaths: u64 = fleet.iter().map(|node| node.stats().gossip.counters.deaths).sum();
-    assert_eq!(deaths, 0);
-}
-
 /// Applies up to `most` ready changes to `seen`.
 fn fold(stream: &mut StateStream, seen: &mut BTreeMap<String, SyncableState>, most: usize) {
     for change in std::iter::from_fn(|| stream.next().now_or_never()).take(most) {
@@ -189,35 +165,6 @@ fn fold(stream: &mut StateStream, seen: &mut BTreeMap<String, SyncableState>, mo
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes over a second"]
-async fn a_watch_read_while_records_change_ends_with_what_there_is() {
-    let world = world(Weather::default());
-    let node = world.node(1).await;
-    let of = StateType::shared("routes");
-    for sim_seed in 0..20 {
-        let mut rng = fastrand::Rng::with_seed(sim_seed);
-        for key in 0..2_000 {
-            node.broadcast(of.clone(), key.to_string(), &key).unwrap();
-        }
-        let (mut stream, mut seen) = (node.watch(&of), BTreeMap::new());
-        for step in 0..60 {
-            for _ in 0..rng.usize(..20) {
-                let key = rng.u32(..2_500).to_string();
-                if rng.bool() {
-                    node.broadcast(of.clone(), key, &(step, "anew")).unwrap();
-                } else {
-                    node.remove(of.clone(), key).unwrap();
-                }
-            }
-            fold(&mut stream, &mut seen, rng.usize(..120));
-        }
-        fold(&mut stream, &mut seen, usize::MAX);
-        let there = node.states(&of).into_iter().map(|record| (record.key.clone(), record));
-        assert_eq!(seen, there.collect(), "sim seed {sim_seed}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_watch_of_many_records_holds_no_more_than_a_page_of_them() {
     let world = world(Weather::default());
     let node = world.node(1).await;
@@ -229,25 +176,6 @@ async fn a_watch_of_many_records_holds_no_more_than_a_page_of_them() {
     let waiting: Vec<_> = told.map(|(_, waiting)| waiting).collect();
     assert_eq!(waiting.len(), 5_000);
     assert!(waiting.iter().all(|waiting| *waiting < 512), "{:?}", waiting.iter().max());
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn a_seed_of_two_hundred_addresses_is_found_behind_those_that_are_silent() {
-    let world = world(Weather::default());
-    let fleet = world.fleet(2).await;
-    let late = world.node(201).await;
-    until("all see all", || late.cluster_size() == 3).await;
-    let dials = || late.stats().net.dials;
-    let before = dials();
-    let run = late.driver().run().unwrap();
-    // The last of them is a node.
-    let addresses: Vec<_> = (3..=200).map(address).chain([address(2)]).collect();
-    let dialling = tokio::spawn(async move { seeds::dial_all(&run, addresses, limits::HANDSHAKE).await });
-    sleep(Duration::from_secs(1)).await;
-    assert_eq!(dials() - before, 16, "so many at a time");
-    assert!(matches!(dialling.await.unwrap(), SeedOutcome::Joined(node) if node == id("n2")));
-    assert!(fleet.iter().all(|node| node.cluster_size() == 3));
 }
 
 #[tokio::test(start_paused = true)]
@@ -406,36 +334,117 @@ mod recorded {
         assert_eq!(isolated(), 0);
     }
 
+    #[cfg(feature = "slow-tests")]
+    mod slow {
+        use super::*;
+
+        #[tokio::test(start_paused = true)]
+        async fn a_burst_shows_after_it_is_over() {
+            let recorder = PrometheusBuilder::new().build_recorder();
+            let _kept = metrics::set_default_local_recorder(&recorder);
+            let fleet = world(Weather::default()).fleet(2).await;
+            let [length, longest] = ["length", "length_max"].map(|what| {
+                let recorder = &recorder;
+                move |node: &Cluster, queue: &str| {
+                    let node_id = node.node_id();
+                    let series = format!(r#"phalanx_queue_{what}{{node_id="{node_id}",queue="{queue}""#);
+                    gauge(recorder, node, &series)
+                }
+            });
+            let (mut events, mut changes) = (fleet[0].events(), fleet[0].watch(&"routes".into()));
+            let _reader = fleet[1].messages("news").unwrap();
+            for key in 0..50 {
+                fleet[0].broadcast("routes", key.to_string(), &key).unwrap();
+                if key % 10 == 0 {
+                    fleet[0].send(&id("n2"), "news", "hello").await.unwrap();
+                }
+            }
+            while events.next().now_or_never().is_some() || changes.next().now_or_never().is_some() {}
+            for queue in ["events to a subscriber", "changes to a watcher"] {
+                assert_eq!(length(&fleet[0], queue), 0, "{queue}");
+                assert!(longest(&fleet[0], queue) >= 50, "{queue}");
+            }
+            assert_eq!(length(&fleet[0], "direct messages to a peer"), 0);
+            assert_eq!(longest(&fleet[0], "direct messages to a peer"), 1);
+            assert_eq!(length(&fleet[1], "direct messages to a reader"), 5);
+            until("a ping was waited for", || longest(&fleet[0], "pings") > 0).await;
+        }
+    }
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
     #[tokio::test(start_paused = true)]
-    #[ignore = "slow without optimisation"]
-    async fn a_burst_shows_after_it_is_over() {
-        let recorder = PrometheusBuilder::new().build_recorder();
-        let _kept = metrics::set_default_local_recorder(&recorder);
-        let fleet = world(Weather::default()).fleet(2).await;
-        let [length, longest] = ["length", "length_max"].map(|what| {
-            let recorder = &recorder;
-            move |node: &Cluster, queue: &str| {
-                let node_id = node.node_id();
-                let series = format!(r#"phalanx_queue_{what}{{node_id="{node_id}",queue="{queue}""#);
-                gauge(recorder, node, &series)
-            }
-        });
-        let (mut events, mut changes) = (fleet[0].events(), fleet[0].watch(&"routes".into()));
-        let _reader = fleet[1].messages("news").unwrap();
-        for key in 0..50 {
-            fleet[0].broadcast("routes", key.to_string(), &key).unwrap();
-            if key % 10 == 0 {
-                fleet[0].send(&id("n2"), "news", "hello").await.unwrap();
-            }
+    async fn on_a_lossy_network_nobody_is_taken_for_dead_and_everything_arrives() {
+        let weather =
+            Weather { loss: 0.03, duplication: 0.02, jitter: Duration::from_millis(2), ..Weather::default() };
+        let world = world(weather);
+        let fleet = world.fleet(5).await;
+        for round in 0..40_u32 {
+            let writer = &fleet[round as usize % 5];
+            writer.broadcast("routes", format!("k{}", round % 7), &round).unwrap();
+            sleep(Duration::from_millis(500)).await;
         }
-        while events.next().now_or_never().is_some() || changes.next().now_or_never().is_some() {}
-        for queue in ["events to a subscriber", "changes to a watcher"] {
-            assert_eq!(length(&fleet[0], queue), 0, "{queue}");
-            assert!(longest(&fleet[0], queue) >= 50, "{queue}");
+        let newest = |node: &Cluster| {
+            let mut records: Vec<_> = node
+                .states(&"routes".into())
+                .into_iter()
+                .map(|record| (record.key, record.version))
+                .collect();
+            records.sort();
+            records
+        };
+        until("all hold the same", || fleet.iter().all(|node| newest(node) == newest(&fleet[0]))).await;
+        assert_eq!(newest(&fleet[0]).len(), 7);
+        let deaths: u64 = fleet.iter().map(|node| node.stats().gossip.counters.deaths).sum();
+        assert_eq!(deaths, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_read_while_records_change_ends_with_what_there_is() {
+        let world = world(Weather::default());
+        let node = world.node(1).await;
+        let of = StateType::shared("routes");
+        for sim_seed in 0..20 {
+            let mut rng = fastrand::Rng::with_seed(sim_seed);
+            for key in 0..2_000 {
+                node.broadcast(of.clone(), key.to_string(), &key).unwrap();
+            }
+            let (mut stream, mut seen) = (node.watch(&of), BTreeMap::new());
+            for step in 0..60 {
+                for _ in 0..rng.usize(..20) {
+                    let key = rng.u32(..2_500).to_string();
+                    if rng.bool() {
+                        node.broadcast(of.clone(), key, &(step, "anew")).unwrap();
+                    } else {
+                        node.remove(of.clone(), key).unwrap();
+                    }
+                }
+                fold(&mut stream, &mut seen, rng.usize(..120));
+            }
+            fold(&mut stream, &mut seen, usize::MAX);
+            let there = node.states(&of).into_iter().map(|record| (record.key.clone(), record));
+            assert_eq!(seen, there.collect(), "sim seed {sim_seed}");
         }
-        assert_eq!(length(&fleet[0], "direct messages to a peer"), 0);
-        assert_eq!(longest(&fleet[0], "direct messages to a peer"), 1);
-        assert_eq!(length(&fleet[1], "direct messages to a reader"), 5);
-        until("a ping was waited for", || longest(&fleet[0], "pings") > 0).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_seed_of_two_hundred_addresses_is_found_behind_those_that_are_silent() {
+        let world = world(Weather::default());
+        let fleet = world.fleet(2).await;
+        let late = world.node(201).await;
+        until("all see all", || late.cluster_size() == 3).await;
+        let dials = || late.stats().net.dials;
+        let before = dials();
+        let run = late.driver().run().unwrap();
+        // The last of them is a node.
+        let addresses: Vec<_> = (3..=200).map(address).chain([address(2)]).collect();
+        let dialling = tokio::spawn(async move { seeds::dial_all(&run, addresses, limits::HANDSHAKE).await });
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(dials() - before, 16, "so many at a time");
+        assert!(matches!(dialling.await.unwrap(), SeedOutcome::Joined(node) if node == id("n2")));
+        assert!(fleet.iter().all(|node| node.cluster_size() == 3));
     }
 }

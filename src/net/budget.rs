@@ -322,40 +322,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes over a second"]
-    fn bans_double_up_to_a_minute() {
-        let now = clock::monotonic();
-        let (a, b) = (NodeId::new("a").unwrap(), NodeId::new("b").unwrap());
-        let mut penalties = Penalties::default();
-        let mut waits = Vec::new();
-        for _ in 0..8 {
-            penalties.ban(&a, now);
-            waits.push(penalties.left(&a, now).unwrap().as_secs());
-        }
-        assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60, 60]);
-        assert_eq!(penalties.left(&b, now), None);
-        assert_eq!(penalties.left(&a, now + Duration::from_secs(60)), None);
-        penalties.ban(&a, now + Duration::from_secs(120));
-        assert_eq!(penalties.left(&a, now + Duration::from_secs(120)), Some(Duration::from_secs(1)));
-        for number in 0..5_000 {
-            penalties.ban(&NodeId::new(format!("n{number}")).unwrap(), now + Duration::from_secs(120));
-        }
-        assert!(penalties.0.len() <= PENALTIES_MAX);
-    }
-
-    #[test]
-    #[ignore = "takes several seconds"]
-    fn one_address_does_not_use_up_anothers_share() {
-        let now = clock::monotonic();
-        let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
-        let address = |n: u32| IpAddr::V4(Ipv4Addr::from(n));
-        assert_eq!((0..99).filter(|_| gate.take(address(1), now)).count(), 20);
-        assert!(gate.take(address(2), now));
-        assert_eq!((10..10_000).filter(|n| gate.take(address(*n), now)).count(), 479);
-        assert!(gate.addresses.len() <= ADDRESSES_MAX);
-    }
-
-    #[test]
     fn a_host_with_a_network_of_addresses_has_no_more_than_the_share_of_one_network() {
         let now = clock::monotonic();
         let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
@@ -374,5 +340,42 @@ mod tests {
         (0..20).for_each(|_| gate.prove(address, now));
         assert!(!gate.take(address, now + Duration::from_millis(90)), "it owes for one");
         assert!(gate.take(address, now + Duration::from_millis(110)));
+    }
+
+    #[cfg(feature = "slow-tests")]
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn bans_double_up_to_a_minute() {
+            let now = clock::monotonic();
+            let (a, b) = (NodeId::new("a").unwrap(), NodeId::new("b").unwrap());
+            let mut penalties = Penalties::default();
+            let mut waits = Vec::new();
+            for _ in 0..8 {
+                penalties.ban(&a, now);
+                waits.push(penalties.left(&a, now).unwrap().as_secs());
+            }
+            assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60, 60]);
+            assert_eq!(penalties.left(&b, now), None);
+            assert_eq!(penalties.left(&a, now + Duration::from_secs(60)), None);
+            penalties.ban(&a, now + Duration::from_secs(120));
+            assert_eq!(penalties.left(&a, now + Duration::from_secs(120)), Some(Duration::from_secs(1)));
+            for number in 0..5_000 {
+                penalties.ban(&NodeId::new(format!("n{number}")).unwrap(), now + Duration::from_secs(120));
+            }
+            assert!(penalties.0.len() <= PENALTIES_MAX);
+        }
+
+        #[test]
+        fn one_address_does_not_use_up_anothers_share() {
+            let now = clock::monotonic();
+            let mut gate = HandshakeGate::new(RateBudget { per_second: 20, burst: 20 }, 500, now);
+            let address = |n: u32| IpAddr::V4(Ipv4Addr::from(n));
+            assert_eq!((0..99).filter(|_| gate.take(address(1), now)).count(), 20);
+            assert!(gate.take(address(2), now));
+            assert_eq!((10..10_000).filter(|n| gate.take(address(*n), now)).count(), 479);
+            assert!(gate.addresses.len() <= ADDRESSES_MAX);
+        }
     }
 }

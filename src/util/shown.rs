@@ -238,36 +238,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes several seconds"]
-    fn a_key_is_never_shown_however_it_is_written() {
-        let mut random = fastrand::Rng::with_seed(1);
-        for (name, head) in HEADS.iter().cycle().take(1_000) {
-            let secret: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(120).collect();
-            let text = base64(&[head, &secret[..]].concat());
-            let lines: Vec<_> =
-                text.as_bytes().chunks(64).map(|line| str::from_utf8(line).unwrap()).collect();
-            let pem =
-                format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", lines.join("\n"));
-            for key in [&text, &lines.join("\n"), &lines.join("\\n"), &pem, &base64(pem.as_bytes())] {
-                assert!(is_key(key), "{name}: {key}");
-                for value in
-                    [key.clone(), format!("/etc/lb/{key}"), format!("{key}:7946"), format!("{{{key:?}: 1}}")]
-                {
-                    let shown = [
-                        quoted(&value),
-                        bare(&value),
-                        beginning(&value, 64),
-                        whole(value.clone()),
-                        path(Path::new(&value)),
-                    ];
-                    assert_eq!(shown, [HIDDEN; 5], "{name}: {value}");
-                }
-            }
-            assert!(may_be_key(lines[1]), "a line of it: {}", lines[1]);
-        }
-    }
-
-    #[test]
     fn a_key_in_hexadecimal_or_as_a_jwk_is_never_shown() {
         let mut random = fastrand::Rng::with_seed(2);
         let hex =
@@ -312,5 +282,42 @@ mod tests {
         assert_eq!(quoted("a\n\u{1b}[31m"), r#""a\n\u{1b}[31m""#);
         assert_eq!(path(Path::new("a\r\n/é")), "a\\r\\n/é");
         assert!(quoted(&"x".repeat(10_000)).len() < 200);
+    }
+
+    #[cfg(feature = "slow-tests")]
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn a_key_is_never_shown_however_it_is_written() {
+            let mut random = fastrand::Rng::with_seed(1);
+            for (name, head) in HEADS.iter().cycle().take(1_000) {
+                let secret: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(120).collect();
+                let text = base64(&[head, &secret[..]].concat());
+                let lines: Vec<_> =
+                    text.as_bytes().chunks(64).map(|line| str::from_utf8(line).unwrap()).collect();
+                let pem =
+                    format!("-----BEGIN PRIVATE KEY-----\n{}\n-----END PRIVATE KEY-----\n", lines.join("\n"));
+                for key in [&text, &lines.join("\n"), &lines.join("\\n"), &pem, &base64(pem.as_bytes())] {
+                    assert!(is_key(key), "{name}: {key}");
+                    for value in [
+                        key.clone(),
+                        format!("/etc/lb/{key}"),
+                        format!("{key}:7946"),
+                        format!("{{{key:?}: 1}}"),
+                    ] {
+                        let shown = [
+                            quoted(&value),
+                            bare(&value),
+                            beginning(&value, 64),
+                            whole(value.clone()),
+                            path(Path::new(&value)),
+                        ];
+                        assert_eq!(shown, [HIDDEN; 5], "{name}: {value}");
+                    }
+                }
+                assert!(may_be_key(lines[1]), "a line of it: {}", lines[1]);
+            }
+        }
     }
 }

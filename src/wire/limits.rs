@@ -452,16 +452,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow without optimisation"]
-    fn the_scan_agrees_with_rmp_on_what_it_encodes() {
-        use proptest::prelude::*;
-        proptest!(|(value: Vec<(String, Option<i64>, Vec<u8>, (f64, bool, char))>)| {
-            let bytes = rmp_serde::to_vec_named(&value).unwrap();
-            prop_assert!(check_value(&bytes).is_ok());
-        });
-    }
-
-    #[test]
     fn no_bytes_make_the_scan_panic() {
         use proptest::prelude::*;
         proptest!(|(bytes: Vec<u8>)| {
@@ -469,5 +459,19 @@ mod tests {
                 prop_assert!(rmp_serde::from_slice::<serde::de::IgnoredAny>(&bytes).is_ok());
             }
         });
+    }
+
+    #[cfg(feature = "slow-tests")]
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn the_scan_agrees_with_rmp_on_what_it_encodes() {
+            use proptest::prelude::*;
+            proptest!(|(value: Vec<(String, Option<i64>, Vec<u8>, (f64, bool, char))>)| {
+                let bytes = rmp_serde::to_vec_named(&value).unwrap();
+                prop_assert!(check_value(&bytes).is_ok());
+            });
+        }
     }
 }

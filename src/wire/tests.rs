@@ -297,65 +297,6 @@ where
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
-    check((number(), digests()).prop_map(|(seq, digests)| Ping { seq, digests }));
-    check((number(), digests()).prop_map(|(seq, digests)| Ack { seq, digests }));
-    check((number(), node(), any::<u32>()).prop_map(|(seq, target, nack_ms)| PingReq {
-        seq,
-        target,
-        nack_ms,
-    }));
-    check(number().prop_map(|seq| Nack { seq }));
-    check(number().prop_map(|seq| Reached { seq }));
-    check(node().prop_map(|node_id| NeedClaim { node_id }));
-    check(number().prop_map(|ticket| Held { ticket }));
-    check(prop::collection::vec(number(), 0..9).prop_map(|handoffs| Took { handoffs }));
-    check((node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Solicit {
-        node_id,
-        epoch,
-        incarnation,
-    }));
-    check((node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Forget {
-        node_id,
-        epoch,
-        incarnation,
-    }));
-    let ask_held = || {
-        (number(), type_name(), node(), number(), number()).prop_map(
-            |(ticket, state_type, source, epoch, seq)| AskHeld { ticket, state_type, source, epoch, seq },
-        )
-    };
-    check(ask_held());
-    check((node(), ask_held()).prop_map(|(target, ask)| AskHeldOf { target, ask }));
-    check((number(), node(), any::<bool>()).prop_map(|(ticket, node_id, holds)| HeldBy {
-        ticket,
-        node_id,
-        holds,
-    }));
-    check(node().prop_map(|node_id| Conflict { node_id }));
-    check(address().prop_map(|address| SeenAt { address }));
-    check(any::<bool>().prop_map(|synced| SyncStatus { synced }));
-    check(head());
-    check(accusation());
-    let list_head = (number(), bytes()).prop_map(|(issuer, age)| ListHead { issuer, age });
-    check(many(list_head).prop_map(|heads| ListHeads { heads }));
-    check(number().prop_map(|issuer| NeedList { issuer }));
-    check((number(), bytes()).prop_map(|(issuer, list)| TheList { issuer, list }));
-    check((number(), any::<u32>()).prop_map(|(issuer, index)| NeedPiece { issuer, index }));
-    let piece = |(issuer, age, (index, last), bytes)| ListPiece { issuer, age, index, last, bytes };
-    check((number(), bytes(), any::<(u32, bool)>(), bytes()).prop_map(piece));
-    check(any::<Vec<(u16, u64)>>().prop_map(|buckets| Collected { buckets }));
-    let types = |times| vec![(TypeName { name: "routes".into(), per_node: false }, times)];
-    let retired =
-        move |(times, as_of_ms, is_unchecked)| Retired { types: types(times), as_of_ms, is_unchecked };
-    check(any::<(Vec<(u64, u64)>, (u64, u64), bool)>().prop_map(retired));
-    check(number().prop_map(|wall_ms| WallClock { wall_ms }));
-    let of = || TypeName { name: "routes".into(), per_node: false };
-    check(number().prop_map(move |hash| LeaseHashes { types: vec![(of(), hash)] }));
-}
-
-#[test]
 fn records_decoded_without_copying_round_trip() {
     proptest!(|(batch in batch())| {
         for body in [codec::encode(&batch), with_more_fields(&batch)] {
@@ -378,41 +319,6 @@ fn a_claim_shows_its_wire_version_and_version_1_reads_it() {
         prop_assert_eq!(version_1::is_later_claim(&signed.body), version >= 2);
         prop_assert_eq!(rmp_serde::from_slice::<ClaimBody>(&signed.body).unwrap(), body);
     });
-}
-
-#[test]
-#[ignore = "takes over a second"]
-fn every_large_message_round_trips_and_a_damaged_one_is_refused_or_small() {
-    check(claim_body());
-    check(signed());
-    check(batch());
-    check(dots().prop_map(|dots| DotList { dots }));
-    check(wants());
-    check((dots(), many(number())).prop_map(|(vectors, floors)| Covers { vectors, floors }));
-    check(dots().prop_map(|dots| Bygone { dots }));
-    let types = many((type_name(), number()));
-    check(
-        (number(), number(), types, many(type_name()))
-            .prop_map(|(clock, members, types, disabled)| ExchangeOpen { clock, members, types, disabled }),
-    );
-    let wanted = prop_oneof![
-        Just(Signed::None),
-        Just(Signed::All),
-        prop::collection::btree_set(".{0,9}", 0..4).prop_map(Signed::Types),
-    ];
-    check(
-        (signed(), number(), many(type_name()), wanted)
-            .prop_map(|(claim, clock, disabled, signed)| CoreHello { claim, clock, disabled, signed }),
-    );
-    let lease = some((number(), bytes()).prop_map(|(ends_ms, value)| Lease { ends_ms, value }));
-    check((number(), lease, bytes()).prop_map(|(chain_hash, lease, signature)| Proof {
-        chain_hash,
-        lease,
-        signature,
-    }));
-    check((node(), number()).prop_map(|(node_id, chain_hash)| NeedChain { node_id, chain_hash }));
-    check((node(), bytes()).prop_map(|(node_id, chain)| Chain { node_id, chain }));
-    check(introduction());
 }
 
 #[test]
@@ -452,4 +358,102 @@ fn a_packet_cut_within_a_part_is_refused_and_the_parts_of_a_damaged_one_are_with
             prop_assert_eq!(codec::parts(&rest.into_bytes()), Ok(parts));
         }
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_message_round_trips_and_a_damaged_one_is_refused_or_small() {
+        check((number(), digests()).prop_map(|(seq, digests)| Ping { seq, digests }));
+        check((number(), digests()).prop_map(|(seq, digests)| Ack { seq, digests }));
+        check((number(), node(), any::<u32>()).prop_map(|(seq, target, nack_ms)| PingReq {
+            seq,
+            target,
+            nack_ms,
+        }));
+        check(number().prop_map(|seq| Nack { seq }));
+        check(number().prop_map(|seq| Reached { seq }));
+        check(node().prop_map(|node_id| NeedClaim { node_id }));
+        check(number().prop_map(|ticket| Held { ticket }));
+        check(prop::collection::vec(number(), 0..9).prop_map(|handoffs| Took { handoffs }));
+        check((node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Solicit {
+            node_id,
+            epoch,
+            incarnation,
+        }));
+        check((node(), number(), number()).prop_map(|(node_id, epoch, incarnation)| Forget {
+            node_id,
+            epoch,
+            incarnation,
+        }));
+        let ask_held = || {
+            (number(), type_name(), node(), number(), number()).prop_map(
+                |(ticket, state_type, source, epoch, seq)| AskHeld { ticket, state_type, source, epoch, seq },
+            )
+        };
+        check(ask_held());
+        check((node(), ask_held()).prop_map(|(target, ask)| AskHeldOf { target, ask }));
+        check((number(), node(), any::<bool>()).prop_map(|(ticket, node_id, holds)| HeldBy {
+            ticket,
+            node_id,
+            holds,
+        }));
+        check(node().prop_map(|node_id| Conflict { node_id }));
+        check(address().prop_map(|address| SeenAt { address }));
+        check(any::<bool>().prop_map(|synced| SyncStatus { synced }));
+        check(head());
+        check(accusation());
+        let list_head = (number(), bytes()).prop_map(|(issuer, age)| ListHead { issuer, age });
+        check(many(list_head).prop_map(|heads| ListHeads { heads }));
+        check(number().prop_map(|issuer| NeedList { issuer }));
+        check((number(), bytes()).prop_map(|(issuer, list)| TheList { issuer, list }));
+        check((number(), any::<u32>()).prop_map(|(issuer, index)| NeedPiece { issuer, index }));
+        let piece = |(issuer, age, (index, last), bytes)| ListPiece { issuer, age, index, last, bytes };
+        check((number(), bytes(), any::<(u32, bool)>(), bytes()).prop_map(piece));
+        check(any::<Vec<(u16, u64)>>().prop_map(|buckets| Collected { buckets }));
+        let types = |times| vec![(TypeName { name: "routes".into(), per_node: false }, times)];
+        let retired =
+            move |(times, as_of_ms, is_unchecked)| Retired { types: types(times), as_of_ms, is_unchecked };
+        check(any::<(Vec<(u64, u64)>, (u64, u64), bool)>().prop_map(retired));
+        check(number().prop_map(|wall_ms| WallClock { wall_ms }));
+        let of = || TypeName { name: "routes".into(), per_node: false };
+        check(number().prop_map(move |hash| LeaseHashes { types: vec![(of(), hash)] }));
+    }
+
+    #[test]
+    fn every_large_message_round_trips_and_a_damaged_one_is_refused_or_small() {
+        check(claim_body());
+        check(signed());
+        check(batch());
+        check(dots().prop_map(|dots| DotList { dots }));
+        check(wants());
+        check((dots(), many(number())).prop_map(|(vectors, floors)| Covers { vectors, floors }));
+        check(dots().prop_map(|dots| Bygone { dots }));
+        let types = many((type_name(), number()));
+        check(
+            (number(), number(), types, many(type_name())).prop_map(|(clock, members, types, disabled)| {
+                ExchangeOpen { clock, members, types, disabled }
+            }),
+        );
+        let wanted = prop_oneof![
+            Just(Signed::None),
+            Just(Signed::All),
+            prop::collection::btree_set(".{0,9}", 0..4).prop_map(Signed::Types),
+        ];
+        check(
+            (signed(), number(), many(type_name()), wanted)
+                .prop_map(|(claim, clock, disabled, signed)| CoreHello { claim, clock, disabled, signed }),
+        );
+        let lease = some((number(), bytes()).prop_map(|(ends_ms, value)| Lease { ends_ms, value }));
+        check((number(), lease, bytes()).prop_map(|(chain_hash, lease, signature)| Proof {
+            chain_hash,
+            lease,
+            signature,
+        }));
+        check((node(), number()).prop_map(|(node_id, chain_hash)| NeedChain { node_id, chain_hash }));
+        check((node(), bytes()).prop_map(|(node_id, chain)| Chain { node_id, chain }));
+        check(introduction());
+    }
 }

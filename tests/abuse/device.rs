@@ -122,8 +122,12 @@ async fn b22_a_key_that_signs_by_another_scheme_costs_handshakes_and_nothing_els
     fails_alone(Mood::Errs).await;
 }
 
-#[tokio::test]
-#[ignore = "takes 10 s"]
-async fn b22_a_key_that_takes_five_seconds_costs_handshakes_and_nothing_else() {
-    fails_alone(Mood::TakesFiveSeconds).await;
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn b22_a_key_that_takes_five_seconds_costs_handshakes_and_nothing_else() {
+        fails_alone(Mood::TakesFiveSeconds).await;
+    }
 }

@@ -1,6 +1,10 @@
 //! Attacks local nodes with a malicious peer built on bare quinn and rustls, and with bad files and calls.
 //! Each test is named after its case in `README.md`.
 
+#![cfg_attr(
+    not(feature = "slow-tests"),
+    allow(dead_code, unused_imports, reason = "slow tests use the rest")
+)]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
 
 mod callers;

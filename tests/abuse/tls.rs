@@ -137,29 +137,6 @@ async fn b10_who_says_another_name_than_its_certificate_is_refused() {
 }
 
 #[tokio::test]
-#[ignore = "takes several seconds"]
-async fn b12_a_resumed_session_has_no_early_data_and_ends_with_its_certificate() {
-    let world = World::new().await;
-    let shown = world.mint.certificate(&name("a-returner"), |leaf| {
-        leaf.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms() + 6_000);
-    });
-    let mut tls = client(Some(&shown), &[ALPN]);
-    (tls.resumption, tls.enable_early_data) = (Resumption::default(), true);
-    let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
-    let (config, mask) = (quinn::ClientConfig::new(Arc::new(crypto)), world.mask("a-returner"));
-    // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS alert instead.
-    for _ in 0..8 {
-        let connecting = mask.endpoint.connect_with(config.clone(), world.door(), "phalanx.cluster").unwrap();
-        let Err(connecting) = connecting.into_0rtt() else { panic!("it may not be early") };
-        if connecting.await.unwrap().closed().await.to_string().contains("expired") {
-            break;
-        }
-    }
-    until("the resumed session is refused", || world.refused("no-longer-trusted") > 0).await;
-    world.is_unharmed().await;
-}
-
-#[tokio::test]
 async fn b15_who_names_no_protocol_is_refused() {
     let world = World::new().await;
     let mask = world.mask("a-nameless");
@@ -176,30 +153,6 @@ async fn b15_who_names_no_protocol_is_refused() {
         until("it is counted", || world.refused("no_application_protocol") == before + 1).await;
     }
     world.is_unharmed().await;
-}
-
-#[tokio::test]
-#[ignore = "takes several seconds"]
-async fn b16_a_connection_ends_with_its_certificate_and_a_new_one_opens_the_door() {
-    let world = World::new().await;
-    let ends = i64::try_from(wall_ms() / 1_000).unwrap() + 6;
-    let shown = world.mint.certificate(&name("a-mortal"), |leaf| {
-        leaf.not_after = time::OffsetDateTime::from_unix_timestamp(ends).unwrap();
-    });
-    let peer = Mask::new("a-mortal", shown).join(world.door()).await;
-    until("it is in", || world.victim().is_alive(&id("a-mortal"))).await;
-    let ended = peer.end().await;
-    let late = i64::try_from(wall_ms()).unwrap() - ends * 1_000;
-    assert_eq!(ended.code, 0x12, "{ended:?}");
-    assert!(ended.reason.contains("a-mortal has expired"), "{ended:?}");
-    assert!(late >= 0, "{late} ms after");
-    until("it is counted", || world.closed("no-longer-trusted") == 1).await;
-    let peer = world.peer("a-mortal").await;
-    peer.send(message(wire::PING, &(1_u64, (0_u64, 0_u64, false)))).await;
-    peer.settle().await;
-    assert!(peer.is_open());
-    world.is_unharmed().await;
-    tokio::time::timeout(Duration::from_millis(1), peer.connection.closed()).await.expect_err("it stays");
 }
 
 #[tokio::test]
@@ -229,4 +182,55 @@ fn b21_a_list_of_fifty_megabytes_is_refused_unread() {
     std::fs::File::create(&path).unwrap().set_len(50 << 20).unwrap();
     let error = authority().issue(&id("a")).unwrap().with_crl_file(&path).unwrap_err().to_string();
     assert!(error.contains("it has more than 16777216 bytes") && error.contains("crl.pem"), "{error}");
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn b12_a_resumed_session_has_no_early_data_and_ends_with_its_certificate() {
+        let world = World::new().await;
+        let shown = world.mint.certificate(&name("a-returner"), |leaf| {
+            leaf.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms() + 6_000);
+        });
+        let mut tls = client(Some(&shown), &[ALPN]);
+        (tls.resumption, tls.enable_early_data) = (Resumption::default(), true);
+        let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
+        let (config, mask) = (quinn::ClientConfig::new(Arc::new(crypto)), world.mask("a-returner"));
+        // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS alert instead.
+        for _ in 0..8 {
+            let connecting =
+                mask.endpoint.connect_with(config.clone(), world.door(), "phalanx.cluster").unwrap();
+            let Err(connecting) = connecting.into_0rtt() else { panic!("it may not be early") };
+            if connecting.await.unwrap().closed().await.to_string().contains("expired") {
+                break;
+            }
+        }
+        until("the resumed session is refused", || world.refused("no-longer-trusted") > 0).await;
+        world.is_unharmed().await;
+    }
+
+    #[tokio::test]
+    async fn b16_a_connection_ends_with_its_certificate_and_a_new_one_opens_the_door() {
+        let world = World::new().await;
+        let ends = i64::try_from(wall_ms() / 1_000).unwrap() + 6;
+        let shown = world.mint.certificate(&name("a-mortal"), |leaf| {
+            leaf.not_after = time::OffsetDateTime::from_unix_timestamp(ends).unwrap();
+        });
+        let peer = Mask::new("a-mortal", shown).join(world.door()).await;
+        until("it is in", || world.victim().is_alive(&id("a-mortal"))).await;
+        let ended = peer.end().await;
+        let late = i64::try_from(wall_ms()).unwrap() - ends * 1_000;
+        assert_eq!(ended.code, 0x12, "{ended:?}");
+        assert!(ended.reason.contains("a-mortal has expired"), "{ended:?}");
+        assert!(late >= 0, "{late} ms after");
+        until("it is counted", || world.closed("no-longer-trusted") == 1).await;
+        let peer = world.peer("a-mortal").await;
+        peer.send(message(wire::PING, &(1_u64, (0_u64, 0_u64, false)))).await;
+        peer.settle().await;
+        assert!(peer.is_open());
+        world.is_unharmed().await;
+        tokio::time::timeout(Duration::from_millis(1), peer.connection.closed()).await.expect_err("it stays");
+    }
 }

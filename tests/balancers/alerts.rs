@@ -45,61 +45,6 @@ fn expected() -> Vec<(&'static str, Value)> {
     ]
 }
 
-#[tokio::test]
-#[ignore = "starts Prometheus"]
-async fn alerts_fire_for_each_fault_and_not_for_a_healthy_agent() {
-    let (desk, ports) = (Desk::new(), Ports::reserve());
-    let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
-    let haproxy = |name| Program::haproxy(&desk, name, &backends);
-    let (Some(mut good), Some(mut operator), Some(mut stopped), Some(mut prometheus)) =
-        (haproxy("good"), haproxy("operator"), haproxy("stopped"), Prometheus::new(&desk, &ports))
-    else {
-        return;
-    };
-    let config = fs::read_to_string(desk.path("operator.cfg")).unwrap();
-    fs::write(desk.path("operator.cfg"), config.replace("level admin", "level operator")).unwrap();
-    // Prometheus goes first, since it takes five seconds to begin scraping.
-    for program in [&mut prometheus.0, &mut good, &mut operator, &mut stopped] {
-        program.start().await;
-    }
-    let _healthy = start_healthy(&desk, &ports, &good).await;
-    let [one, _two] = start_troubled(&desk, &ports, &[&operator.table, &stopped.table]).await;
-    until("HAProxy has answered", || has_balancer(&desk, &one, "stopped", "ok")).await;
-    drop(stopped);
-    give_orders(&desk, &one, backends[0].address);
-
-    // A check that no rule matches is no fault while others match. Those have a rate only after two scrapes.
-    until("Prometheus has a rate of matched checks", || {
-        check_limit(ports.healthy_limits, "api", 1);
-        let matched = prometheus.ask(r#"rate(phalanx_limit_checks_total{outcome="allowed"}[1m]) > 0"#);
-        matched["data"]["result"][0].is_object()
-    })
-    .await;
-    let use_healthy = || {
-        for domain in ["api", "other"] {
-            check_limit(ports.healthy_limits, domain, 1);
-        }
-    };
-    let (with_rule, awaited) =
-        expected().into_iter().partition(|(name, _)| *name == "PhalanxLimitDeniesMost");
-    prometheus
-        .await_firing(awaited, || {
-            use_healthy();
-            check_limit(ports.troubled_limits, "api", 1);
-        })
-        .await;
-    desk.ok(&one, &["limits", "set", "tight", "api/*", "1/d"]);
-    prometheus
-        .await_firing(with_rule, || {
-            use_healthy();
-            check_limit(ports.troubled_limits, "api", 50);
-        })
-        .await;
-
-    prometheus.assert_healthy_job_is_quiet();
-    prometheus.assert_dashboard_works();
-}
-
 /// The agents' ports for metrics and for limits.
 struct Ports {
     healthy: SocketAddr,
@@ -332,5 +277,64 @@ impl Prometheus {
             }
         }
         assert!(with_data > 10, "the rows have other titles");
+    }
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn alerts_fire_for_each_fault_and_not_for_a_healthy_agent() {
+        let (desk, ports) = (Desk::new(), Ports::reserve());
+        let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
+        let haproxy = |name| Program::haproxy(&desk, name, &backends);
+        let (Some(mut good), Some(mut operator), Some(mut stopped), Some(mut prometheus)) =
+            (haproxy("good"), haproxy("operator"), haproxy("stopped"), Prometheus::new(&desk, &ports))
+        else {
+            return;
+        };
+        let config = fs::read_to_string(desk.path("operator.cfg")).unwrap();
+        fs::write(desk.path("operator.cfg"), config.replace("level admin", "level operator")).unwrap();
+        // Prometheus goes first, since it takes five seconds to begin scraping.
+        for program in [&mut prometheus.0, &mut good, &mut operator, &mut stopped] {
+            program.start().await;
+        }
+        let _healthy = start_healthy(&desk, &ports, &good).await;
+        let [one, _two] = start_troubled(&desk, &ports, &[&operator.table, &stopped.table]).await;
+        until("HAProxy has answered", || has_balancer(&desk, &one, "stopped", "ok")).await;
+        drop(stopped);
+        give_orders(&desk, &one, backends[0].address);
+
+        // A check that no rule matches is no fault while others match. Those have a rate only after two scrapes.
+        until("Prometheus has a rate of matched checks", || {
+            check_limit(ports.healthy_limits, "api", 1);
+            let matched = prometheus.ask(r#"rate(phalanx_limit_checks_total{outcome="allowed"}[1m]) > 0"#);
+            matched["data"]["result"][0].is_object()
+        })
+        .await;
+        let use_healthy = || {
+            for domain in ["api", "other"] {
+                check_limit(ports.healthy_limits, domain, 1);
+            }
+        };
+        let (with_rule, awaited) =
+            expected().into_iter().partition(|(name, _)| *name == "PhalanxLimitDeniesMost");
+        prometheus
+            .await_firing(awaited, || {
+                use_healthy();
+                check_limit(ports.troubled_limits, "api", 1);
+            })
+            .await;
+        desk.ok(&one, &["limits", "set", "tight", "api/*", "1/d"]);
+        prometheus
+            .await_firing(with_rule, || {
+                use_healthy();
+                check_limit(ports.troubled_limits, "api", 50);
+            })
+            .await;
+
+        prometheus.assert_healthy_job_is_quiet();
+        prometheus.assert_dashboard_works();
     }
 }

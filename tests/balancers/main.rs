@@ -3,6 +3,10 @@
 //! The variables `HAPROXY`, `ENVOY`, `NGINX`, `TRAEFIK`, `CADDY` and `PINGORA` (the binary of `examples/pingora`) give
 //! the paths of programs that are not on the `PATH`. A missing program is skipped, or fails the test in CI.
 
+#![cfg_attr(
+    not(feature = "slow-tests"),
+    allow(dead_code, unused_imports, reason = "slow tests use the rest")
+)]
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
 

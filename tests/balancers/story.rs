@@ -20,18 +20,6 @@ async fn every_balancer_obeys_a_drain() {
     site.undrain(&site.backends[0]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes over a minute"]
-async fn balancers_obey_through_failures_restarts_and_a_partition() {
-    let Some(mut site) = Site::start(&ALL).await else { return };
-    println!("\n| | balancer | median | worst |\n|---|---|---|---|");
-    a_backend_fails_and_recovers(&site).await;
-    drains_lose_no_request(&site).await;
-    a_drain_waits_for_the_last_request(&site).await;
-    restarts_keep_a_drain(&mut site).await;
-    a_zone_is_cut_off(&mut site).await;
-}
-
 fn print(what: &str, times: Vec<(&str, Duration)>) {
     let mut by_kind = BTreeMap::<_, Vec<_>>::new();
     for (name, time) in times {
@@ -148,4 +136,20 @@ async fn a_zone_is_cut_off(site: &mut Site) {
     site.is_unused(&site.backends[1], caught_up, "after the cut").await;
     site.is_unused(&site.backends[0], drained, "after the cut").await;
     site.undrain(&site.backends[0]).await;
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn balancers_obey_through_failures_restarts_and_a_partition() {
+        let Some(mut site) = Site::start(&ALL).await else { return };
+        println!("\n| | balancer | median | worst |\n|---|---|---|---|");
+        a_backend_fails_and_recovers(&site).await;
+        drains_lose_no_request(&site).await;
+        a_drain_waits_for_the_last_request(&site).await;
+        restarts_keep_a_drain(&mut site).await;
+        a_zone_is_cut_off(&mut site).await;
+    }
 }

@@ -257,7 +257,6 @@ async fn one_host_cannot_keep_another_from_the_numbers() {
 }
 
 #[tokio::test]
-#[ignore = "a deadline of 10 s"]
 async fn a_stalled_stream_is_disconnected() {
     let agent = Agent::start(&["--ui", "127.0.0.1:0"]).await;
     let site = agent.site("live view").await;

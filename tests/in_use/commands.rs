@@ -31,21 +31,6 @@ impl Drop for Stopped<'_> {
 }
 
 #[tokio::test]
-#[ignore = "takes several seconds"]
-async fn a_command_gives_up_on_an_agent_that_stands_still_and_says_so() {
-    let desk = Desk::new();
-    let one = desk.start("lb-1", &[]).await;
-    let stopped = Stopped::new(&one);
-    for command in [&["members"][..], &["set", "routes", "web", "x", "--wait", "600"], &["watch"], &["top"]] {
-        let output = desk.fails(&one, command, 4);
-        assert!(output.contains("has not answered within 5 s") && output.contains("kill -CONT"), "{output}");
-        assert!(output.contains(&format!("process {}", one.child.id())), "{output}");
-    }
-    drop(stopped);
-    desk.ok(&one, &["members"]);
-}
-
-#[tokio::test]
 async fn a_refreshing_list_survives_a_paused_agent_and_is_marked_stale() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;
@@ -186,5 +171,29 @@ async fn a_reload_prints_changes_in_toml_syntax() {
     }
     for rust in ["Identity", "Some(", "None", "::"] {
         assert!(!output.contains(rust), "{rust}: {output}");
+    }
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_command_gives_up_on_an_agent_that_stands_still_and_says_so() {
+        let desk = Desk::new();
+        let one = desk.start("lb-1", &[]).await;
+        let stopped = Stopped::new(&one);
+        for command in
+            [&["members"][..], &["set", "routes", "web", "x", "--wait", "600"], &["watch"], &["top"]]
+        {
+            let output = desk.fails(&one, command, 4);
+            assert!(
+                output.contains("has not answered within 5 s") && output.contains("kill -CONT"),
+                "{output}"
+            );
+            assert!(output.contains(&format!("process {}", one.child.id())), "{output}");
+        }
+        drop(stopped);
+        desk.ok(&one, &["members"]);
     }
 }

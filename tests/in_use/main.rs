@@ -1,6 +1,10 @@
 //! phalanx as it is used: restarted as the manual says, with certificates of other authorities' tools, files as people save
 //! them, inside other people's processes. Each part holds one kind of use and the right result of each case.
 
+#![cfg_attr(
+    not(feature = "slow-tests"),
+    allow(dead_code, unused_imports, reason = "slow tests use the rest")
+)]
 #![cfg(unix)]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
 

@@ -290,7 +290,6 @@ async fn a_list_put_beside_watched_files_reaches_the_whole_cluster() {
 }
 
 #[tokio::test]
-#[ignore = "a certificate of 8 s ends"]
 async fn a_peers_certificate_that_ends_closes_its_connection_unless_it_is_renewed_before() {
     let ours = authority();
     let fleet = fleet_of(&ours, 2, calm).await;

@@ -150,55 +150,64 @@ async fn start(net: &mut Net) -> (Relay, Sites) {
     (relay, sites)
 }
 
-#[tokio::test]
-#[ignore = "takes 15 s"]
-async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub() {
-    let Some(mut net) = Net::new(&["ip", "nft"]).filter(|_| require("haproxy", "-v")) else { return };
-    let (_relay, sites) = start(&mut net).await;
-    let (begun, slowly) = (Instant::now(), Duration::from_millis(100));
-    for (name, other) in [("east-1", "west"), ("west-1", "east")] {
-        let knows_hub = || {
-            let summary = sites.ask(name, &json!({ "command": "members" }))["summary"]["text"].to_string();
-            summary.contains("1 zone reached only through hub-")
-                && summary.contains(&format!("{other}; all 6"))
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub() {
+        let Some(mut net) = Net::new(&["ip", "nft"]).filter(|_| require("haproxy", "-v")) else { return };
+        let (_relay, sites) = start(&mut net).await;
+        let (begun, slowly) = (Instant::now(), Duration::from_millis(100));
+        for (name, other) in [("east-1", "west"), ("west-1", "east")] {
+            let knows_hub = || {
+                let summary =
+                    sites.ask(name, &json!({ "command": "members" }))["summary"]["text"].to_string();
+                summary.contains("1 zone reached only through hub-")
+                    && summary.contains(&format!("{other}; all 6"))
+            };
+            sites.until("the spokes find the hub", slowly, knows_hub).await;
+            let is_synced = || sites.ask(name, &json!({ "command": "info" }))["info"]["synced"] == true;
+            sites.until("they are synced", slowly, is_synced).await;
+        }
+        tell(&format!("two spokes behind NAT are synced and know their hub after {:.1?}", begun.elapsed()));
+        let is_steered = || {
+            sites.run("east-1", "balancers").lines().any(|row| row.contains("west-1") && row.contains(" ok"))
         };
-        sites.until("the spokes find the hub", slowly, knows_hub).await;
-        let is_synced = || sites.ask(name, &json!({ "command": "info" }))["info"]["synced"] == true;
-        sites.until("they are synced", slowly, is_synced).await;
-    }
-    tell(&format!("two spokes behind NAT are synced and know their hub after {:.1?}", begun.elapsed()));
-    let is_steered =
-        || sites.run("east-1", "balancers").lines().any(|row| row.contains("west-1") && row.contains(" ok"));
-    sites.until("HAProxy is steered", slowly, is_steered).await;
+        sites.until("HAProxy is steered", slowly, is_steered).await;
 
-    // Only the other spoke's HAProxy knows the name, and no query gets there.
-    let (drain, mut times) = (json!({ "command": "drain", "backend": "web-1", "force": true }), Vec::new());
-    for _ in 0..DRAINS {
+        // Only the other spoke's HAProxy knows the name, and no query gets there.
+        let (drain, mut times) =
+            (json!({ "command": "drain", "backend": "web-1", "force": true }), Vec::new());
+        for _ in 0..DRAINS {
+            let given = Instant::now();
+            let answer = sites.send("east-1", &drain.to_string()).unwrap();
+            sites
+                .until("HAProxy drains", Duration::from_millis(2), || sites.is_in_use() == Some(false))
+                .await;
+            times.push(given.elapsed());
+            assert!(BufReader::new(answer).lines().next().unwrap().unwrap().contains("\"ok\":true"));
+            sites.run("east-1", "undrain web-1");
+            sites.until("HAProxy resumes", slowly, || sites.is_in_use() == Some(true)).await;
+        }
+        times.sort_unstable();
         let given = Instant::now();
-        let answer = sites.send("east-1", &drain.to_string()).unwrap();
-        sites.until("HAProxy drains", Duration::from_millis(2), || sites.is_in_use() == Some(false)).await;
-        times.push(given.elapsed());
-        assert!(BufReader::new(answer).lines().next().unwrap().unwrap().contains("\"ok\":true"));
-        sites.run("east-1", "undrain web-1");
-        sites.until("HAProxy resumes", slowly, || sites.is_in_use() == Some(true)).await;
-    }
-    times.sort_unstable();
-    let given = Instant::now();
-    sites.run("east-1", "drain web-1 --force --wait 60");
-    assert_eq!(sites.is_in_use(), Some(false));
-    tell(&format!(
-        "{ONE_WAY:?} links, {LOST} ‰ lost: a drain reaches the other spoke's HAProxy in {:.0?} (median of {DRAINS}, \
-         at most {:.0?}); drain --wait returns after {:.0?}",
-        times[DRAINS / 2],
-        times[DRAINS - 1],
-        given.elapsed()
-    ));
+        sites.run("east-1", "drain web-1 --force --wait 60");
+        assert_eq!(sites.is_in_use(), Some(false));
+        tell(&format!(
+            "{ONE_WAY:?} links, {LOST} ‰ lost: a drain reaches the other spoke's HAProxy in {:.0?} (median of {DRAINS}, \
+             at most {:.0?}); drain --wait returns after {:.0?}",
+            times[DRAINS / 2],
+            times[DRAINS - 1],
+            given.elapsed()
+        ));
 
-    let written = sites.run("east-1", "set routes web on --wait 60");
-    assert!(written.contains("west-1 confirmed second-hand, through hub-"), "{written}");
-    assert_eq!(sites.run("east-1", "members").matches("via hub-").count(), 2);
-    assert!(sites.run("east-1", "explain west-2").contains("reached only through hub-"));
-    let is_logged = || sites.log("east-1").contains("a zone is reached only through another node");
-    sites.until("the log names the zone", slowly, is_logged).await;
-    assert!(!sites.log("east-1").contains("is its advertise-address right"), "{}", sites.log("east-1"));
+        let written = sites.run("east-1", "set routes web on --wait 60");
+        assert!(written.contains("west-1 confirmed second-hand, through hub-"), "{written}");
+        assert_eq!(sites.run("east-1", "members").matches("via hub-").count(), 2);
+        assert!(sites.run("east-1", "explain west-2").contains("reached only through hub-"));
+        let is_logged = || sites.log("east-1").contains("a zone is reached only through another node");
+        sites.until("the log names the zone", slowly, is_logged).await;
+        assert!(!sites.log("east-1").contains("is its advertise-address right"), "{}", sites.log("east-1"));
+    }
 }

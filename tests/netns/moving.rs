@@ -61,18 +61,6 @@ async fn follow(number: u8, who: &str) {
 }
 
 #[tokio::test]
-#[ignore = "takes several seconds"]
-async fn a_node_that_was_dialled_by_the_others_is_followed_when_its_host_gets_another_address() {
-    follow(1, "was dialled by the others").await;
-}
-
-#[tokio::test]
-#[ignore = "takes 10 s"]
-async fn a_node_that_had_dialled_the_others_is_followed_when_its_host_gets_another_address() {
-    follow(4, "had dialled the others").await;
-}
-
-#[tokio::test]
 async fn a_node_that_restarts_at_another_address_is_never_declared_dead() {
     let Some(mut net) = Net::new(&["ip"]) else { return };
     let fleet = Fleet::new();
@@ -88,4 +76,19 @@ async fn a_node_that_restarts_at_another_address_is_never_declared_dead() {
         "a node is killed, and starts at another address: known there {:.1?} after its start, nobody died",
         begun.elapsed()
     ));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_was_dialled_by_the_others_is_followed_when_its_host_gets_another_address() {
+        follow(1, "was dialled by the others").await;
+    }
+
+    #[tokio::test]
+    async fn a_node_that_had_dialled_the_others_is_followed_when_its_host_gets_another_address() {
+        follow(4, "had dialled the others").await;
+    }
 }

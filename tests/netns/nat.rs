@@ -74,12 +74,6 @@ async fn a_dialling_node_survives_a_nat_flush() {
     forget(1, "had dialled the others").await;
 }
 
-#[tokio::test]
-#[ignore = "takes 10 s"]
-async fn a_dialled_node_survives_a_nat_flush() {
-    forget(GATE, "was dialled by the others").await;
-}
-
 /// A silent node would be declared dead within this time.
 async fn watch_for_deaths(nodes: &mut [Node]) {
     tokio::time::sleep(Duration::from_secs(8)).await;
@@ -140,4 +134,14 @@ async fn an_idle_connection_keeps_its_nat_entry() {
     }
     until(&mut nodes, "the flow is kept for longer", |_| flow().unwrap().contains("[ASSURED]")).await;
     tell(&format!("a translation remembers a silent connection: {}", flow().unwrap()));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_dialled_node_survives_a_nat_flush() {
+        forget(GATE, "was dialled by the others").await;
+    }
 }

@@ -192,23 +192,27 @@ async fn is_written(writer: usize) {
     ));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 7)]
-#[ignore = "takes half a minute"]
-async fn a_node_behind_a_slow_link_joins_and_exchanges_large_values() {
-    if Net::new(&["ip", "tc", "nft"]).is_none() {
-        return;
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 7)]
+    async fn a_node_behind_a_slow_link_joins_and_exchanges_large_values() {
+        if Net::new(&["ip", "tc", "nft"]).is_none() {
+            return;
+        }
+        let mut cases = tokio::task::JoinSet::new();
+        for link in [Link::Shaped, Link::Policed] {
+            cases.spawn(joins(link, 8_000));
+            cases.spawn(joins(link, 250_000));
+        }
+        cases.spawn(joins_and_is_drained());
+        cases.spawn(is_written(0));
+        cases.spawn(is_written(2));
+        let mut failed = 0;
+        while let Some(ended) = cases.join_next().await {
+            failed += usize::from(ended.is_err());
+        }
+        assert_eq!(failed, 0, "cases have failed");
     }
-    let mut cases = tokio::task::JoinSet::new();
-    for link in [Link::Shaped, Link::Policed] {
-        cases.spawn(joins(link, 8_000));
-        cases.spawn(joins(link, 250_000));
-    }
-    cases.spawn(joins_and_is_drained());
-    cases.spawn(is_written(0));
-    cases.spawn(is_written(2));
-    let mut failed = 0;
-    while let Some(ended) = cases.join_next().await {
-        failed += usize::from(ended.is_err());
-    }
-    assert_eq!(failed, 0, "cases have failed");
 }

@@ -14,59 +14,6 @@ use tokio::time::sleep;
 
 use super::{attached, client, order, secs};
 
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn a_report_from_before_an_absence_does_not_revive_a_dead_backend() -> Result<(), Error> {
-    let fleet = TestCluster::start(4).await?;
-    let health = attached(&fleet, HealthTable::attach);
-    let checkers: Vec<usize> = (0..4).filter(|at| health[*at].assigned("web-3")).collect();
-    for at in &checkers {
-        health[*at].report("web-3", Health::healthy())?;
-    }
-    let away = checkers[0];
-    let others: Vec<usize> = (0..4).filter(|at| *at != away).collect();
-    fleet.partition(&[&[away], &others]);
-    let tables: Vec<_> = others.iter().map(|at| &health[*at]).collect();
-    super::check(&tables, "web-3", &Health::unhealthy("connection refused"), 6).await;
-    fleet.heal();
-    for _ in 0..90 {
-        super::check(&tables, "web-3", &Health::unhealthy("connection refused"), 1).await;
-        assert!(tables.iter().all(|table| !table.is_usable("web-3")));
-    }
-    // It checks again, and so do the others: the backend is up.
-    super::check(&health.iter().collect::<Vec<_>>(), "web-3", &Health::healthy(), 3).await;
-    assert!(health.iter().all(|table| table.is_usable("web-3")));
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn a_drain_names_a_vanished_balancer_and_waits_a_minute_for_it() -> Result<(), Error> {
-    for comes_back in [true, false] {
-        let fleet = TestCluster::start(4).await?;
-        let drains = attached(&fleet, Drains::attach);
-        drains[0].start("web-1", order())?;
-        fleet.until("all drain", |_| drains.iter().all(|table| !table.is_active("web-1"))).await;
-        drains[3].progress("web-1", 5)?;
-        fleet.until("known", |_| drains[0].status("web-1").open == 5).await;
-        fleet.partition(&[&[0, 1, 2], &[3]]);
-        drains[..3].iter().try_for_each(|table| table.complete("web-1"))?;
-        sleep(secs(40)).await;
-        let view = drains[0].status("web-1");
-        let n3 = NodeId::new("n3")?;
-        assert_eq!((view.state, view.waiting_for), (DrainState::Draining, [n3.clone()].into()));
-        assert!(view.nodes[&n3].is_missing);
-        if comes_back {
-            fleet.heal();
-            sleep(secs(120)).await;
-            assert_eq!(drains[0].status("web-1").state, DrainState::Draining, "it still has them");
-            drains[3].complete("web-1")?;
-        }
-        drains[0].wait_drained("web-1", secs(60)).await?;
-    }
-    Ok(())
-}
-
 /// After most of a fleet died: a counter's sum, the connections taken over, and the nodes that a drain waits for.
 async fn after_the_death_of_most(
     all: usize,
@@ -103,18 +50,6 @@ async fn after_the_death_of_most(
     }
     let own = flows[..left].iter().map(|table| table.stats().own).sum();
     Ok((counters[0].sum("connections"), own, drains[0].status("web-1").waiting_for.len()))
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn survivors_stop_waiting_for_a_dead_rack_after_a_minute_or_forget() -> Result<(), Error> {
-    for (all, left, sum) in [(2, 1, 100), (3, 1, 100), (6, 2, 200)] {
-        for forgets in [true, false] {
-            let found = after_the_death_of_most(all, left, forgets).await?;
-            assert_eq!(found, (sum, 100, 0), "{left} of {all}, forgets: {forgets}");
-        }
-    }
-    Ok(())
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,60 +98,127 @@ async fn the_end_of_an_isolation_is_an_event_and_every_change_of_who_counts_reac
     Ok(())
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn a_long_dead_node_does_not_count_again_at_an_isolated_node() -> Result<(), Error> {
-    let mut fleet = TestCluster::start(5).await?;
-    let (counters, drains) = (attached(&fleet, Counters::attach), attached(&fleet, Drains::attach));
-    for (at, table) in counters.iter().enumerate() {
-        table.set("connections", if at == 4 { 10_000 } else { 100 })?;
-    }
-    fleet.until("the sum", |_| counters[0].sum("connections") == 10_400).await;
-    fleet.crash(4);
-    fleet.until("less the dead", |_| counters[0].sum("connections") == 400).await;
-    sleep(secs(3_600)).await;
-    drains[1].start("web-1", order())?;
-    fleet.until("it drains", |_| (0..4).all(|at| !drains[at].is_active("web-1"))).await;
-    drains[..4].iter().try_for_each(|table| table.complete("web-1"))?;
-    fleet.until("drained", |_| drains[0].status("web-1").state == DrainState::Drained).await;
-    fleet.partition(&[&[0], &[1, 2, 3]]);
-    for second in 0..180 {
-        if second == 60 {
-            fleet.heal();
-        }
-        sleep(secs(1)).await;
-        let sum = counters[0].sum("connections");
-        assert!(sum <= 400 && drains[0].status("web-1").waiting_for.is_empty(), "{sum} after {second} s");
-    }
-    assert_eq!(counters[0].sum("connections"), 400);
-    Ok(())
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn a_callback_hears_of_all_backends_that_change_at_once() -> Result<(), Error> {
-    let mut fleet = TestCluster::start(3).await?;
-    let health = attached(&fleet, HealthTable::attach);
-    for backend in 0..3_000 {
-        health[1].report(format!("web-{backend}"), Health::unhealthy("connection refused"))?;
-        health[2].report(format!("web-{backend}"), Health::healthy())?;
-        if backend % 100 == 0 {
-            sleep(Duration::from_millis(50)).await;
+    #[tokio::test(start_paused = true)]
+    async fn a_report_from_before_an_absence_does_not_revive_a_dead_backend() -> Result<(), Error> {
+        let fleet = TestCluster::start(4).await?;
+        let health = attached(&fleet, HealthTable::attach);
+        let checkers: Vec<usize> = (0..4).filter(|at| health[*at].assigned("web-3")).collect();
+        for at in &checkers {
+            health[*at].report("web-3", Health::healthy())?;
         }
+        let away = checkers[0];
+        let others: Vec<usize> = (0..4).filter(|at| *at != away).collect();
+        fleet.partition(&[&[away], &others]);
+        let tables: Vec<_> = others.iter().map(|at| &health[*at]).collect();
+        super::super::check(&tables, "web-3", &Health::unhealthy("connection refused"), 6).await;
+        fleet.heal();
+        for _ in 0..90 {
+            super::super::check(&tables, "web-3", &Health::unhealthy("connection refused"), 1).await;
+            assert!(tables.iter().all(|table| !table.is_usable("web-3")));
+        }
+        // It checks again, and so do the others: the backend is up.
+        super::super::check(&health.iter().collect::<Vec<_>>(), "web-3", &Health::healthy(), 3).await;
+        assert!(health.iter().all(|table| table.is_usable("web-3")));
+        Ok(())
     }
-    fleet.until("all known", |_| health[0].all().len() == 3_000).await;
-    let mut changes = health[0].changes();
-    fleet.crash(2);
-    fleet
-        .until("all are out", |_| (0..3_000).all(|backend| !health[0].is_usable(format!("web-{backend}"))))
-        .await;
-    let mut heard = 0;
-    while let Some(Some(change)) =
-        futures_util::FutureExt::now_or_never(futures_util::StreamExt::next(&mut changes))
-    {
-        assert!(!matches!(change, Change::Lagged { .. }), "after {heard}");
-        heard += 1;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_names_a_vanished_balancer_and_waits_a_minute_for_it() -> Result<(), Error> {
+        for comes_back in [true, false] {
+            let fleet = TestCluster::start(4).await?;
+            let drains = attached(&fleet, Drains::attach);
+            drains[0].start("web-1", order())?;
+            fleet.until("all drain", |_| drains.iter().all(|table| !table.is_active("web-1"))).await;
+            drains[3].progress("web-1", 5)?;
+            fleet.until("known", |_| drains[0].status("web-1").open == 5).await;
+            fleet.partition(&[&[0, 1, 2], &[3]]);
+            drains[..3].iter().try_for_each(|table| table.complete("web-1"))?;
+            sleep(secs(40)).await;
+            let view = drains[0].status("web-1");
+            let n3 = NodeId::new("n3")?;
+            assert_eq!((view.state, view.waiting_for), (DrainState::Draining, [n3.clone()].into()));
+            assert!(view.nodes[&n3].is_missing);
+            if comes_back {
+                fleet.heal();
+                sleep(secs(120)).await;
+                assert_eq!(drains[0].status("web-1").state, DrainState::Draining, "it still has them");
+                drains[3].complete("web-1")?;
+            }
+            drains[0].wait_drained("web-1", secs(60)).await?;
+        }
+        Ok(())
     }
-    assert!(heard >= 3_000);
-    Ok(())
+
+    #[tokio::test(start_paused = true)]
+    async fn survivors_stop_waiting_for_a_dead_rack_after_a_minute_or_forget() -> Result<(), Error> {
+        for (all, left, sum) in [(2, 1, 100), (3, 1, 100), (6, 2, 200)] {
+            for forgets in [true, false] {
+                let found = after_the_death_of_most(all, left, forgets).await?;
+                assert_eq!(found, (sum, 100, 0), "{left} of {all}, forgets: {forgets}");
+            }
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_dead_node_does_not_count_again_at_an_isolated_node() -> Result<(), Error> {
+        let mut fleet = TestCluster::start(5).await?;
+        let (counters, drains) = (attached(&fleet, Counters::attach), attached(&fleet, Drains::attach));
+        for (at, table) in counters.iter().enumerate() {
+            table.set("connections", if at == 4 { 10_000 } else { 100 })?;
+        }
+        fleet.until("the sum", |_| counters[0].sum("connections") == 10_400).await;
+        fleet.crash(4);
+        fleet.until("less the dead", |_| counters[0].sum("connections") == 400).await;
+        sleep(secs(3_600)).await;
+        drains[1].start("web-1", order())?;
+        fleet.until("it drains", |_| (0..4).all(|at| !drains[at].is_active("web-1"))).await;
+        drains[..4].iter().try_for_each(|table| table.complete("web-1"))?;
+        fleet.until("drained", |_| drains[0].status("web-1").state == DrainState::Drained).await;
+        fleet.partition(&[&[0], &[1, 2, 3]]);
+        for second in 0..180 {
+            if second == 60 {
+                fleet.heal();
+            }
+            sleep(secs(1)).await;
+            let sum = counters[0].sum("connections");
+            assert!(sum <= 400 && drains[0].status("web-1").waiting_for.is_empty(), "{sum} after {second} s");
+        }
+        assert_eq!(counters[0].sum("connections"), 400);
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_callback_hears_of_all_backends_that_change_at_once() -> Result<(), Error> {
+        let mut fleet = TestCluster::start(3).await?;
+        let health = attached(&fleet, HealthTable::attach);
+        for backend in 0..3_000 {
+            health[1].report(format!("web-{backend}"), Health::unhealthy("connection refused"))?;
+            health[2].report(format!("web-{backend}"), Health::healthy())?;
+            if backend % 100 == 0 {
+                sleep(Duration::from_millis(50)).await;
+            }
+        }
+        fleet.until("all known", |_| health[0].all().len() == 3_000).await;
+        let mut changes = health[0].changes();
+        fleet.crash(2);
+        fleet
+            .until("all are out", |_| {
+                (0..3_000).all(|backend| !health[0].is_usable(format!("web-{backend}")))
+            })
+            .await;
+        let mut heard = 0;
+        while let Some(Some(change)) =
+            futures_util::FutureExt::now_or_never(futures_util::StreamExt::next(&mut changes))
+        {
+            assert!(!matches!(change, Change::Lagged { .. }), "after {heard}");
+            heard += 1;
+        }
+        assert!(heard >= 3_000);
+        Ok(())
+    }
 }

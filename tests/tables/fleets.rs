@@ -124,26 +124,30 @@ async fn an_order_ends_wherever_and_however_it_was_given() -> Result<(), Error> 
     Ok(())
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn two_thousand_backends_are_drained_at_once() -> Result<(), Error> {
-    let nodes = TestCluster::start(3).await?;
-    let fleets = attached(&nodes, Fleet::attach);
-    let names = || (0..2_000).map(|number| format!("web-{number}"));
-    let balancers: Vec<_> = fleets.iter().map(|fleet| fleet.balancer("haproxy")).collect();
-    for balancer in &balancers {
-        tells(balancer, names().map(|name| (name, 1)));
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn two_thousand_backends_are_drained_at_once() -> Result<(), Error> {
+        let nodes = TestCluster::start(3).await?;
+        let fleets = attached(&nodes, Fleet::attach);
+        let names = || (0..2_000).map(|number| format!("web-{number}"));
+        let balancers: Vec<_> = fleets.iter().map(|fleet| fleet.balancer("haproxy")).collect();
+        for balancer in &balancers {
+            tells(balancer, names().map(|name| (name, 1)));
+        }
+        for name in names() {
+            fleets[0].drains().start(&name, order())?;
+        }
+        let none_sends =
+            |_: &[Cluster]| fleets.iter().all(|fleet| names().all(|name| !fleet.takes_requests(name)));
+        nodes.until("all know", none_sends).await;
+        assert!(!is_drained(&fleets[2], "web-1999"));
+        for balancer in &balancers {
+            tells(balancer, names().map(|name| (name, 0)));
+        }
+        nodes.until("all are drained", |_| names().all(|name| is_drained(&fleets[2], &name))).await;
+        Ok(())
     }
-    for name in names() {
-        fleets[0].drains().start(&name, order())?;
-    }
-    let none_sends =
-        |_: &[Cluster]| fleets.iter().all(|fleet| names().all(|name| !fleet.takes_requests(name)));
-    nodes.until("all know", none_sends).await;
-    assert!(!is_drained(&fleets[2], "web-1999"));
-    for balancer in &balancers {
-        tells(balancer, names().map(|name| (name, 0)));
-    }
-    nodes.until("all are drained", |_| names().all(|name| is_drained(&fleets[2], &name))).await;
-    Ok(())
 }

@@ -10,29 +10,6 @@ use tokio::time::sleep;
 use super::{attached, order, secs};
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn a_backend_that_few_balancers_have_is_checked_by_them() -> Result<(), Error> {
-    for have in 1..3 {
-        let fleet = TestCluster::start(5).await?;
-        let health = attached(&fleet, HealthTable::attach);
-        let names: Vec<_> = (0..100).map(|backend| format!("new-{backend}")).collect();
-        for _ in 0..10 {
-            for (table, name) in
-                health[..have].iter().flat_map(|table| names.iter().map(move |name| (table, name)))
-            {
-                if table.should_check(name) {
-                    table.report(name, Health::unhealthy("connection refused"))?;
-                }
-            }
-            sleep(secs(2)).await;
-        }
-        let in_use = names.iter().filter(|name| health.iter().any(|table| table.is_usable(name))).count();
-        assert_eq!(in_use, 0, "{have} of 5 have them");
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_backend_that_a_balancer_has_no_more_is_left_to_the_others() -> Result<(), Error> {
     let fleet = TestCluster::start(3).await?;
     let health = attached(&fleet, HealthTable::attach);
@@ -42,23 +19,6 @@ async fn a_backend_that_a_balancer_has_no_more_is_left_to_the_others() -> Result
     assert_eq!(rest.len(), 1);
     super::check(&rest, "web-1", &Health::unhealthy("connection refused"), 20).await;
     assert!(!rest[0].is_usable("web-1"));
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn a_drain_ends_though_some_balancers_do_not_have_the_backend() -> Result<(), Error> {
-    let fleet = TestCluster::start(4).await?;
-    let drains = attached(&fleet, Drains::attach);
-    drains[0].start("new-1", order())?;
-    fleet.until("all know", |_| drains.iter().all(|table| !table.is_active("new-1"))).await;
-    // Two have it: one is done at once, the other has a connection for five minutes.
-    drains[0].complete("new-1")?;
-    drains[1].progress("new-1", 1)?;
-    sleep(secs(300)).await;
-    assert_eq!(drains[0].status("new-1").state, DrainState::Draining);
-    drains[1].complete("new-1")?;
-    drains[0].wait_drained("new-1", secs(5)).await?;
     Ok(())
 }
 
@@ -90,4 +50,47 @@ async fn failed_checks_in_one_zone_do_not_affect_another() -> Result<(), Error> 
     sleep(secs(1)).await;
     assert!(circuits[..2].iter().all(|table| table.state("web-1") == CircuitState::Closed));
     Ok(())
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backend_that_few_balancers_have_is_checked_by_them() -> Result<(), Error> {
+        for have in 1..3 {
+            let fleet = TestCluster::start(5).await?;
+            let health = attached(&fleet, HealthTable::attach);
+            let names: Vec<_> = (0..100).map(|backend| format!("new-{backend}")).collect();
+            for _ in 0..10 {
+                for (table, name) in
+                    health[..have].iter().flat_map(|table| names.iter().map(move |name| (table, name)))
+                {
+                    if table.should_check(name) {
+                        table.report(name, Health::unhealthy("connection refused"))?;
+                    }
+                }
+                sleep(secs(2)).await;
+            }
+            let in_use = names.iter().filter(|name| health.iter().any(|table| table.is_usable(name))).count();
+            assert_eq!(in_use, 0, "{have} of 5 have them");
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_ends_though_some_balancers_do_not_have_the_backend() -> Result<(), Error> {
+        let fleet = TestCluster::start(4).await?;
+        let drains = attached(&fleet, Drains::attach);
+        drains[0].start("new-1", order())?;
+        fleet.until("all know", |_| drains.iter().all(|table| !table.is_active("new-1"))).await;
+        // Two have it: one is done at once, the other has a connection for five minutes.
+        drains[0].complete("new-1")?;
+        drains[1].progress("new-1", 1)?;
+        sleep(secs(300)).await;
+        assert_eq!(drains[0].status("new-1").state, DrainState::Draining);
+        drains[1].complete("new-1")?;
+        drains[0].wait_drained("new-1", secs(5)).await?;
+        Ok(())
+    }
 }

@@ -15,36 +15,6 @@ use tokio::time::sleep;
 use super::{attached, check, order, secs};
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn tables_keep_their_view_while_the_node_restarts_in_place() -> Result<(), Error> {
-    let fleet = TestCluster::start(3).await?;
-    let (drains, health) = (attached(&fleet, Drains::attach), attached(&fleet, HealthTable::attach));
-    let (circuits, counters) =
-        (attached(&fleet, CircuitBreakers::attach), attached(&fleet, Counters::attach));
-    drains[0].start("web-1", order())?;
-    health[0].report("web-2", Health::unhealthy("connection refused"))?;
-    circuits[0].open("web-3", 0.9, secs(30))?;
-    counters[0].set("connections", 400)?;
-    let known = || {
-        let is_open = circuits[2].state("web-3") == CircuitState::Open;
-        (drains[2].is_active("web-1"), health[2].is_usable("web-2"), is_open, counters[2].sum("connections"))
-    };
-    let all = (false, false, true, 400);
-    fleet.until("all is known", |_| known() == all).await;
-    fleet[2].stop().await?;
-    sleep(Duration::from_millis(5)).await;
-    assert_eq!(known(), all, "stopped");
-    fleet[2].start().await?;
-    assert_eq!(known(), all, "started");
-    fleet[2].wait_synced(secs(10)).await?;
-    assert_eq!(known(), all, "synced");
-    fleet[2].stop().await?;
-    sleep(secs(3_600)).await;
-    assert_eq!(known(), (false, false, false, 400), "an hour later a circuit's period is over");
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_balancer_is_synced_once_its_tables_are() -> Result<(), Error> {
     let mut fleet = TestCluster::start(2).await?;
     let (drains, health) = (Drains::attach(&fleet[0])?, HealthTable::attach(&fleet[0])?);
@@ -162,4 +132,43 @@ async fn a_drain_ordered_through_a_balancer_that_has_just_started_waits_for_all(
         sleep(secs(2)).await;
     }
     Ok(())
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn tables_keep_their_view_while_the_node_restarts_in_place() -> Result<(), Error> {
+        let fleet = TestCluster::start(3).await?;
+        let (drains, health) = (attached(&fleet, Drains::attach), attached(&fleet, HealthTable::attach));
+        let (circuits, counters) =
+            (attached(&fleet, CircuitBreakers::attach), attached(&fleet, Counters::attach));
+        drains[0].start("web-1", order())?;
+        health[0].report("web-2", Health::unhealthy("connection refused"))?;
+        circuits[0].open("web-3", 0.9, secs(30))?;
+        counters[0].set("connections", 400)?;
+        let known = || {
+            let is_open = circuits[2].state("web-3") == CircuitState::Open;
+            (
+                drains[2].is_active("web-1"),
+                health[2].is_usable("web-2"),
+                is_open,
+                counters[2].sum("connections"),
+            )
+        };
+        let all = (false, false, true, 400);
+        fleet.until("all is known", |_| known() == all).await;
+        fleet[2].stop().await?;
+        sleep(Duration::from_millis(5)).await;
+        assert_eq!(known(), all, "stopped");
+        fleet[2].start().await?;
+        assert_eq!(known(), all, "started");
+        fleet[2].wait_synced(secs(10)).await?;
+        assert_eq!(known(), all, "synced");
+        fleet[2].stop().await?;
+        sleep(secs(3_600)).await;
+        assert_eq!(known(), (false, false, false, 400), "an hour later a circuit's period is over");
+        Ok(())
+    }
 }

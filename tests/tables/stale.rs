@@ -78,75 +78,6 @@ async fn a_report_from_before_a_partition_does_not_outvote_the_only_other_checke
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn connections_that_ended_after_a_takeover_stay_ended() -> Result<(), Error> {
-    let mut fleet = TestCluster::start(3).await?;
-    let flows = attached(&fleet, Conntrack::attach);
-    (0..20).for_each(|number| _ = flows[2].insert(client(number), Flow::new(None)));
-    fleet.until("all know", |_| flows.iter().all(|table| table.all().len() == 20)).await;
-    fleet.crash(2);
-    fleet.until("taken over", |_| flows[0].stats().own + flows[1].stats().own == 20).await;
-    sleep(secs(5)).await;
-    assert!((0..20).all(|number| flows[0].remove(&client(number)) || flows[1].remove(&client(number))));
-    for round in 0..30 {
-        sleep(secs(10)).await;
-        assert_eq!((flows[0].all().len(), flows[1].all().len()), (0, 0), "round {round}");
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn a_late_joiner_sees_the_open_circuit_of_a_node_that_is_gone() -> Result<(), Error> {
-    for dies in [false, true] {
-        let mut fleet = TestCluster::start(4).await?;
-        fleet.crash(3);
-        let circuits = attached(&fleet, CircuitBreakers::attach);
-        circuits[2].open("web-1", 0.9, secs(900))?;
-        sleep(secs(30)).await;
-        if dies {
-            fleet.crash(2);
-        } else {
-            fleet[2].stop().await?;
-        }
-        sleep(secs(600)).await;
-        fleet.restart(3).await?;
-        fleet[3].wait_synced(secs(10)).await?;
-        assert_eq!([0, 3].map(|at| circuits[at].may_pass("web-1")), [false; 2], "dies: {dies}");
-        sleep(secs(272)).await;
-        assert_eq!([0, 3].map(|at| circuits[at].may_pass("web-1")), [true; 2], "dies: {dies}");
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "takes several seconds"]
-async fn a_restarted_node_waits_for_a_missing_balancer_for_a_minute_at_most() -> Result<(), Error> {
-    for (gone_for, state) in [(20, DrainState::Draining), (600, DrainState::Drained)] {
-        let mut fleet = TestCluster::start(4).await?;
-        let (drains, health) = (attached(&fleet, Drains::attach), attached(&fleet, HealthTable::attach));
-        let counters = attached(&fleet, Counters::attach);
-        drains[0].start("web-1", order())?;
-        health[2].report("web-2", Health::unhealthy("connection refused"))?;
-        counters[2].set("connections", 100)?;
-        sleep(secs(1)).await;
-        [0, 1, 3].into_iter().try_for_each(|at| drains[at].complete("web-1"))?;
-        fleet.crash(2);
-        sleep(secs(gone_for)).await;
-        fleet[3].stop().await?;
-        fleet[3].start().await?;
-        fleet[3].wait_synced(secs(10)).await?;
-        sleep(secs(1)).await;
-        for at in [0, 3] {
-            let seen = (drains[at].status("web-1").state, health[at].is_usable("web-2"));
-            assert_eq!(seen, (state, gone_for > 60), "n{at} after {gone_for} s");
-            assert_eq!(counters[at].sum("connections"), 0);
-        }
-    }
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_fleets_subscriber_misses_none_of_2000_simultaneous_changes() -> Result<(), Error> {
     let nodes = TestCluster::start(1).await?;
     let fleet = Fleet::attach(&nodes[0])?;
@@ -157,4 +88,75 @@ async fn a_fleets_subscriber_misses_none_of_2000_simultaneous_changes() -> Resul
     let changes = std::iter::from_fn(|| tokio::task::unconstrained(changes.next()).now_or_never()?);
     assert_eq!(changes.filter(|change| matches!(change, Change::Changed { .. })).count(), 2_000);
     Ok(())
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_that_ended_after_a_takeover_stay_ended() -> Result<(), Error> {
+        let mut fleet = TestCluster::start(3).await?;
+        let flows = attached(&fleet, Conntrack::attach);
+        (0..20).for_each(|number| _ = flows[2].insert(client(number), Flow::new(None)));
+        fleet.until("all know", |_| flows.iter().all(|table| table.all().len() == 20)).await;
+        fleet.crash(2);
+        fleet.until("taken over", |_| flows[0].stats().own + flows[1].stats().own == 20).await;
+        sleep(secs(5)).await;
+        assert!((0..20).all(|number| flows[0].remove(&client(number)) || flows[1].remove(&client(number))));
+        for round in 0..30 {
+            sleep(secs(10)).await;
+            assert_eq!((flows[0].all().len(), flows[1].all().len()), (0, 0), "round {round}");
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_joiner_sees_the_open_circuit_of_a_node_that_is_gone() -> Result<(), Error> {
+        for dies in [false, true] {
+            let mut fleet = TestCluster::start(4).await?;
+            fleet.crash(3);
+            let circuits = attached(&fleet, CircuitBreakers::attach);
+            circuits[2].open("web-1", 0.9, secs(900))?;
+            sleep(secs(30)).await;
+            if dies {
+                fleet.crash(2);
+            } else {
+                fleet[2].stop().await?;
+            }
+            sleep(secs(600)).await;
+            fleet.restart(3).await?;
+            fleet[3].wait_synced(secs(10)).await?;
+            assert_eq!([0, 3].map(|at| circuits[at].may_pass("web-1")), [false; 2], "dies: {dies}");
+            sleep(secs(272)).await;
+            assert_eq!([0, 3].map(|at| circuits[at].may_pass("web-1")), [true; 2], "dies: {dies}");
+        }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restarted_node_waits_for_a_missing_balancer_for_a_minute_at_most() -> Result<(), Error> {
+        for (gone_for, state) in [(20, DrainState::Draining), (600, DrainState::Drained)] {
+            let mut fleet = TestCluster::start(4).await?;
+            let (drains, health) = (attached(&fleet, Drains::attach), attached(&fleet, HealthTable::attach));
+            let counters = attached(&fleet, Counters::attach);
+            drains[0].start("web-1", order())?;
+            health[2].report("web-2", Health::unhealthy("connection refused"))?;
+            counters[2].set("connections", 100)?;
+            sleep(secs(1)).await;
+            [0, 1, 3].into_iter().try_for_each(|at| drains[at].complete("web-1"))?;
+            fleet.crash(2);
+            sleep(secs(gone_for)).await;
+            fleet[3].stop().await?;
+            fleet[3].start().await?;
+            fleet[3].wait_synced(secs(10)).await?;
+            sleep(secs(1)).await;
+            for at in [0, 3] {
+                let seen = (drains[at].status("web-1").state, health[at].is_usable("web-2"));
+                assert_eq!(seen, (state, gone_for > 60), "n{at} after {gone_for} s");
+                assert_eq!(counters[at].sum("connections"), 0);
+            }
+        }
+        Ok(())
+    }
 }

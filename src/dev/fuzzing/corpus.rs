@@ -57,24 +57,27 @@ fn every_target_has_inputs_and_they_stay_small() {
     assert!(bytes < CORPUS_MAX, "{bytes} bytes are kept: minimise them as fuzz/README.md says");
 }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn every_seed_passes() {
-    for (name, target) in TARGETS {
-        let seeds = seeds(name);
-        assert!(seeds.len() >= 3, "{name}");
-        for seed in seeds.iter().step_by(if cases::all() { 1 } else { 4 }) {
-            target(seed);
-        }
-    }
-    assert!(target("nothing").is_none());
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "takes several seconds"]
-fn the_mutator_runs_every_target() {
-    let mut mutator = Mutator::new(7, seeds);
-    for number in 0..TARGETS.len() {
-        assert!(mutator.run(number, 20).is_ok());
+    #[test]
+    fn every_seed_passes() {
+        for (name, target) in TARGETS {
+            let seeds = seeds(name);
+            assert!(seeds.len() >= 3, "{name}");
+            for seed in seeds.iter().step_by(if cases::all() { 1 } else { 4 }) {
+                target(seed);
+            }
+        }
+        assert!(target("nothing").is_none());
+    }
+
+    #[test]
+    fn the_mutator_runs_every_target() {
+        let mut mutator = Mutator::new(7, seeds);
+        for number in 0..TARGETS.len() {
+            assert!(mutator.run(number, 20).is_ok());
+        }
     }
 }

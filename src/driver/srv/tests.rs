@@ -165,15 +165,6 @@ async fn of_hundreds_of_records_a_few_are_looked_up() {
     assert_eq!(found.iter().map(BTreeSet::len).collect::<Vec<_>>(), [HOSTS_MAX]);
 }
 
-#[tokio::test]
-#[ignore = "slow without optimisation"]
-async fn a_server_that_fails_is_followed_by_the_next() {
-    let dead = server(|_, _| Vec::new()).await;
-    let good = server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
-    let found = Resolver::new(&[dead, good]).service(SERVICE).await.unwrap();
-    assert_eq!(found, [addresses(1..=1, 7)]);
-}
-
 #[tokio::test(start_paused = true)]
 async fn silence_ends_within_the_time_for_one_question() {
     let begun = clock::monotonic();
@@ -274,15 +265,27 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
     first.stop().await.unwrap();
 }
 
-#[tokio::test]
-#[ignore = "slow without optimisation"]
-async fn a_silent_name_server_holds_up_neither_start_nor_stop() {
-    let silent = server(|_, _| Vec::new()).await;
-    let node = node(&Authority::generate("edge").unwrap(), "n1", Some(silent));
-    let run = async {
-        node.start().await.unwrap();
-        assert!(node.is_running());
-        node.stop().await.unwrap();
-    };
-    timeout(Duration::from_secs(30), run).await.expect("it starts alone, and stops");
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_fails_is_followed_by_the_next() {
+        let dead = server(|_, _| Vec::new()).await;
+        let good = server(|question, _| vec![honest(question, &[record(0, 0, 7, "h1.test")])]).await;
+        let found = Resolver::new(&[dead, good]).service(SERVICE).await.unwrap();
+        assert_eq!(found, [addresses(1..=1, 7)]);
+    }
+
+    #[tokio::test]
+    async fn a_silent_name_server_holds_up_neither_start_nor_stop() {
+        let silent = server(|_, _| Vec::new()).await;
+        let node = node(&Authority::generate("edge").unwrap(), "n1", Some(silent));
+        let run = async {
+            node.start().await.unwrap();
+            assert!(node.is_running());
+            node.stop().await.unwrap();
+        };
+        timeout(Duration::from_secs(30), run).await.expect("it starts alone, and stops");
+    }
 }

@@ -101,46 +101,6 @@ async fn meet(fleet: &[Cluster]) {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn a_cluster_without_power_for_a_weekend_returns_whole_with_its_state() {
-    // The second clock has lost its time instead.
-    for (off_ms, expected) in [(WEEKEND_MS, [true, false, false]), (-WEEKEND_MS, [true, true, false])] {
-        let (site, fleet) = Site::formed().await;
-        site.cut_power(fleet, off_ms).await;
-        let fleet = site.start(&[]).await;
-        meet(&fleet).await;
-        for node in &fleet {
-            node.wait_synced(HOUR).await.unwrap();
-            assert_eq!(
-                ["kept", "lease", "deleted"].map(|key| node.get(&"routes".into(), key).is_some()),
-                expected
-            );
-        }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn nodes_that_are_alone_for_days_stop_waiting_for_their_peers_but_still_find_them() {
-    for restarts in [false, true] {
-        let (site, fleet) = Site::formed().await;
-        site.cut_power(fleet, 0).await;
-        site.set_switch(false);
-        let mut fleet = site.start(&[]).await;
-        assert!(fleet[0].wait_synced(2 * EVERY).await.is_err(), "it expects its peers");
-        advance(60 * HOUR).await;
-        sleep(3 * EVERY).await;
-        if restarts {
-            site.cut_power(fleet, 0).await;
-            fleet = site.start(&[]).await;
-        }
-        fleet[0].wait_synced(2 * EVERY).await.unwrap();
-        site.set_switch(true);
-        meet(&fleet).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn the_file_of_a_quiet_node_is_refreshed_hourly() {
     let site = Site::new();
     let (_node, path) = (site.node(1, &[]).await, site.path(1));
@@ -237,4 +197,47 @@ async fn a_revocation_list_from_a_peer_is_in_force_after_a_restart_without_peers
         0,
         "a damaged file does not prevent a start"
     );
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cluster_without_power_for_a_weekend_returns_whole_with_its_state() {
+        // The second clock has lost its time instead.
+        for (off_ms, expected) in [(WEEKEND_MS, [true, false, false]), (-WEEKEND_MS, [true, true, false])] {
+            let (site, fleet) = Site::formed().await;
+            site.cut_power(fleet, off_ms).await;
+            let fleet = site.start(&[]).await;
+            meet(&fleet).await;
+            for node in &fleet {
+                node.wait_synced(HOUR).await.unwrap();
+                assert_eq!(
+                    ["kept", "lease", "deleted"].map(|key| node.get(&"routes".into(), key).is_some()),
+                    expected
+                );
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_that_are_alone_for_days_stop_waiting_for_their_peers_but_still_find_them() {
+        for restarts in [false, true] {
+            let (site, fleet) = Site::formed().await;
+            site.cut_power(fleet, 0).await;
+            site.set_switch(false);
+            let mut fleet = site.start(&[]).await;
+            assert!(fleet[0].wait_synced(2 * EVERY).await.is_err(), "it expects its peers");
+            advance(60 * HOUR).await;
+            sleep(3 * EVERY).await;
+            if restarts {
+                site.cut_power(fleet, 0).await;
+                fleet = site.start(&[]).await;
+            }
+            fleet[0].wait_synced(2 * EVERY).await.unwrap();
+            site.set_switch(true);
+            meet(&fleet).await;
+        }
+    }
 }

@@ -20,39 +20,6 @@ async fn restart(node: &Cluster) {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "simulates minutes of three nodes with QUIC"]
-async fn the_dead_are_forgotten_although_the_others_restart_in_turn() {
-    let world = world(Weather::default());
-    let mut fleet = forgetful(&world, 3).await;
-    world.network.group(address(3), 1);
-    fleet.pop();
-    until("it is dead", || fleet.iter().all(|node| holds(node, "n3", NodeStatus::Dead))).await;
-    for node in fleet.iter().cycle().take(6) {
-        restart(node).await;
-        sleep(Duration::from_secs(20)).await;
-    }
-    assert!(fleet.iter().all(|node| node.explain(&id("n3")).is_none()));
-}
-
-#[tokio::test(start_paused = true)]
-#[ignore = "simulates minutes of four nodes with QUIC"]
-async fn a_node_that_was_forgotten_is_taken_back_by_all_even_if_its_seed_restarted() {
-    for seed_restarts in [false, true] {
-        let world = world(Weather::default());
-        let fleet = forgetful(&world, 4).await;
-        world.network.group(address(4), 1);
-        until("it is forgotten", || fleet.iter().map(|node| node.all_nodes().len()).eq([3, 3, 3, 1])).await;
-        sleep(Duration::from_secs(20)).await; // until the last dial has failed
-        if seed_restarts {
-            restart(&fleet[0]).await;
-        }
-        world.network.group(address(4), 0);
-        let took = until("all see all", || fleet.iter().all(|node| node.cluster_size() == 4)).await;
-        assert!(took < Duration::from_secs(120), "{took:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_send_that_a_stop_interrupts_says_whether_it_may_have_arrived() {
     let (mut unsent, mut in_doubt) = (0, 0);
     for yields in 0..3 {
@@ -82,4 +49,41 @@ async fn a_wait_that_a_stop_interrupts_is_dropped_before_the_caller_hears_of_it(
     let mut wait = Box::pin(node.driver().within(Duration::from_secs(60), waiting));
     assert!(wait.as_mut().now_or_never().is_none() && node.stop().now_or_never().is_none());
     assert!(matches!(wait.now_or_never(), Some(Err(Error::NotRunning))) && sender.is_closed());
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_dead_are_forgotten_although_the_others_restart_in_turn() {
+        let world = world(Weather::default());
+        let mut fleet = forgetful(&world, 3).await;
+        world.network.group(address(3), 1);
+        fleet.pop();
+        until("it is dead", || fleet.iter().all(|node| holds(node, "n3", NodeStatus::Dead))).await;
+        for node in fleet.iter().cycle().take(6) {
+            restart(node).await;
+            sleep(Duration::from_secs(20)).await;
+        }
+        assert!(fleet.iter().all(|node| node.explain(&id("n3")).is_none()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_was_forgotten_is_taken_back_by_all_even_if_its_seed_restarted() {
+        for seed_restarts in [false, true] {
+            let world = world(Weather::default());
+            let fleet = forgetful(&world, 4).await;
+            world.network.group(address(4), 1);
+            until("it is forgotten", || fleet.iter().map(|node| node.all_nodes().len()).eq([3, 3, 3, 1]))
+                .await;
+            sleep(Duration::from_secs(20)).await; // until the last dial has failed
+            if seed_restarts {
+                restart(&fleet[0]).await;
+            }
+            world.network.group(address(4), 0);
+            let took = until("all see all", || fleet.iter().all(|node| node.cluster_size() == 4)).await;
+            assert!(took < Duration::from_secs(120), "{took:?}");
+        }
+    }
 }

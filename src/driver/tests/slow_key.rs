@@ -164,20 +164,6 @@ async fn a_reload_replaces_a_key_that_hangs() {
 }
 
 #[tokio::test]
-#[ignore = "slow without optimisation"]
-async fn a_persisted_record_that_was_not_signed_before_a_stop_is_signed_after_the_start() {
-    let dir = tempfile::tempdir().unwrap();
-    let persist =
-        |config: &mut Config| (config.state_dir, config.persist_state) = (Some(dir.path().into()), true);
-    let Pair { slow, key, peer, .. } = Pair::new(persist).await;
-    slow.broadcast("signed", "k", &1).unwrap();
-    slow.stop().await.unwrap();
-    key.set(Gate::Open);
-    slow.start().await.unwrap();
-    soon("it arrives", || has(&peer, "signed", "k")).await;
-}
-
-#[tokio::test]
 async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
     let (identity, key) = gated(&Authority::generate("edge").unwrap(), "slow");
     let slow = Cluster::new(on_loopback(identity)).unwrap();
@@ -188,4 +174,22 @@ async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
     let error = start(Gate::Broken).await.unwrap_err().to_string();
     assert!(error.contains("the token was pulled out") && !slow.is_running(), "{error}");
     assert!(start(Gate::Open).await.unwrap().is_some());
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_persisted_record_that_was_not_signed_before_a_stop_is_signed_after_the_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let persist =
+            |config: &mut Config| (config.state_dir, config.persist_state) = (Some(dir.path().into()), true);
+        let Pair { slow, key, peer, .. } = Pair::new(persist).await;
+        slow.broadcast("signed", "k", &1).unwrap();
+        slow.stop().await.unwrap();
+        key.set(Gate::Open);
+        slow.start().await.unwrap();
+        soon("it arrives", || has(&peer, "signed", "k")).await;
+    }
 }

@@ -108,24 +108,6 @@ fn a_device_that_fails_or_panics_makes_no_signature_and_is_asked_again() {
     }
 }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn a_handshake_gives_up_on_a_device_that_hangs_and_a_claim_waits_for_it() {
-    let (go, waits) = mpsc::channel();
-    let (authority, identity, token) = held(Then::Waits(Mutex::new(waits)));
-    let signer = Signer::new(&identity);
-    let claim = submitted(&signer, b"I am here");
-    let tls = identity.signing().choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
-    let error = tls.sign(b"m").unwrap_err().to_string();
-    assert!(error.contains("no answer within 4s"), "{error}");
-    drop(go);
-    let signature = claim.recv().unwrap().unwrap();
-    let here = trust(&authority.issue(&id("b")).unwrap());
-    assert!(here.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
-    tls.sign(b"m").unwrap();
-    assert_eq!(token.asked.load(SeqCst), 3, "at loading, for the claim, and for the second handshake");
-}
-
 fn submitted(signer: &Signer, message: &[u8]) -> mpsc::Receiver<Result<bytes::Bytes, String>> {
     let (answer, answered) = mpsc::channel();
     signer.submit(KeyUse::Claim, message.into(), move |signed| answer.send(signed).unwrap()).unwrap();
@@ -138,5 +120,28 @@ fn a_wrong_signature_of_a_device_is_never_sent() {
     let signer = Signer::new(&held(Then::Errs(other)).1);
     for signed in [signer.sign(b"m"), submitted(&signer, b"m").recv().unwrap()] {
         assert!(signed.unwrap_err().contains("does not match the certificate"));
+    }
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_handshake_gives_up_on_a_device_that_hangs_and_a_claim_waits_for_it() {
+        let (go, waits) = mpsc::channel();
+        let (authority, identity, token) = held(Then::Waits(Mutex::new(waits)));
+        let signer = Signer::new(&identity);
+        let claim = submitted(&signer, b"I am here");
+        let tls =
+            identity.signing().choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
+        let error = tls.sign(b"m").unwrap_err().to_string();
+        assert!(error.contains("no answer within 4s"), "{error}");
+        drop(go);
+        let signature = claim.recv().unwrap().unwrap();
+        let here = trust(&authority.issue(&id("b")).unwrap());
+        assert!(here.verify_claim((&id("a"), None), &signer.chain(), b"I am here", &signature));
+        tls.sign(b"m").unwrap();
+        assert_eq!(token.asked.load(SeqCst), 3, "at loading, for the claim, and for the second handshake");
     }
 }

@@ -37,23 +37,6 @@ fn a_node_with_clustering_disabled_has_the_whole_limit_for_each_key_and_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn impossible_requests_are_denied_and_huge_limits_work() {
-    let (_fleet, limits) = start(2, 2).await;
-    let rate = Rate::per_second(10);
-    for (rate, cost) in [(rate, 11), (rate, u64::MAX), (rate.burst(0), 1), (Rate::per_day(0).burst(5), 1)] {
-        let decision = limits[0].check_within("a", rate, cost, Duration::MAX).await;
-        assert_eq!(decision, Decision::Denied { retry_after: rate::PERIOD_MAX });
-    }
-    assert!(limits[0].acquire("a", Concurrency::new(0)).is_none());
-    for rate in [Rate::per_second(u64::MAX), Rate::per_day(1).burst(u64::MAX).strict()] {
-        assert!(limits[0].check_within("a", rate, u64::MAX / 4 * 3, WAIT).await.is_allowed(), "{rate}");
-    }
-    sleep(Duration::from_secs(90)).await;
-    assert_eq!(limits[0].stats().hot_keys, 0);
-}
-
-#[tokio::test(start_paused = true)]
 async fn only_nodes_with_limits_own_shares_and_cold_keys_are_reported_in_batches() {
     let (fleet, mut limits) = start(3, 2).await;
     let rate = Rate::per_hour(60).strict();
@@ -98,18 +81,6 @@ async fn a_dead_nodes_strict_share_stays_reserved_through_restarts_until_it_is_f
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn concurrent_requests_that_wait_get_the_burst_and_no_more() {
-    let (_fleet, limits) = start(4, 4).await;
-    for (count, nodes) in [(1, 4), (3, 1), (3, 4), (40, 1), (40, 2)] {
-        let (key, rate) = (format!("at {nodes}"), Rate::per_hour(count as u64).strict());
-        let requests = (0..60).map(|request| limits[request % nodes].check_within(&key, rate, 1, WAIT));
-        let allowed = join_all(requests).await.into_iter().filter(Decision::is_allowed).count();
-        assert_eq!(allowed, count, "{key}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_dropped_lease_and_a_cancelled_wait_leave_nothing_behind() {
     let (_fleet, limits) = start(3, 3).await;
     let one = Concurrency::new(1).strict();
@@ -145,44 +116,76 @@ async fn any_member_sets_rules_and_sees_the_keys_that_are_limited() {
     assert_eq!((Limits::limited(&fleet[2]).len(), rules.matching("ip/7").len()), (0, 1));
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "eight nodes serve half a minute of requests"]
-async fn eight_nodes_use_a_strict_limit_and_keep_its_bound_through_faults() {
-    let (mut fleet, mut limits) = start(8, 7).await;
-    let rate = Rate::per_second(1_000).burst(100).strict();
-    let (mut bound, mut rng, begun) =
-        (BoundChecker::new(rate), fastrand::Rng::with_seed(1), clock::monotonic());
-    // Returns the percentage of the limit that was used.
-    let mut serve = async |limits: &[Limits], favourite: usize, ms: usize| {
-        let mut allowed = 0;
-        for _ in 0..ms / 2 {
-            sleep(Duration::from_millis(2)).await;
-            for _ in 0..6 {
-                let node = if rng.u8(..10) > 0 { favourite } else { rng.usize(..limits.len()) };
-                if limits[node].check("client", rate).is_allowed() {
-                    bound.allow(1, u64::try_from(begun.elapsed().as_millis()).unwrap());
-                    allowed += 1;
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn impossible_requests_are_denied_and_huge_limits_work() {
+        let (_fleet, limits) = start(2, 2).await;
+        let rate = Rate::per_second(10);
+        for (rate, cost) in [(rate, 11), (rate, u64::MAX), (rate.burst(0), 1), (Rate::per_day(0).burst(5), 1)]
+        {
+            let decision = limits[0].check_within("a", rate, cost, Duration::MAX).await;
+            assert_eq!(decision, Decision::Denied { retry_after: rate::PERIOD_MAX });
+        }
+        assert!(limits[0].acquire("a", Concurrency::new(0)).is_none());
+        for rate in [Rate::per_second(u64::MAX), Rate::per_day(1).burst(u64::MAX).strict()] {
+            assert!(limits[0].check_within("a", rate, u64::MAX / 4 * 3, WAIT).await.is_allowed(), "{rate}");
+        }
+        sleep(Duration::from_secs(90)).await;
+        assert_eq!(limits[0].stats().hot_keys, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_requests_that_wait_get_the_burst_and_no_more() {
+        let (_fleet, limits) = start(4, 4).await;
+        for (count, nodes) in [(1, 4), (3, 1), (3, 4), (40, 1), (40, 2)] {
+            let (key, rate) = (format!("at {nodes}"), Rate::per_hour(count as u64).strict());
+            let requests = (0..60).map(|request| limits[request % nodes].check_within(&key, rate, 1, WAIT));
+            let allowed = join_all(requests).await.into_iter().filter(Decision::is_allowed).count();
+            assert_eq!(allowed, count, "{key}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn eight_nodes_use_a_strict_limit_and_keep_its_bound_through_faults() {
+        let (mut fleet, mut limits) = start(8, 7).await;
+        let rate = Rate::per_second(1_000).burst(100).strict();
+        let (mut bound, mut rng, begun) =
+            (BoundChecker::new(rate), fastrand::Rng::with_seed(1), clock::monotonic());
+        // Returns the percentage of the limit that was used.
+        let mut serve = async |limits: &[Limits], favourite: usize, ms: usize| {
+            let mut allowed = 0;
+            for _ in 0..ms / 2 {
+                sleep(Duration::from_millis(2)).await;
+                for _ in 0..6 {
+                    let node = if rng.u8(..10) > 0 { favourite } else { rng.usize(..limits.len()) };
+                    if limits[node].check("client", rate).is_allowed() {
+                        bound.allow(1, u64::try_from(begun.elapsed().as_millis()).unwrap());
+                        allowed += 1;
+                    }
                 }
             }
-        }
-        100 * allowed / ms
-    };
-    serve(&limits, 0, 500).await;
-    limits.push(Limits::attach(&fleet[7]).unwrap());
-    serve(&limits, 7, 3_000).await;
-    serve(&limits, 3, 100).await;
-    assert!(serve(&limits, 3, 500).await >= 95);
-    fleet.crash(3);
-    drop(limits.remove(3));
-    serve(&limits, 0, 2_000).await;
-    limits.insert(3, Limits::attach(&fleet[3]).unwrap());
-    fleet.restart(3).await.unwrap();
-    serve(&limits, 3, 3_000).await;
-    fleet.partition(&[&[0, 1, 2, 3]]);
-    serve(&limits, 3, 12_000).await;
-    assert!(serve(&limits, 6, 3_000).await >= 50);
-    fleet.heal();
-    fleet.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == 8)).await;
-    serve(&limits, 1, 3_000).await;
-    assert!(serve(&limits, 1, 500).await >= 95);
+            100 * allowed / ms
+        };
+        serve(&limits, 0, 500).await;
+        limits.push(Limits::attach(&fleet[7]).unwrap());
+        serve(&limits, 7, 3_000).await;
+        serve(&limits, 3, 100).await;
+        assert!(serve(&limits, 3, 500).await >= 95);
+        fleet.crash(3);
+        drop(limits.remove(3));
+        serve(&limits, 0, 2_000).await;
+        limits.insert(3, Limits::attach(&fleet[3]).unwrap());
+        fleet.restart(3).await.unwrap();
+        serve(&limits, 3, 3_000).await;
+        fleet.partition(&[&[0, 1, 2, 3]]);
+        serve(&limits, 3, 12_000).await;
+        assert!(serve(&limits, 6, 3_000).await >= 50);
+        fleet.heal();
+        fleet.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == 8)).await;
+        serve(&limits, 1, 3_000).await;
+        assert!(serve(&limits, 1, 500).await >= 95);
+    }
 }

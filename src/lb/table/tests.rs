@@ -60,23 +60,6 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn reports_expire_on_paused_time() {
-    let fleet = fleet(2).await;
-    let circuits: Vec<_> = fleet.iter().map(|node| CircuitBreakers::attach(node).unwrap()).collect();
-    let counters: Vec<_> = fleet.iter().map(|node| Counters::attach(node).unwrap()).collect();
-    circuits[0].open("b", 0.5, Duration::from_secs(30)).unwrap();
-    counters[0].add("c", 3, Duration::from_secs(30)).unwrap();
-    sleep(Duration::from_secs(29)).await;
-    assert!(circuits.iter().all(|table| table.state("b") == CircuitState::Open));
-    assert!(counters.iter().all(|table| table.sum("c") == 3));
-    sleep(Duration::from_secs(2)).await;
-    assert!(circuits.iter().all(|table| table.state("b") == CircuitState::Closed));
-    sleep(Duration::from_secs(15)).await; // the others hear of it as of a window that ends
-    assert!(counters.iter().all(|table| table.sum("c") == 0));
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
     let fleet = fleet(2).await;
     let tables: Vec<_> = fleet.iter().map(|node| CircuitBreakers::attach(node).unwrap()).collect();
@@ -100,29 +83,6 @@ async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
     assert!(fleet[0].states(&StateType::HEALTH).is_empty());
     until("written again", || !fleet[0].states(&StateType::HEALTH).is_empty()).await;
     until("shared again", is_down).await;
-}
-
-/// Otherwise a change that the feeder applies in between would be treated as older than it is.
-#[tokio::test(start_paused = true)]
-#[ignore = "takes over a second"]
-async fn an_order_to_drain_is_in_the_store_and_in_the_table_or_in_neither() {
-    let cluster = fleet(1).await.remove(0);
-    let drains = Drains::attach(&cluster).unwrap();
-    let over = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let looker = scope.spawn(|| {
-            while !over.load(SeqCst) {
-                let [here, stored] = drains.keys_here_and_stored(&cluster, "b");
-                assert_eq!(here, stored);
-            }
-        });
-        for _ in 0..2_000 {
-            drains.start("b", Drain::new("web", "alice", "")).unwrap();
-            drains.cancel("b").unwrap();
-        }
-        over.store(true, SeqCst);
-        looker.join().unwrap();
-    });
 }
 
 /// A key that signs may take half a second.
@@ -176,4 +136,47 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     cluster.driver().command(write).unwrap().unwrap();
     until("it is told that the value cannot be read", || !lines.lock().unwrap().is_empty()).await;
     assert!(lines.lock().unwrap().iter().all(|could_ask| *could_ask));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_expire_on_paused_time() {
+        let fleet = fleet(2).await;
+        let circuits: Vec<_> = fleet.iter().map(|node| CircuitBreakers::attach(node).unwrap()).collect();
+        let counters: Vec<_> = fleet.iter().map(|node| Counters::attach(node).unwrap()).collect();
+        circuits[0].open("b", 0.5, Duration::from_secs(30)).unwrap();
+        counters[0].add("c", 3, Duration::from_secs(30)).unwrap();
+        sleep(Duration::from_secs(29)).await;
+        assert!(circuits.iter().all(|table| table.state("b") == CircuitState::Open));
+        assert!(counters.iter().all(|table| table.sum("c") == 3));
+        sleep(Duration::from_secs(2)).await;
+        assert!(circuits.iter().all(|table| table.state("b") == CircuitState::Closed));
+        sleep(Duration::from_secs(15)).await; // the others hear of it as of a window that ends
+        assert!(counters.iter().all(|table| table.sum("c") == 0));
+    }
+
+    /// Otherwise a change that the feeder applies in between would be treated as older than it is.
+    #[tokio::test(start_paused = true)]
+    async fn an_order_to_drain_is_in_the_store_and_in_the_table_or_in_neither() {
+        let cluster = fleet(1).await.remove(0);
+        let drains = Drains::attach(&cluster).unwrap();
+        let over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let looker = scope.spawn(|| {
+                while !over.load(SeqCst) {
+                    let [here, stored] = drains.keys_here_and_stored(&cluster, "b");
+                    assert_eq!(here, stored);
+                }
+            });
+            for _ in 0..2_000 {
+                drains.start("b", Drain::new("web", "alice", "")).unwrap();
+                drains.cancel("b").unwrap();
+            }
+            over.store(true, SeqCst);
+            looker.join().unwrap();
+        });
+    }
 }

@@ -161,14 +161,18 @@ fn checks_of_fleet(in_zone: usize, per_zone: bool) -> (usize, usize) {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn fifty_balancers_check_a_backend_as_often_as_four_from_each_of_their_zones() {
-    // Two of each zone, twelve times a minute.
-    assert_eq!(checks_of_fleet(2, true), (24, 24));
-    assert_eq!(checks_of_fleet(25, true), (24, 24));
-}
-
-#[test]
 fn without_per_zone_two_nodes_of_the_whole_cluster_check_a_backend() {
     assert_eq!(checks_of_fleet(3, false), (24, 24));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn fifty_balancers_check_a_backend_as_often_as_four_from_each_of_their_zones() {
+        // Two of each zone, twelve times a minute.
+        assert_eq!(checks_of_fleet(2, true), (24, 24));
+        assert_eq!(checks_of_fleet(25, true), (24, 24));
+    }
 }

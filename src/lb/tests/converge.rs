@@ -275,46 +275,6 @@ proptest! {
     fn every_flow_ends_with_one_owner_that_all_name(steps in steps()) {
         every_flow_ends_with_one_owner(&steps)?;
     }
-    #[test]
-    #[ignore = "takes over a second"]
-    fn flows_of_the_dead_pass_on_each_to_one_and_none_is_lost(
-        count in 1_u8..60, dead in proptest::collection::btree_set(0_usize..NODES, 1..NODES), back: bool,
-    ) {
-        let rules = sharing_at_once();
-        let mut cluster = ModelCluster::new(NODES, move |me| Flows::new(rules, me, Box::new(drop)));
-        for number in 0..count {
-            let now = cluster.now;
-            cluster.nodes[usize::from(number) % NODES].logic.insert(flow_key(number), flow(), now, &mut quiet());
-        }
-        cluster.repair();
-        cluster.isolates = true;
-        cluster.cut_all(&dead);
-        cluster.repair();
-        let live: Vec<_> = (0..NODES).filter(|at| !dead.contains(at)).collect();
-        let mut owners = Vec::new();
-        for number in 0..count {
-            let of = |at: &usize| cluster.nodes[*at].logic.view(&flow_key(number)).map(|view| view.owner);
-            let seen: BTreeSet<_> = live.iter().map(of).collect();
-            prop_assert_eq!(seen.len(), 1);
-            let owner = seen.into_iter().next().flatten().expect("it was spread");
-            prop_assert!(live.iter().any(|at| cluster.nodes[*at].id == owner), "{} is dead", owner);
-            let was = usize::from(number) % NODES;
-            prop_assert!(dead.contains(&was) || owner == cluster.nodes[was].id, "it was taken from the living");
-            owners.push(owner);
-        }
-        if back {
-            for at in dead {
-                cluster.heal(at);
-            }
-            cluster.repair();
-            for (number, owner) in (0..count).zip(owners) {
-                for node in &cluster.nodes {
-                    let view = node.logic.view(&flow_key(number)).unwrap();
-                    prop_assert_eq!(&view.owner, &owner, "{} took back", &node.id);
-                }
-            }
-        }
-    }
 }
 
 fn flow_key(number: u8) -> FlowKey {
@@ -330,4 +290,53 @@ fn flow() -> Flow {
     let mut flow = Flow::new(None);
     flow.packets = 10;
     flow
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    proptest! {
+        #![proptest_config(crate::dev::cases::proptest(256))]
+
+        #[test]
+        fn flows_of_the_dead_pass_on_each_to_one_and_none_is_lost(
+            count in 1_u8..60, dead in proptest::collection::btree_set(0_usize..NODES, 1..NODES), back: bool,
+        ) {
+            let rules = sharing_at_once();
+            let mut cluster = ModelCluster::new(NODES, move |me| Flows::new(rules, me, Box::new(drop)));
+            for number in 0..count {
+                let now = cluster.now;
+                cluster.nodes[usize::from(number) % NODES].logic.insert(flow_key(number), flow(), now, &mut quiet());
+            }
+            cluster.repair();
+            cluster.isolates = true;
+            cluster.cut_all(&dead);
+            cluster.repair();
+            let live: Vec<_> = (0..NODES).filter(|at| !dead.contains(at)).collect();
+            let mut owners = Vec::new();
+            for number in 0..count {
+                let of = |at: &usize| cluster.nodes[*at].logic.view(&flow_key(number)).map(|view| view.owner);
+                let seen: BTreeSet<_> = live.iter().map(of).collect();
+                prop_assert_eq!(seen.len(), 1);
+                let owner = seen.into_iter().next().flatten().expect("it was spread");
+                prop_assert!(live.iter().any(|at| cluster.nodes[*at].id == owner), "{} is dead", owner);
+                let was = usize::from(number) % NODES;
+                prop_assert!(dead.contains(&was) || owner == cluster.nodes[was].id, "it was taken from the living");
+                owners.push(owner);
+            }
+            if back {
+                for at in dead {
+                    cluster.heal(at);
+                }
+                cluster.repair();
+                for (number, owner) in (0..count).zip(owners) {
+                    for node in &cluster.nodes {
+                        let view = node.logic.view(&flow_key(number)).unwrap();
+                        prop_assert_eq!(&view.owner, &owner, "{} took back", &node.id);
+                    }
+                }
+            }
+        }
+    }
 }

@@ -58,31 +58,6 @@ fn owners(table: &Flows) -> BTreeSet<NodeId> {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn a_death_is_followed_page_by_page_and_no_flow_is_left_behind() {
-    let mut table = filled();
-    table.set_live(only(&[0]), secs(1), &mut quiet());
-    assert!(table.next_timeout() <= Some(secs(1)), "there is more to do at once");
-    let most = settle(&mut table, secs(30));
-    assert_eq!((table.counts.promoted, owners(&table)), (FLOWS.into(), [id(0)].into()));
-    assert!((1..=STEP_MAX).contains(&most), "{most} at once");
-}
-
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_second_death_half_way_loses_nothing_and_a_return_takes_back_what_is_not_done() {
-    let mut table = filled();
-    table.set_live(only(&[0, 2]), secs(1), &mut quiet());
-    table.handle_timeout(secs(1), &mut quiet());
-    table.set_live(only(&[0]), secs(1), &mut quiet());
-    table.handle_timeout(secs(1), &mut quiet());
-    table.set_live(only(&[0, 1]), secs(1), &mut quiet());
-    settle(&mut table, secs(30));
-    assert_eq!(table.counts.promoted, u64::from(FLOWS) / 2, "those of n2");
-    assert_eq!(owners(&table), [id(0), id(1)].into());
-}
-
-#[test]
 fn the_second_successor_waits_while_the_first_takes_flows_over() {
     let mut table = flows(ConntrackRules::default());
     for number in 0..100 {
@@ -145,4 +120,32 @@ fn own_claims_are_rewritten_page_by_page() {
         written.extend(writes.into_iter().map(|write| write.key));
     }
     assert_eq!(written.len(), usize::from(FLOWS));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_death_is_followed_page_by_page_and_no_flow_is_left_behind() {
+        let mut table = filled();
+        table.set_live(only(&[0]), secs(1), &mut quiet());
+        assert!(table.next_timeout() <= Some(secs(1)), "there is more to do at once");
+        let most = settle(&mut table, secs(30));
+        assert_eq!((table.counts.promoted, owners(&table)), (FLOWS.into(), [id(0)].into()));
+        assert!((1..=STEP_MAX).contains(&most), "{most} at once");
+    }
+
+    #[test]
+    fn a_second_death_half_way_loses_nothing_and_a_return_takes_back_what_is_not_done() {
+        let mut table = filled();
+        table.set_live(only(&[0, 2]), secs(1), &mut quiet());
+        table.handle_timeout(secs(1), &mut quiet());
+        table.set_live(only(&[0]), secs(1), &mut quiet());
+        table.handle_timeout(secs(1), &mut quiet());
+        table.set_live(only(&[0, 1]), secs(1), &mut quiet());
+        settle(&mut table, secs(30));
+        assert_eq!(table.counts.promoted, u64::from(FLOWS) / 2, "those of n2");
+        assert_eq!(owners(&table), [id(0), id(1)].into());
+    }
 }

@@ -74,35 +74,6 @@ async fn an_incumbent_that_has_begun_another_epoch_is_found_though_its_address_l
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn two_that_dial_at_once_end_with_one_connection() {
-    for round in 0..50 {
-        let latency = Duration::from_millis(round % 7);
-        let world = world(Weather { latency, jitter: latency / 2, ..Weather::default() });
-        let (a, b) = (world.node("a"), world.node("b"));
-        a.transport.dial(&id("b"), b.address());
-        sleep(Duration::from_millis(round / 7)).await;
-        b.transport.dial(&id("a"), a.address());
-        until(|| a.host.said("connected b") == 1 && b.host.said("connected a") == 1).await;
-        for _ in 0..50 {
-            assert!(a.transport.send(&id("b"), Bytes::from_static(b"x")));
-            assert!(b.transport.send(&id("a"), Bytes::from_static(b"x")));
-            sleep(Duration::from_millis(20)).await;
-        }
-        sleep(Duration::from_secs(6)).await;
-        assert_eq!((a.admitted(), b.admitted()), (1, 1), "round {round}");
-        assert_eq!(
-            (lock(&a.host.log).len(), lock(&b.host.log).len()),
-            (1, 1),
-            "{:?} {:?}",
-            a.host.log,
-            b.host.log
-        );
-        assert_eq!((lock(&a.host.messages).len(), lock(&b.host.messages).len()), (50, 50), "round {round}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_silent_connection_is_closed_and_an_idle_one_stays() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
@@ -341,4 +312,41 @@ async fn a_peer_on_its_way_out_is_called_until_the_next_process_serves() {
     let other = world.node("y");
     caller.transport.dial_missing(&id("z"), other.address());
     until(|| caller.host.said("dial-failed z") == 1).await;
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn two_that_dial_at_once_end_with_one_connection() {
+        for round in 0..50 {
+            let latency = Duration::from_millis(round % 7);
+            let world = world(Weather { latency, jitter: latency / 2, ..Weather::default() });
+            let (a, b) = (world.node("a"), world.node("b"));
+            a.transport.dial(&id("b"), b.address());
+            sleep(Duration::from_millis(round / 7)).await;
+            b.transport.dial(&id("a"), a.address());
+            until(|| a.host.said("connected b") == 1 && b.host.said("connected a") == 1).await;
+            for _ in 0..50 {
+                assert!(a.transport.send(&id("b"), Bytes::from_static(b"x")));
+                assert!(b.transport.send(&id("a"), Bytes::from_static(b"x")));
+                sleep(Duration::from_millis(20)).await;
+            }
+            sleep(Duration::from_secs(6)).await;
+            assert_eq!((a.admitted(), b.admitted()), (1, 1), "round {round}");
+            assert_eq!(
+                (lock(&a.host.log).len(), lock(&b.host.log).len()),
+                (1, 1),
+                "{:?} {:?}",
+                a.host.log,
+                b.host.log
+            );
+            assert_eq!(
+                (lock(&a.host.messages).len(), lock(&b.host.messages).len()),
+                (50, 50),
+                "round {round}"
+            );
+        }
+    }
 }

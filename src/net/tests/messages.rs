@@ -298,20 +298,6 @@ async fn reconnecting_does_not_refill_a_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes over a second"]
-async fn a_message_stream_may_be_silent_for_days() {
-    let world = world(Weather::default());
-    let (a, b) = (world.node("a"), world.node("b"));
-    a.transport.dial_seed(b.address()).await.unwrap();
-    for messages in 1..=2 {
-        assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000])));
-        until(|| lock(&b.host.messages).len() == messages).await;
-        sleep(Duration::from_secs(25 * 3_600)).await;
-    }
-    assert_eq!(*lock(&b.host.log), ["connected a 1"]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
@@ -327,4 +313,22 @@ async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() 
     a.transport.close(&id("b"), CloseCode::UNSPECIFIED, "test");
     until(|| a.transport.counters().messages_dropped > 1).await;
     assert_eq!(a.transport.counters().messages_dropped, waiting + 1);
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_message_stream_may_be_silent_for_days() {
+        let world = world(Weather::default());
+        let (a, b) = (world.node("a"), world.node("b"));
+        a.transport.dial_seed(b.address()).await.unwrap();
+        for messages in 1..=2 {
+            assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000])));
+            until(|| lock(&b.host.messages).len() == messages).await;
+            sleep(Duration::from_secs(25 * 3_600)).await;
+        }
+        assert_eq!(*lock(&b.host.log), ["connected a 1"]);
+    }
 }

@@ -46,24 +46,6 @@ async fn a_dropped_transport_frees_its_port_and_ends_its_tasks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes several seconds"]
-async fn a_certificate_that_ends_ends_its_connection() {
-    let authority = Authority::generate("edge").unwrap();
-    let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
-    let now = clock::wall_now();
-    let validity =
-        Validity { not_before: now - Duration::from_secs(60), not_after: now + Duration::from_secs(5) };
-    let short = authority.issue_for(&id("b"), validity).unwrap();
-    let host = host(introduction("b", 1));
-    let transport = Transport::bind(config("b", "edge"), in_force(&short), Arc::clone(&host) as _).unwrap();
-    transport.dial_seed(a.address()).await.unwrap();
-    until(|| a.host.said("disconnected b 0x12 the certificate of b has expired") == 1).await;
-    until(|| host.said("disconnected a 0x12") == 1).await;
-    assert_eq!(reload(&transport, &authority.issue(&id("b")).unwrap()), 0);
-    transport.dial_seed(a.address()).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     let authority = Authority::generate("edge").unwrap();
     let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
@@ -94,4 +76,27 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     })
     .await;
     assert_eq!(a.host.said("reset by peer"), 1, "not for its silence: {:?}", lock(&a.host.log));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_certificate_that_ends_ends_its_connection() {
+        let authority = Authority::generate("edge").unwrap();
+        let a = real("a", &authority, (Ipv4Addr::LOCALHOST, 0).into());
+        let now = clock::wall_now();
+        let validity =
+            Validity { not_before: now - Duration::from_secs(60), not_after: now + Duration::from_secs(5) };
+        let short = authority.issue_for(&id("b"), validity).unwrap();
+        let host = host(introduction("b", 1));
+        let transport =
+            Transport::bind(config("b", "edge"), in_force(&short), Arc::clone(&host) as _).unwrap();
+        transport.dial_seed(a.address()).await.unwrap();
+        until(|| a.host.said("disconnected b 0x12 the certificate of b has expired") == 1).await;
+        until(|| host.said("disconnected a 0x12") == 1).await;
+        assert_eq!(reload(&transport, &authority.issue(&id("b")).unwrap()), 0);
+        transport.dial_seed(a.address()).await.unwrap();
+    }
 }

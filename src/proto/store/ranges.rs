@@ -216,73 +216,6 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "takes over a second"]
-    fn ranges_behave_as_a_set() {
-        proptest!(|(base in bases(), steps: Vec<(u8, u8, u8)>)| {
-            let (mut ranges, mut model) = (Ranges::default(), BTreeSet::new());
-            let (mut other, mut other_model) = (Ranges::default(), BTreeSet::new());
-            for (what, lo, len) in steps {
-                let lo = base + u64::from(lo);
-                let hi = lo.saturating_add(u64::from(len % 9));
-                match what % 5 {
-                    0 => prop_assert_eq!(ranges.insert(lo), model.insert(lo)),
-                    1 => {
-                        ranges.insert_range(lo, hi);
-                        model.extend(lo..=hi);
-                    }
-                    2 => {
-                        ranges.remove(lo);
-                        model.remove(&lo);
-                    }
-                    3 => {
-                        other.insert_range(lo, hi);
-                        other_model.extend(lo..=hi);
-                    }
-                    _ => {
-                        ranges.union(&other);
-                        model.extend(&other_model);
-                    }
-                }
-                whole(&ranges);
-                prop_assert_eq!(flat(&ranges), model.clone());
-                for near in [lo - 1, lo, hi, hi.saturating_add(1)] {
-                    prop_assert_eq!(ranges.contains(near), model.contains(&near));
-                }
-                prop_assert_eq!(ranges.count(), model.len() as u64);
-                prop_assert_eq!(ranges.max(), model.last().copied());
-                prop_assert_eq!(ranges.min(), model.first().copied());
-                let within = ranges.within(lo, hi);
-                whole(&within);
-                prop_assert_eq!(flat(&within), model.range(lo..=hi).copied().collect());
-                let late = ranges.within(lo, u64::MAX);
-                whole(&late);
-                prop_assert_eq!(flat(&late), model.range(lo..).copied().collect());
-                let mut both = ranges.clone();
-                let beyond = other.min().is_none_or(|first| ranges.max().is_none_or(|last| last < first));
-                prop_assert_eq!(both.append(&other), beyond);
-                if beyond {
-                    prop_assert_eq!(flat(&both), &model | &other_model);
-                } else {
-                    prop_assert_eq!(&both, &ranges);
-                }
-                prop_assert_eq!(ranges.is_empty(), model.is_empty());
-                let begins = model.iter().filter(|seq| !model.contains(&(**seq - 1))).count();
-                prop_assert_eq!(ranges.len(), begins);
-                for (a, b, in_a, in_b) in
-                    [(&ranges, &other, &model, &other_model), (&other, &ranges, &other_model, &model)]
-                {
-                    let minus = a.minus(b);
-                    whole(&minus);
-                    prop_assert_eq!(flat(&minus), in_a.difference(in_b).copied().collect());
-                    let both = a.intersection(b);
-                    whole(&both);
-                    prop_assert_eq!(flat(&both), in_a & in_b);
-                }
-            }
-        });
-    }
-
-    #[test]
     fn received_ranges_must_ascend_without_overlapping() {
         // Mostly ascending, with a fault now and then.
         let step = (0..12_u64, prop_oneof![8 => 0..6_u64, 1 => Just(u64::MAX)]);
@@ -326,5 +259,76 @@ mod tests {
         let all = Ranges::from_wire(&[(1, u64::MAX)]).unwrap();
         assert_eq!(all.minus(&all), Ranges::default());
         assert_eq!(Ranges::from_wire(&[(1, 2), (3, 4)]).unwrap().to_wire(), [(1, 4)]);
+    }
+
+    #[cfg(feature = "slow-tests")]
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn ranges_behave_as_a_set() {
+            proptest!(|(base in bases(), steps: Vec<(u8, u8, u8)>)| {
+                let (mut ranges, mut model) = (Ranges::default(), BTreeSet::new());
+                let (mut other, mut other_model) = (Ranges::default(), BTreeSet::new());
+                for (what, lo, len) in steps {
+                    let lo = base + u64::from(lo);
+                    let hi = lo.saturating_add(u64::from(len % 9));
+                    match what % 5 {
+                        0 => prop_assert_eq!(ranges.insert(lo), model.insert(lo)),
+                        1 => {
+                            ranges.insert_range(lo, hi);
+                            model.extend(lo..=hi);
+                        }
+                        2 => {
+                            ranges.remove(lo);
+                            model.remove(&lo);
+                        }
+                        3 => {
+                            other.insert_range(lo, hi);
+                            other_model.extend(lo..=hi);
+                        }
+                        _ => {
+                            ranges.union(&other);
+                            model.extend(&other_model);
+                        }
+                    }
+                    whole(&ranges);
+                    prop_assert_eq!(flat(&ranges), model.clone());
+                    for near in [lo - 1, lo, hi, hi.saturating_add(1)] {
+                        prop_assert_eq!(ranges.contains(near), model.contains(&near));
+                    }
+                    prop_assert_eq!(ranges.count(), model.len() as u64);
+                    prop_assert_eq!(ranges.max(), model.last().copied());
+                    prop_assert_eq!(ranges.min(), model.first().copied());
+                    let within = ranges.within(lo, hi);
+                    whole(&within);
+                    prop_assert_eq!(flat(&within), model.range(lo..=hi).copied().collect());
+                    let late = ranges.within(lo, u64::MAX);
+                    whole(&late);
+                    prop_assert_eq!(flat(&late), model.range(lo..).copied().collect());
+                    let mut both = ranges.clone();
+                    let beyond = other.min().is_none_or(|first| ranges.max().is_none_or(|last| last < first));
+                    prop_assert_eq!(both.append(&other), beyond);
+                    if beyond {
+                        prop_assert_eq!(flat(&both), &model | &other_model);
+                    } else {
+                        prop_assert_eq!(&both, &ranges);
+                    }
+                    prop_assert_eq!(ranges.is_empty(), model.is_empty());
+                    let begins = model.iter().filter(|seq| !model.contains(&(**seq - 1))).count();
+                    prop_assert_eq!(ranges.len(), begins);
+                    for (a, b, in_a, in_b) in
+                        [(&ranges, &other, &model, &other_model), (&other, &ranges, &other_model, &model)]
+                    {
+                        let minus = a.minus(b);
+                        whole(&minus);
+                        prop_assert_eq!(flat(&minus), in_a.difference(in_b).copied().collect());
+                        let both = a.intersection(b);
+                        whole(&both);
+                        prop_assert_eq!(flat(&both), in_a & in_b);
+                    }
+                }
+            });
+        }
     }
 }

@@ -155,29 +155,6 @@ fn an_exchange_that_stalls_is_given_up() {
     is_well(&mut a);
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn wants_without_end_are_cut_off() {
-    let (mut a, _) = talk_quickly();
-    let stream = StreamId(2);
-    a.handle_stream(&id("b"), stream, StreamEvent::Opened, at(10));
-    let open = ExchangeOpen { clock: 0, members: 0, types: Vec::new(), disabled: Vec::new() };
-    a.handle_stream(&id("b"), stream, StreamEvent::Frame(message(kind::OPEN, &open)), at(10));
-    let state_type = TypeName { name: "routes".into(), per_node: false };
-    let dots = Dots { state_type, source: id("b"), epoch: 1, ranges: vec![(1, 1)] };
-    let wants = Wants { vectors: vec![dots; 4_096], stays: vec![0; 4_096], ..Wants::default() };
-    let frame = message(kind::WANTS, &wants);
-    let closes = |outputs: &[Output]| outputs.iter().any(|output| matches!(output, Output::Close { .. }));
-    let mut frames = 0;
-    while !closes(&drain(&mut a)) {
-        a.handle_stream(&id("b"), stream, StreamEvent::Frame(frame.clone()), at(10));
-        frames += 1;
-        assert!(frames < 100, "it would go on for ever");
-    }
-    assert_eq!(a.counters().malformed, 1);
-    is_well(&mut a);
-}
-
 /// The streams on which the core sends its wants.
 fn asked(core: &mut Protocol) -> Vec<u64> {
     let wants = message(kind::WANTS, &Wants::default())[1];
@@ -257,4 +234,31 @@ fn an_exchange_that_had_to_wait_to_ask_asks_before_its_stream_ends() {
     let mut said: Vec<_> = drain(&mut a).iter().filter_map(of_c).collect();
     said.dedup(); // members and vectors come in frames of their own
     assert_eq!(said, [Some(kind::OPEN), Some(kind::DONE), Some(kind::WANTS), None]);
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn wants_without_end_are_cut_off() {
+        let (mut a, _) = talk_quickly();
+        let stream = StreamId(2);
+        a.handle_stream(&id("b"), stream, StreamEvent::Opened, at(10));
+        let open = ExchangeOpen { clock: 0, members: 0, types: Vec::new(), disabled: Vec::new() };
+        a.handle_stream(&id("b"), stream, StreamEvent::Frame(message(kind::OPEN, &open)), at(10));
+        let state_type = TypeName { name: "routes".into(), per_node: false };
+        let dots = Dots { state_type, source: id("b"), epoch: 1, ranges: vec![(1, 1)] };
+        let wants = Wants { vectors: vec![dots; 4_096], stays: vec![0; 4_096], ..Wants::default() };
+        let frame = message(kind::WANTS, &wants);
+        let closes = |outputs: &[Output]| outputs.iter().any(|output| matches!(output, Output::Close { .. }));
+        let mut frames = 0;
+        while !closes(&drain(&mut a)) {
+            a.handle_stream(&id("b"), stream, StreamEvent::Frame(frame.clone()), at(10));
+            frames += 1;
+            assert!(frames < 100, "it would go on for ever");
+        }
+        assert_eq!(a.counters().malformed, 1);
+        is_well(&mut a);
+    }
 }

@@ -377,45 +377,6 @@ fn more_acknowledgements_than_a_message_can_call_for_are_refused() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn busy_sources_do_not_starve_older_gossip() {
-    let (mut a, mut b) = (core("a"), core("b"));
-    connect(&mut a, &mut b, at(0));
-    wire(&mut a, &mut b, &[]).run(0, 50);
-    // A source that sorts last changes first, then two hundred that sort before it.
-    let tell = |a: &mut Protocol, name: &str, ms| {
-        let mut source = core(name);
-        connect(a, &mut source, at(ms));
-        let value = Value::encode(&1).unwrap();
-        source.broadcast(&StateType::shared("routes"), name, value, Options::default(), at(ms)).unwrap();
-        source.handle_timeout(at(ms + 20));
-        let outputs = drain(&mut source);
-        for (_, bytes) in sent(&outputs) {
-            a.handle_message(&id(name), &bytes, at(ms));
-        }
-    };
-    tell(&mut a, "zz", 60);
-    for number in 0..200 {
-        tell(&mut a, &format!("m{number:03}"), 70);
-    }
-    drain(&mut a);
-    let mut told = Vec::new();
-    for ms in 71..1_000 {
-        a.handle_timeout(at(ms));
-        for (_, bytes) in sent(&drain(&mut a)) {
-            for (kind, body) in codec::parts(&bytes).unwrap() {
-                if kind == kind::NEWS && told.is_empty() {
-                    let list: DotList = codec::decode(&body).unwrap();
-                    told = list.dots.iter().map(|dots| dots.source.to_string()).collect();
-                }
-            }
-        }
-    }
-    assert_eq!(told.first().map(String::as_str), Some("zz"), "{told:?}");
-    assert!(told.len() < 200, "all fitted: nothing was shown");
-}
-
-#[test]
 fn a_duplicate_id_is_reported_to_all_and_at_most_once_a_minute() {
     let (mut a, mut b) = (core("a"), core("b"));
     connect(&mut a, &mut b, at(0));
@@ -450,4 +411,47 @@ fn a_duplicate_id_is_reported_to_all_and_at_most_once_a_minute() {
         nodes.values().map(|node| (node.node_id.clone(), node.epoch, node.incarnation)).collect::<Vec<_>>()
     };
     assert_eq!(lives(&b.nodes()), lives(&before), "and nothing changes");
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn busy_sources_do_not_starve_older_gossip() {
+        let (mut a, mut b) = (core("a"), core("b"));
+        connect(&mut a, &mut b, at(0));
+        wire(&mut a, &mut b, &[]).run(0, 50);
+        // A source that sorts last changes first, then two hundred that sort before it.
+        let tell = |a: &mut Protocol, name: &str, ms| {
+            let mut source = core(name);
+            connect(a, &mut source, at(ms));
+            let value = Value::encode(&1).unwrap();
+            source.broadcast(&StateType::shared("routes"), name, value, Options::default(), at(ms)).unwrap();
+            source.handle_timeout(at(ms + 20));
+            let outputs = drain(&mut source);
+            for (_, bytes) in sent(&outputs) {
+                a.handle_message(&id(name), &bytes, at(ms));
+            }
+        };
+        tell(&mut a, "zz", 60);
+        for number in 0..200 {
+            tell(&mut a, &format!("m{number:03}"), 70);
+        }
+        drain(&mut a);
+        let mut told = Vec::new();
+        for ms in 71..1_000 {
+            a.handle_timeout(at(ms));
+            for (_, bytes) in sent(&drain(&mut a)) {
+                for (kind, body) in codec::parts(&bytes).unwrap() {
+                    if kind == kind::NEWS && told.is_empty() {
+                        let list: DotList = codec::decode(&body).unwrap();
+                        told = list.dots.iter().map(|dots| dots.source.to_string()).collect();
+                    }
+                }
+            }
+        }
+        assert_eq!(told.first().map(String::as_str), Some("zz"), "{told:?}");
+        assert!(told.len() < 200, "all fitted: nothing was shown");
+    }
 }

@@ -490,34 +490,6 @@ fn differing_claims_under_one_incarnation_are_rate_limited() {
 }
 
 #[test]
-#[ignore = "takes several seconds"]
-fn push_pull_resolves_differing_claims_under_one_incarnation() {
-    let (mut a, mut b) = (core("a"), core("b"));
-    connect(&mut a, &mut b, at(0));
-    let said = |word: &str| {
-        let body = ClaimBody {
-            node_id: id("c"),
-            epoch: config("c").epoch,
-            incarnation: 0,
-            left: false,
-            address: ([10, 0, 0, 3], 7_000).into(),
-            zone: None,
-            tags: [("x".to_owned(), word.to_owned())].into(),
-        };
-        crate::proto::testing::fixtures::signed(&body)
-    };
-    wire(&mut a, &mut b, &[]).run(1, 1_000);
-    tell_as(&mut a, "b", &said("1"), 1_001);
-    tell_as(&mut b, "a", &said("2"), 1_001);
-    wire(&mut a, &mut b, &[kind::CLAIM]).run(1_002, 30_000);
-    assert_eq!(
-        [a.node(&id("c")).unwrap().tags["x"].clone(), b.node(&id("c")).unwrap().tags["x"].clone()],
-        ["2", "2"]
-    );
-    assert_eq!((a.counters().signed_twice, b.counters().signed_twice), (1, 1), "both have heard both");
-}
-
-#[test]
 fn a_node_learns_of_a_later_epoch_under_its_id_by_push_pull() {
     // A second process with its id came and went while it was cut off.
     let (mut a, mut b) = (core("a"), core("b"));
@@ -776,4 +748,36 @@ fn a_peer_that_dials_from_an_unadvertised_address_is_informed() {
     // It advertises that IP from now on; the port is irrelevant.
     a.move_to((outside.ip(), 7_946).into(), at(2));
     assert_eq!(a.seen_elsewhere(), None);
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn push_pull_resolves_differing_claims_under_one_incarnation() {
+        let (mut a, mut b) = (core("a"), core("b"));
+        connect(&mut a, &mut b, at(0));
+        let said = |word: &str| {
+            let body = ClaimBody {
+                node_id: id("c"),
+                epoch: config("c").epoch,
+                incarnation: 0,
+                left: false,
+                address: ([10, 0, 0, 3], 7_000).into(),
+                zone: None,
+                tags: [("x".to_owned(), word.to_owned())].into(),
+            };
+            crate::proto::testing::fixtures::signed(&body)
+        };
+        wire(&mut a, &mut b, &[]).run(1, 1_000);
+        tell_as(&mut a, "b", &said("1"), 1_001);
+        tell_as(&mut b, "a", &said("2"), 1_001);
+        wire(&mut a, &mut b, &[kind::CLAIM]).run(1_002, 30_000);
+        assert_eq!(
+            [a.node(&id("c")).unwrap().tags["x"].clone(), b.node(&id("c")).unwrap().tags["x"].clone()],
+            ["2", "2"]
+        );
+        assert_eq!((a.counters().signed_twice, b.counters().signed_twice), (1, 1), "both have heard both");
+    }
 }

@@ -53,41 +53,45 @@ fn hearer(claims: &[Said]) -> Protocol {
     a
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn the_greatest_claim_wins_in_any_order_and_with_repeats() {
-    proptest!(|(
-        claims in prop::collection::vec(said(), 0..10).prop_shuffle(),
-        again in prop::collection::vec(any::<prop::sample::Index>(), 0..10),
-        order in prop::collection::vec(any::<u32>(), 20),
-    )| {
-        let mut model: BTreeMap<&str, Said> = BTreeMap::new();
-        for said in &claims {
-            let held = model.entry(said.0).or_insert(*said);
-            *held = [*held, *said].into_iter().max_by_key(|said| rank(*said)).unwrap();
-        }
-        let mut repeated = claims.clone();
-        if !claims.is_empty() {
-            repeated.extend(again.iter().map(|index| *index.get(&claims)));
-        }
-        let mut shuffled: Vec<_> = repeated.iter().copied().zip(&order).collect();
-        shuffled.sort_by_key(|(_, place)| **place);
-        let shuffled: Vec<_> = shuffled.into_iter().map(|(said, _)| said).collect();
-        let nodes = [hearer(&claims), hearer(&shuffled)];
-        for node in &nodes {
-            prop_assert_eq!(node.members.len(), 3 + model.len());
-            for said in model.values() {
-                let (name, life, incarnation, left, word) = *said;
-                let info = node.node(&id(name)).unwrap();
-                prop_assert_eq!((info.epoch, info.incarnation), (config(name).epoch + life, incarnation));
-                prop_assert_eq!(info.status, if left { NodeStatus::Left } else { NodeStatus::Alive });
-                prop_assert_eq!(&info.tags["claim"], &format!("{life}/{incarnation}/{left}/{word}"));
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_greatest_claim_wins_in_any_order_and_with_repeats() {
+        proptest!(|(
+            claims in prop::collection::vec(said(), 0..10).prop_shuffle(),
+            again in prop::collection::vec(any::<prop::sample::Index>(), 0..10),
+            order in prop::collection::vec(any::<u32>(), 20),
+        )| {
+            let mut model: BTreeMap<&str, Said> = BTreeMap::new();
+            for said in &claims {
+                let held = model.entry(said.0).or_insert(*said);
+                *held = [*held, *said].into_iter().max_by_key(|said| rank(*said)).unwrap();
             }
-            let twice = claims.iter().any(|one| {
-                claims.iter().any(|other| one != other && (one.0, one.1, one.2) == (other.0, other.1, other.2))
-            });
-            prop_assert!(twice || node.counters().signed_twice == 0, "an honest member was named");
-        }
-        prop_assert_eq!(nodes[0].members.hash(), nodes[1].members.hash());
-    });
+            let mut repeated = claims.clone();
+            if !claims.is_empty() {
+                repeated.extend(again.iter().map(|index| *index.get(&claims)));
+            }
+            let mut shuffled: Vec<_> = repeated.iter().copied().zip(&order).collect();
+            shuffled.sort_by_key(|(_, place)| **place);
+            let shuffled: Vec<_> = shuffled.into_iter().map(|(said, _)| said).collect();
+            let nodes = [hearer(&claims), hearer(&shuffled)];
+            for node in &nodes {
+                prop_assert_eq!(node.members.len(), 3 + model.len());
+                for said in model.values() {
+                    let (name, life, incarnation, left, word) = *said;
+                    let info = node.node(&id(name)).unwrap();
+                    prop_assert_eq!((info.epoch, info.incarnation), (config(name).epoch + life, incarnation));
+                    prop_assert_eq!(info.status, if left { NodeStatus::Left } else { NodeStatus::Alive });
+                    prop_assert_eq!(&info.tags["claim"], &format!("{life}/{incarnation}/{left}/{word}"));
+                }
+                let twice = claims.iter().any(|one| {
+                    claims.iter().any(|other| one != other && (one.0, one.1, one.2) == (other.0, other.1, other.2))
+                });
+                prop_assert!(twice || node.counters().signed_twice == 0, "an honest member was named");
+            }
+            prop_assert_eq!(nodes[0].members.hash(), nodes[1].members.hash());
+        });
+    }
 }

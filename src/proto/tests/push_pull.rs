@@ -60,35 +60,6 @@ fn a_push_pull_delta_includes_records_that_arrive_below_those_already_sent() {
 }
 
 #[test]
-#[ignore = "takes several seconds"]
-fn invented_epochs_do_not_crowd_out_a_members_records() {
-    let (mut a, mut b) = pair();
-    // Under other names, and under its own.
-    let invented = (0..70_000).map(|number| match number % 20 {
-        0 => Dots { epoch: 5 + number, ..dots("a", &[(1, 1)]) },
-        _ => dots(&format!("n{number}"), &[(1, 1)]),
-    });
-    let covers = Covers { vectors: invented.collect(), floors: vec![0; 70_000] };
-    // The exchange is aborted, since its end would retire most of them.
-    for event in [StreamEvent::Opened, StreamEvent::Frame(message(kind::COVERS, &covers)), StreamEvent::Lost]
-    {
-        b.handle_stream(&id("a"), StreamId(3_000), event, at(100));
-    }
-    assert!(b.store.is_crowded());
-    put(&mut a, 7, 200);
-    wire(&mut a, &mut b, &[]).run(200, 210);
-    assert_eq!(number(&b), Some(7));
-    // Passing them on is no violation.
-    b.begin_exchange(&id("a"), at(300));
-    wire(&mut a, &mut b, &[]).run(300, 310);
-    assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
-    assert!(!b.store.is_crowded());
-    b.broadcast(&routes(), "y", Value::encode(&8).unwrap(), Options::default(), at(400)).unwrap();
-    wire(&mut a, &mut b, &[]).run(400, 410);
-    assert!(a.get(&routes(), "y").is_some());
-}
-
-#[test]
 fn bygone_dots_without_records_block_no_exchange() {
     let (mut a, mut b) = pair();
     put(&mut a, 1, 100);
@@ -247,5 +218,39 @@ fn bytes_in_either_direction_keep_an_exchange_from_stalling() {
         let (mut a, stream) = fetching_from_b();
         a.handle_stream(&id("b"), stream, event, at(9_000));
         assert_eq!(a.io.timers.at(&crate::proto::timers::Timer::Stalled(stream)), Some(at(19_000).time));
+    }
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn invented_epochs_do_not_crowd_out_a_members_records() {
+        let (mut a, mut b) = pair();
+        // Under other names, and under its own.
+        let invented = (0..70_000).map(|number| match number % 20 {
+            0 => Dots { epoch: 5 + number, ..dots("a", &[(1, 1)]) },
+            _ => dots(&format!("n{number}"), &[(1, 1)]),
+        });
+        let covers = Covers { vectors: invented.collect(), floors: vec![0; 70_000] };
+        // The exchange is aborted, since its end would retire most of them.
+        for event in
+            [StreamEvent::Opened, StreamEvent::Frame(message(kind::COVERS, &covers)), StreamEvent::Lost]
+        {
+            b.handle_stream(&id("a"), StreamId(3_000), event, at(100));
+        }
+        assert!(b.store.is_crowded());
+        put(&mut a, 7, 200);
+        wire(&mut a, &mut b, &[]).run(200, 210);
+        assert_eq!(number(&b), Some(7));
+        // Passing them on is no violation.
+        b.begin_exchange(&id("a"), at(300));
+        wire(&mut a, &mut b, &[]).run(300, 310);
+        assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
+        assert!(!b.store.is_crowded());
+        b.broadcast(&routes(), "y", Value::encode(&8).unwrap(), Options::default(), at(400)).unwrap();
+        wire(&mut a, &mut b, &[]).run(400, 410);
+        assert!(a.get(&routes(), "y").is_some());
     }
 }

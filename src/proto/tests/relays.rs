@@ -75,24 +75,6 @@ fn an_update_crosses_to_each_other_zone_once() {
     assert_eq!((got.len(), copies), (30, 29));
 }
 
-#[test]
-#[ignore = "takes over a second"]
-fn relays_reach_members_that_the_origin_does_not_know() {
-    proptest!(ProptestConfig::with_cases(48), |(
-        nodes in 4..24_usize,
-        zones in prop::collection::vec(0..3_u8, 24),
-        pairs in prop::collection::btree_set((0..24_usize, 0..24_usize), 0..4),
-    )| {
-        let zones = &zones[..nodes];
-        let strangers = pairs.into_iter().filter(|(low, high)| low < high && *high < nodes).collect();
-        let mut fleet = fleet(zones, &strangers);
-        let (got, copies) = broadcast(&mut fleet);
-        // A node that the only relay of its range does not know must wait for gossip; that is rare.
-        prop_assert!(got.len() + strangers.len() >= nodes, "{} of {nodes}, {strangers:?}", got.len());
-        prop_assert!(copies <= nodes as u64 + 2 * strangers.len() as u64, "{copies} copies for {nodes} nodes");
-    });
-}
-
 /// A partial cut: some pairs see one another only through third parties.
 #[test]
 fn a_connected_neighbour_is_chosen_as_relay_for_an_unconnected_range() {
@@ -165,87 +147,106 @@ fn a_copy_that_comes_again_is_neither_delivered_nor_handed_on() {
     assert_eq!((a.counters().handoffs, a.counters().duplicates), (handoffs + 1, 1));
 }
 
-#[test]
-#[ignore = "takes over a second"]
-fn a_range_that_a_silent_relay_was_handed_goes_to_another() {
-    let names: Vec<_> = (0..30).map(|number| id(&format!("n{number:02}"))).collect();
-    for silent in names[1..].iter().step_by(2) {
-        let mut fleet = fleet(&[0; 30], &BTreeSet::new());
-        let first = &names[0];
-        let value = Value::encode(&1).unwrap();
-        let origin = fleet.get_mut(first).unwrap();
-        origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
-        // Several ack timeouts, but too early for gossip.
-        for ms in 1_000..1_028 {
-            for name in &names {
-                fleet.get_mut(name).unwrap().handle_timeout(at(ms));
-            }
-            let mut waiting: Vec<_> = names.clone();
-            while let Some(from) = waiting.pop() {
-                for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
-                    if to != *silent && from != *silent {
-                        fleet.get_mut(&to).unwrap().handle_message(&from, &bytes, at(ms));
-                        waiting.push(to);
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn relays_reach_members_that_the_origin_does_not_know() {
+        proptest!(ProptestConfig::with_cases(48), |(
+            nodes in 4..24_usize,
+            zones in prop::collection::vec(0..3_u8, 24),
+            pairs in prop::collection::btree_set((0..24_usize, 0..24_usize), 0..4),
+        )| {
+            let zones = &zones[..nodes];
+            let strangers = pairs.into_iter().filter(|(low, high)| low < high && *high < nodes).collect();
+            let mut fleet = fleet(zones, &strangers);
+            let (got, copies) = broadcast(&mut fleet);
+            // A node that the only relay of its range does not know must wait for gossip; that is rare.
+            prop_assert!(got.len() + strangers.len() >= nodes, "{} of {nodes}, {strangers:?}", got.len());
+            prop_assert!(copies <= nodes as u64 + 2 * strangers.len() as u64, "{copies} copies for {nodes} nodes");
+        });
+    }
+
+    #[test]
+    fn a_range_that_a_silent_relay_was_handed_goes_to_another() {
+        let names: Vec<_> = (0..30).map(|number| id(&format!("n{number:02}"))).collect();
+        for silent in names[1..].iter().step_by(2) {
+            let mut fleet = fleet(&[0; 30], &BTreeSet::new());
+            let first = &names[0];
+            let value = Value::encode(&1).unwrap();
+            let origin = fleet.get_mut(first).unwrap();
+            origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
+            // Several ack timeouts, but too early for gossip.
+            for ms in 1_000..1_028 {
+                for name in &names {
+                    fleet.get_mut(name).unwrap().handle_timeout(at(ms));
+                }
+                let mut waiting: Vec<_> = names.clone();
+                while let Some(from) = waiting.pop() {
+                    for (to, bytes) in sent(&drain(fleet.get_mut(&from).unwrap())) {
+                        if to != *silent && from != *silent {
+                            fleet.get_mut(&to).unwrap().handle_message(&from, &bytes, at(ms));
+                            waiting.push(to);
+                        }
                     }
                 }
             }
+            let missing: Vec<_> = fleet
+                .iter()
+                .filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_none())
+                .map(|(id, _)| id)
+                .collect();
+            assert_eq!(missing, [silent]);
         }
-        let missing: Vec<_> = fleet
-            .iter()
-            .filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_none())
-            .map(|(id, _)| id)
-            .collect();
-        assert_eq!(missing, [silent]);
     }
-}
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_range_of_one_dead_and_one_that_lost_a_packet_is_tried_in_turn() {
-    let names: Vec<_> = (0..17).map(|number| id(&format!("n{number:02}"))).collect();
-    for dead in &names[1..] {
-        let mut fleet = fleet(&[0; 17], &BTreeSet::new());
-        let mut has_lost = BTreeSet::from([names[0].clone()]);
-        let value = Value::encode(&1).unwrap();
-        let origin = fleet.get_mut(&names[0]).unwrap();
-        origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
-        for ms in 1_000..1_028 {
-            for name in &names {
-                fleet.get_mut(name).unwrap().handle_timeout(at(ms));
-                for (to, bytes) in sent(&drain(fleet.get_mut(name).unwrap())) {
-                    if to != *dead && name != dead && !has_lost.insert(to.clone()) {
-                        fleet.get_mut(&to).unwrap().handle_message(name, &bytes, at(ms));
+    #[test]
+    fn a_range_of_one_dead_and_one_that_lost_a_packet_is_tried_in_turn() {
+        let names: Vec<_> = (0..17).map(|number| id(&format!("n{number:02}"))).collect();
+        for dead in &names[1..] {
+            let mut fleet = fleet(&[0; 17], &BTreeSet::new());
+            let mut has_lost = BTreeSet::from([names[0].clone()]);
+            let value = Value::encode(&1).unwrap();
+            let origin = fleet.get_mut(&names[0]).unwrap();
+            origin.broadcast(&StateType::DRAIN, "x", value, Options::default(), at(1_000)).unwrap();
+            for ms in 1_000..1_028 {
+                for name in &names {
+                    fleet.get_mut(name).unwrap().handle_timeout(at(ms));
+                    for (to, bytes) in sent(&drain(fleet.get_mut(name).unwrap())) {
+                        if to != *dead && name != dead && !has_lost.insert(to.clone()) {
+                            fleet.get_mut(&to).unwrap().handle_message(name, &bytes, at(ms));
+                        }
                     }
                 }
             }
+            let missing = fleet.iter().filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_none());
+            assert_eq!(missing.map(|(id, _)| id).collect::<Vec<_>>(), [dead]);
         }
-        let missing = fleet.iter().filter(|(_, core)| core.get(&StateType::DRAIN, "x").is_none());
-        assert_eq!(missing.map(|(id, _)| id).collect::<Vec<_>>(), [dead]);
     }
-}
 
-#[test]
-#[ignore = "takes several seconds"]
-fn in_a_large_cluster_each_is_probed_once_a_period_by_one_that_is_connected() {
-    let mut cores: Vec<_> = fleet(&[0; 120], &BTreeSet::new()).into_values().collect();
-    for period in 10..20 {
-        let mut probed = BTreeSet::new();
-        for core in &mut cores {
-            let target = core
-                .swim
-                .turns
-                .target(
-                    core.members.reach(&core.config),
-                    &core.io,
-                    &mut core.members,
-                    &core.config,
-                    at(period * 1_000),
-                )
-                .unwrap();
-            assert!(core.choose_overlay().contains(&target));
-            assert_eq!(core.members.some_alive_near(&mut core.io.rng, &core.config, &target, 3).len(), 3);
-            probed.insert(target);
+    #[test]
+    fn in_a_large_cluster_each_is_probed_once_a_period_by_one_that_is_connected() {
+        let mut cores: Vec<_> = fleet(&[0; 120], &BTreeSet::new()).into_values().collect();
+        for period in 10..20 {
+            let mut probed = BTreeSet::new();
+            for core in &mut cores {
+                let target = core
+                    .swim
+                    .turns
+                    .target(
+                        core.members.reach(&core.config),
+                        &core.io,
+                        &mut core.members,
+                        &core.config,
+                        at(period * 1_000),
+                    )
+                    .unwrap();
+                assert!(core.choose_overlay().contains(&target));
+                assert_eq!(core.members.some_alive_near(&mut core.io.rng, &core.config, &target, 3).len(), 3);
+                probed.insert(target);
+            }
+            assert_eq!(probed.len(), cores.len(), "each once");
         }
-        assert_eq!(probed.len(), cores.len(), "each once");
     }
 }

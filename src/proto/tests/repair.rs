@@ -326,25 +326,6 @@ fn an_own_shared_record_falsely_reported_as_deleted_is_restored() {
 }
 
 #[test]
-#[ignore = "a million gaps take 10 s"]
-fn a_node_with_more_gaps_than_it_may_send_still_syncs() {
-    let (mut a, mut b) = pair();
-    let ranges: Vec<_> = (1..=32_768).map(|gap| (gap * 2, gap * 2)).collect();
-    for source in 0..40 {
-        // Enough ranges to exceed the peer's limit, so the list is truncated.
-        let told = Dots { source: id(&format!("s{source:02}")), ..dots(false, &a, &ranges) };
-        let vector = [((told.source, told.epoch), Ranges::from_wire(&ranges).unwrap())];
-        b.store.cover(&routes(), &vector.into(), at(60));
-    }
-    put(&mut a, 7, 100);
-    b.broadcast(&routes(), "y", Value::encode(&8).unwrap(), Options::default(), at(100)).unwrap();
-    wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 30_000);
-    assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
-    assert_eq!((number(&b), a.get(&routes(), "y").is_some()), (Some(7), true));
-    assert_eq!(b.store.vector(&routes()), a.store.vector(&routes()));
-}
-
-#[test]
 fn only_its_live_owner_can_report_a_register_as_bygone() {
     let (mut a, mut b) = pair();
     let of = StateType::per_node("routes");
@@ -391,38 +372,6 @@ fn an_owner_learns_dots_of_its_earlier_epochs_from_peers() {
     b.handle_timeout(at(600));
     assert_eq!(b.store.ranges(&of, &id("b"), 5).to_wire(), [(1, 9)]);
     assert_eq!(b.states(&of).len(), 1, "what it wrote is its own");
-}
-
-#[test]
-#[ignore = "takes over a second"]
-fn a_long_removed_register_stays_removed_when_its_owner_restarts_with_a_stale_peer() {
-    let of = StateType::per_node("routes");
-    let set = |config: &mut crate::proto::ProtocolConfig| config.tombstone_ttl = Duration::from_secs(5);
-    let (mut a, mut b, mut c) = (core_with("a", set), core_with("b", set), core_with("c", set));
-    connect(&mut a, &mut c, at(0));
-    a.broadcast(&of, "x", Value::encode(&1).unwrap(), Options::default(), at(10)).unwrap();
-    wire(&mut a, &mut c, &[]).run(10, 500);
-    assert_eq!(c.states(&of).len(), 1);
-    // From here on the third is away.
-    connect(&mut a, &mut b, at(500));
-    wire(&mut a, &mut b, &[]).run(500, 1_000);
-    assert_eq!(b.states(&of).len(), 1);
-    a.remove(&of, "x", at(1_000)).unwrap();
-    wire(&mut a, &mut b, &[]).run(1_000, 20_000);
-    assert_eq!(b.states(&of).len(), 0);
-    let later = |config: &mut crate::proto::ProtocolConfig| {
-        set(config);
-        config.epoch += 20_000;
-    };
-    let mut a = core_with("a", later);
-    connect(&mut a, &mut c, at(20_000));
-    wire(&mut a, &mut c, &[]).run(20_000, 21_000);
-    assert_eq!(a.states(&of).len(), 1, "nobody there knows better");
-    connect(&mut a, &mut b, at(21_000));
-    wire(&mut a, &mut b, &[]).run(21_000, 60_000);
-    assert_eq!((a.states(&of).len(), b.states(&of).len()), (0, 0));
-    wire(&mut a, &mut c, &[]).run(60_000, 120_000);
-    assert_eq!(c.states(&of).len(), 0);
 }
 
 #[test]
@@ -511,4 +460,58 @@ fn refused_records_stay_unknown_despite_coverage() {
     }
     assert_eq!(a.store.ranges(&routes(), &id("c"), 5).to_wire(), [(1, 1), (3, 9)]);
     assert_eq!((a.counters().records_refused, a.counters().malformed), (1, 0));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_node_with_more_gaps_than_it_may_send_still_syncs() {
+        let (mut a, mut b) = pair();
+        let ranges: Vec<_> = (1..=32_768).map(|gap| (gap * 2, gap * 2)).collect();
+        for source in 0..40 {
+            // Enough ranges to exceed the peer's limit, so the list is truncated.
+            let told = Dots { source: id(&format!("s{source:02}")), ..dots(false, &a, &ranges) };
+            let vector = [((told.source, told.epoch), Ranges::from_wire(&ranges).unwrap())];
+            b.store.cover(&routes(), &vector.into(), at(60));
+        }
+        put(&mut a, 7, 100);
+        b.broadcast(&routes(), "y", Value::encode(&8).unwrap(), Options::default(), at(100)).unwrap();
+        wire(&mut a, &mut b, &[kind::SPREAD, kind::NEWS]).run(100, 30_000);
+        assert_eq!((a.counters().malformed, b.counters().malformed), (0, 0));
+        assert_eq!((number(&b), a.get(&routes(), "y").is_some()), (Some(7), true));
+        assert_eq!(b.store.vector(&routes()), a.store.vector(&routes()));
+    }
+
+    #[test]
+    fn a_long_removed_register_stays_removed_when_its_owner_restarts_with_a_stale_peer() {
+        let of = StateType::per_node("routes");
+        let set = |config: &mut crate::proto::ProtocolConfig| config.tombstone_ttl = Duration::from_secs(5);
+        let (mut a, mut b, mut c) = (core_with("a", set), core_with("b", set), core_with("c", set));
+        connect(&mut a, &mut c, at(0));
+        a.broadcast(&of, "x", Value::encode(&1).unwrap(), Options::default(), at(10)).unwrap();
+        wire(&mut a, &mut c, &[]).run(10, 500);
+        assert_eq!(c.states(&of).len(), 1);
+        // From here on the third is away.
+        connect(&mut a, &mut b, at(500));
+        wire(&mut a, &mut b, &[]).run(500, 1_000);
+        assert_eq!(b.states(&of).len(), 1);
+        a.remove(&of, "x", at(1_000)).unwrap();
+        wire(&mut a, &mut b, &[]).run(1_000, 20_000);
+        assert_eq!(b.states(&of).len(), 0);
+        let later = |config: &mut crate::proto::ProtocolConfig| {
+            set(config);
+            config.epoch += 20_000;
+        };
+        let mut a = core_with("a", later);
+        connect(&mut a, &mut c, at(20_000));
+        wire(&mut a, &mut c, &[]).run(20_000, 21_000);
+        assert_eq!(a.states(&of).len(), 1, "nobody there knows better");
+        connect(&mut a, &mut b, at(21_000));
+        wire(&mut a, &mut b, &[]).run(21_000, 60_000);
+        assert_eq!((a.states(&of).len(), b.states(&of).len()), (0, 0));
+        wire(&mut a, &mut c, &[]).run(60_000, 120_000);
+        assert_eq!(c.states(&of).len(), 0);
+    }
 }

@@ -88,32 +88,6 @@ impl Lockstep {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn spent_epochs_are_retired_although_every_node_restarts_within_the_wait() {
-    for has_file in [false, true] {
-        let mut cluster = cluster(2);
-        for run in 0..60_u64 {
-            let node = usize::from(run % 2 == 1);
-            if has_file {
-                cluster.restart_from_file(node);
-            } else {
-                cluster.restart(node);
-            }
-            cluster.exchange(node, 1 - node);
-            for of in [routes(), StateType::HEALTH, StateType::CONNTRACK] {
-                cluster.write(node, &of, "k", Some(run));
-            }
-            cluster.agree(&[0, 1]);
-            cluster.pass(DAY / 4);
-        }
-        assert!(cluster.entries(0) <= 3 * 8, "{} of 180 are left", cluster.entries(0));
-        cluster.live(2, &[&[0, 1]]);
-        assert_eq!(cluster.entries(0), 2 * 3 + 1, "the running epochs, and a sentinel");
-        cluster.assert_keys(&routes(), &["k"]);
-    }
-}
-
-#[test]
 fn a_deletion_reaches_a_node_that_was_away_while_the_deleting_epoch_came_and_went() {
     for of in [routes(), StateType::per_node("weights")] {
         for has_restarted in [false, true] {
@@ -165,25 +139,6 @@ fn a_node_that_cannot_reach_the_owner_of_a_deleted_register_does_not_spread_it()
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn lasting_records_pass_to_a_later_epoch_with_their_versions() {
-    for signed in [Signed::None, Signed::All] {
-        let mut cluster = Lockstep::new(2, |config| config.signed = signed);
-        let mut written = Vec::new();
-        for run in 0..40 {
-            cluster.pass(DAY);
-            cluster.rejoin(1, 0);
-            cluster.write(1, &routes(), &run.to_string(), Some(run));
-            written.extend(cluster.cores[1].get(&routes(), &run.to_string()));
-            cluster.agree(&[0, 1]);
-        }
-        cluster.live(2, &[&[0, 1]]);
-        assert!(cluster.entries(0) <= 6, "{}", cluster.entries(0));
-        assert_eq!(cluster.cores[0].states(&routes()), written);
-    }
-}
-
-#[test]
 fn a_record_that_an_absent_node_may_have_deleted_is_not_adopted() {
     let mut cluster = cluster(3);
     cluster.rejoin(1, 0);
@@ -215,27 +170,6 @@ fn observations_go_with_a_forgotten_node_unless_they_have_time_left_and_return_w
     assert_eq!(cluster.cores[0].store.types(), []);
     cluster.reunite();
     cluster.assert_keys(&StateType::HEALTH, &["web-1"]);
-}
-
-#[test]
-#[ignore = "slow without optimisation"]
-fn types_without_records_make_room_and_can_be_used_again() {
-    let mut cluster = cluster(2);
-    let of = |number: u32| StateType::shared(format!("routes {number:03}"));
-    for number in 0..400 {
-        cluster.write(0, &of(number), "k", Some(1));
-        cluster.write(0, &of(number), "k", None);
-        if number % 50 == 49 {
-            cluster.agree(&[0, 1]);
-            cluster.live(1, &[&[0, 1]]);
-        }
-    }
-    assert!(!cluster.cores[0].store.has_type(&of(0)));
-    cluster.write(0, &of(0), "again", Some(1));
-    cluster.live(1, &[&[0, 1]]);
-    cluster.assert_keys(&of(0), &["again"]);
-    assert_eq!(cluster.cores[0].fingerprint(), cluster.cores[1].fingerprint());
-    assert_eq!(cluster.cores[0].counters().impersonations, 0);
 }
 
 #[test]
@@ -292,13 +226,6 @@ fn lie(cluster: &mut Lockstep, node: usize, of: &StateType, wall_ms: u64) {
     core.store.take_spent(&vectors, &SpentDates { wall_ms: vec![Some(wall_ms); vectors.len()] }, now);
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn no_write_is_lost_and_no_deletion_undone_by_restarts_partitions_and_false_dates() {
-    let config = ProptestConfig::with_cases(if cases::all() { 200 } else { 2 });
-    proptest!(config, |(per_node: bool, steps in steps())| follows_the_model(per_node, steps));
-}
-
 /// Each key is written once, so the model is the set of keys that nobody has removed.
 fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
     let of = if per_node { StateType::per_node("weights") } else { routes() };
@@ -340,4 +267,78 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
     cluster.reunite();
     cluster.live(2, &[&[0, 1, 2, 3]]);
     cluster.assert_keys(&of, &model.keys().map(String::as_str).collect::<Vec<_>>());
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn spent_epochs_are_retired_although_every_node_restarts_within_the_wait() {
+        for has_file in [false, true] {
+            let mut cluster = cluster(2);
+            for run in 0..60_u64 {
+                let node = usize::from(run % 2 == 1);
+                if has_file {
+                    cluster.restart_from_file(node);
+                } else {
+                    cluster.restart(node);
+                }
+                cluster.exchange(node, 1 - node);
+                for of in [routes(), StateType::HEALTH, StateType::CONNTRACK] {
+                    cluster.write(node, &of, "k", Some(run));
+                }
+                cluster.agree(&[0, 1]);
+                cluster.pass(DAY / 4);
+            }
+            assert!(cluster.entries(0) <= 3 * 8, "{} of 180 are left", cluster.entries(0));
+            cluster.live(2, &[&[0, 1]]);
+            assert_eq!(cluster.entries(0), 2 * 3 + 1, "the running epochs, and a sentinel");
+            cluster.assert_keys(&routes(), &["k"]);
+        }
+    }
+
+    #[test]
+    fn lasting_records_pass_to_a_later_epoch_with_their_versions() {
+        for signed in [Signed::None, Signed::All] {
+            let mut cluster = Lockstep::new(2, |config| config.signed = signed);
+            let mut written = Vec::new();
+            for run in 0..40 {
+                cluster.pass(DAY);
+                cluster.rejoin(1, 0);
+                cluster.write(1, &routes(), &run.to_string(), Some(run));
+                written.extend(cluster.cores[1].get(&routes(), &run.to_string()));
+                cluster.agree(&[0, 1]);
+            }
+            cluster.live(2, &[&[0, 1]]);
+            assert!(cluster.entries(0) <= 6, "{}", cluster.entries(0));
+            assert_eq!(cluster.cores[0].states(&routes()), written);
+        }
+    }
+
+    #[test]
+    fn types_without_records_make_room_and_can_be_used_again() {
+        let mut cluster = cluster(2);
+        let of = |number: u32| StateType::shared(format!("routes {number:03}"));
+        for number in 0..400 {
+            cluster.write(0, &of(number), "k", Some(1));
+            cluster.write(0, &of(number), "k", None);
+            if number % 50 == 49 {
+                cluster.agree(&[0, 1]);
+                cluster.live(1, &[&[0, 1]]);
+            }
+        }
+        assert!(!cluster.cores[0].store.has_type(&of(0)));
+        cluster.write(0, &of(0), "again", Some(1));
+        cluster.live(1, &[&[0, 1]]);
+        cluster.assert_keys(&of(0), &["again"]);
+        assert_eq!(cluster.cores[0].fingerprint(), cluster.cores[1].fingerprint());
+        assert_eq!(cluster.cores[0].counters().impersonations, 0);
+    }
+
+    #[test]
+    fn no_write_is_lost_and_no_deletion_undone_by_restarts_partitions_and_false_dates() {
+        let config = ProptestConfig::with_cases(if cases::all() { 200 } else { 2 });
+        proptest!(config, |(per_node: bool, steps in steps())| follows_the_model(per_node, steps));
+    }
 }

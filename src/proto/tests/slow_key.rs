@@ -174,15 +174,19 @@ fn a_new_key_signs_its_claim_then_new_records_then_the_old_ones_again() {
     assert_eq!(pair.sign_records(99), 1);
 }
 
-#[test]
-#[ignore = "writes 16 MiB"]
-fn a_full_signing_queue_refuses_all_but_urgent_writes() {
-    let mut pair = Pair::new();
-    let value = Value::encode(&"x".repeat(250_000)).unwrap();
-    let mut write = |of: StateType, key: usize| {
-        pair.run(2);
-        pair.a.broadcast(&of, &key.to_string(), value.clone(), Options::default(), at(pair.ms)).err()
-    };
-    assert!(matches!((0..70).find_map(|key| write(routes(), key)), Some(Error::Overloaded { .. })));
-    assert!(write(StateType::DRAIN, 0).is_none());
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_full_signing_queue_refuses_all_but_urgent_writes() {
+        let mut pair = Pair::new();
+        let value = Value::encode(&"x".repeat(250_000)).unwrap();
+        let mut write = |of: StateType, key: usize| {
+            pair.run(2);
+            pair.a.broadcast(&of, &key.to_string(), value.clone(), Options::default(), at(pair.ms)).err()
+        };
+        assert!(matches!((0..70).find_map(|key| write(routes(), key)), Some(Error::Overloaded { .. })));
+        assert!(write(StateType::DRAIN, 0).is_none());
+    }
 }

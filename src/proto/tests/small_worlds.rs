@@ -421,51 +421,58 @@ fn restart(world: &mut World) {
     world.ranks.retain(|(node, _), _| *node != B);
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn an_accused_node_is_alive_to_all_in_the_end() {
-    tell(
-        10_000,
-        &[(A, |world| accuse(world, A)), (C, |world| accuse(world, C)), (C, |world| declare_dead(world, C))],
-    );
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_leave_is_final_despite_accusations_and_losses() {
-    tell(500, &[(B, leave), (C, |world| accuse(world, C)), (C, |world| declare_dead(world, C))]);
-}
+    #[test]
+    fn an_accused_node_is_alive_to_all_in_the_end() {
+        tell(
+            10_000,
+            &[
+                (A, |world| accuse(world, A)),
+                (C, |world| accuse(world, C)),
+                (C, |world| declare_dead(world, C)),
+            ],
+        );
+    }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_node_that_returns_after_leaving_is_alive_to_all_in_the_end() {
-    tell(500, &[(B, leave), (B, restart), (B, |world| world.connect(A, B)), (C, |world| accuse(world, C))]);
-}
+    #[test]
+    fn a_leave_is_final_despite_accusations_and_losses() {
+        tell(500, &[(B, leave), (C, |world| accuse(world, C)), (C, |world| declare_dead(world, C))]);
+    }
 
-#[test]
-#[ignore = "takes over a second"]
-fn a_node_that_restarts_while_declared_dead_is_alive_to_all_in_the_end() {
-    tell(
-        500,
-        &[
-            (B, restart),
-            (B, |world| world.connect(A, B)),
-            (C, |world| accuse(world, C)),
-            (C, |world| declare_dead(world, C)),
-        ],
-    );
-}
+    #[test]
+    fn a_node_that_returns_after_leaving_is_alive_to_all_in_the_end() {
+        tell(
+            500,
+            &[(B, leave), (B, restart), (B, |world| world.connect(A, B)), (C, |world| accuse(world, C))],
+        );
+    }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn a_removed_record_stays_away_and_all_hold_the_same_in_the_end() {
-    tell(
-        1_000,
-        &[
-            (A, |world| put(world, A, 1)),
-            (A, |world| remove(world, A)),
-            (B, |world| put(world, B, 2)),
-            (C, |world| remove(world, C)),
-        ],
-    );
+    #[test]
+    fn a_node_that_restarts_while_declared_dead_is_alive_to_all_in_the_end() {
+        tell(
+            500,
+            &[
+                (B, restart),
+                (B, |world| world.connect(A, B)),
+                (C, |world| accuse(world, C)),
+                (C, |world| declare_dead(world, C)),
+            ],
+        );
+    }
+
+    #[test]
+    fn a_removed_record_stays_away_and_all_hold_the_same_in_the_end() {
+        tell(
+            1_000,
+            &[
+                (A, |world| put(world, A, 1)),
+                (A, |world| remove(world, A)),
+                (B, |world| put(world, B, 2)),
+                (C, |world| remove(world, C)),
+            ],
+        );
+    }
 }

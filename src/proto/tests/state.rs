@@ -217,37 +217,6 @@ fn a_record_with_a_time_to_live_is_gone_when_it_is_over() {
     assert!(drain(&mut a).iter().any(|output| matches!(output, Output::Change(StateChange::Expired { .. }))));
 }
 
-/// The dot must not become known without the record, or no peer would send it again.
-#[test]
-#[ignore = "takes over a second"]
-fn a_record_of_a_later_own_epoch_is_accepted_after_the_epoch_is_raised() {
-    let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
-    connect(&mut a, &mut c, at(0));
-    let record: WireRecord = WireRecord {
-        seq: 1,
-        key: "x".into(),
-        version: 9,
-        timestamp_ms: WALL_MS,
-        deleted: false,
-        ttl_ms: None,
-        value: value(7).into_bytes(),
-        proof: bytes::Bytes::new(),
-    };
-    // `a` holds it and does not know `b`, as after an operator had it forgotten.
-    let (epoch, carried) = (WALL_MS + 5_000, Vec::new());
-    let state_type = (&StateType::CONNTRACK).into();
-    let batch = RecordBatch { state_type, source: id("b"), epoch, records: vec![record], carried };
-    a.handle_message(&id("c"), &message(kind::RECORDS, &batch), at(1));
-    connect(&mut a, &mut b, at(2));
-    wire(&mut a, &mut b, &[]).run(3, 40_000);
-    assert!(b.local_node().epoch > epoch, "{}", b.local_node().epoch);
-    assert_eq!(a.fingerprint().1, b.fingerprint().1);
-    for core in [&a, &b] {
-        let held = core.store.ranges(&StateType::CONNTRACK, &id("b"), epoch);
-        assert_eq!((held.count(), core.states(&StateType::CONNTRACK).len()), (1, 1), "{}", core.id());
-    }
-}
-
 #[test]
 fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     let (mut a, mut b) = pair();
@@ -284,4 +253,39 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     let forged = RecordBatch { epoch: u64::MAX, ..forged };
     a.handle_message(&id("b"), &message(kind::RECORDS, &forged), at(5_000));
     assert!((used + 1..=used + 1_024).contains(&a.local_node().epoch));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    /// The dot must not become known without the record, or no peer would send it again.
+    #[test]
+    fn a_record_of_a_later_own_epoch_is_accepted_after_the_epoch_is_raised() {
+        let (mut a, mut b, mut c) = (core("a"), core("b"), core("c"));
+        connect(&mut a, &mut c, at(0));
+        let record: WireRecord = WireRecord {
+            seq: 1,
+            key: "x".into(),
+            version: 9,
+            timestamp_ms: WALL_MS,
+            deleted: false,
+            ttl_ms: None,
+            value: value(7).into_bytes(),
+            proof: bytes::Bytes::new(),
+        };
+        // `a` holds it and does not know `b`, as after an operator had it forgotten.
+        let (epoch, carried) = (WALL_MS + 5_000, Vec::new());
+        let state_type = (&StateType::CONNTRACK).into();
+        let batch = RecordBatch { state_type, source: id("b"), epoch, records: vec![record], carried };
+        a.handle_message(&id("c"), &message(kind::RECORDS, &batch), at(1));
+        connect(&mut a, &mut b, at(2));
+        wire(&mut a, &mut b, &[]).run(3, 40_000);
+        assert!(b.local_node().epoch > epoch, "{}", b.local_node().epoch);
+        assert_eq!(a.fingerprint().1, b.fingerprint().1);
+        for core in [&a, &b] {
+            let held = core.store.ranges(&StateType::CONNTRACK, &id("b"), epoch);
+            assert_eq!((held.count(), core.states(&StateType::CONNTRACK).len()), (1, 1), "{}", core.id());
+        }
+    }
 }

@@ -32,18 +32,6 @@ async fn drain_one_after_the_other(recipe: Recipe) {
     host.spares(&first).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "starts a balancer"]
-async fn traefik_is_drained_in_quick_succession_and_of_its_last_backend() {
-    drain_one_after_the_other(Program::traefik).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "starts a balancer"]
-async fn caddy_is_drained_in_quick_succession_and_of_its_last_backend() {
-    drain_one_after_the_other(Program::caddy).await;
-}
-
 async fn follow_weights(recipe: Recipe) {
     let Some(host) = started(recipe, 2).await else { return };
     host.run(&["weight", "web-1", "9"]);
@@ -59,13 +47,6 @@ async fn follow_weights(recipe: Recipe) {
         two > 0 && one > two * 5
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "starts two balancers"]
-async fn both_recipes_follow_weights() {
-    follow_weights(Program::traefik).await;
-    follow_weights(Program::caddy).await;
 }
 
 /// Opens upgraded connections until one reaches the backend.
@@ -101,34 +82,52 @@ async fn drain_beside_websockets(recipe: Recipe) {
     host.spares(&drained).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "starts a balancer"]
-async fn a_drain_through_traefik_waits_for_its_own_websocket_and_closes_no_other() {
-    drain_beside_websockets(Program::traefik).await;
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "starts a balancer"]
-async fn a_drain_through_caddy_waits_for_its_own_websocket_and_closes_no_other() {
-    drain_beside_websockets(Program::caddy).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "starts a balancer"]
-async fn traefik_without_loaded_is_unknown() {
-    let Some(mut host) = Host::new(|desk, _| Program::traefik(desk)).await else { return };
-    let correct = host.program.table.clone();
-    host.program.table = correct.replace("loaded =", "# loaded =");
-    host.start(2).await;
-    host.is_unknown("web-1", "set `loaded` or `command`");
-
-    let mut agent = host.agent.take().unwrap();
-    agent.signal("TERM");
-    agent.ended().await;
-    host.desk.configure("lb-1", "bind-port = 0", &correct);
-    host.agent = Some(host.desk.start_configured("lb-1").await);
-    for backend in &host.backends[..2] {
-        host.run(&["backends", "add", backend.name, &backend.address.to_string(), "--pool", "web"]);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn traefik_is_drained_in_quick_succession_and_of_its_last_backend() {
+        drain_one_after_the_other(Program::traefik).await;
     }
-    host.drain(&["web-1"], &[0]).await;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn caddy_is_drained_in_quick_succession_and_of_its_last_backend() {
+        drain_one_after_the_other(Program::caddy).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn both_recipes_follow_weights() {
+        follow_weights(Program::traefik).await;
+        follow_weights(Program::caddy).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_drain_through_traefik_waits_for_its_own_websocket_and_closes_no_other() {
+        drain_beside_websockets(Program::traefik).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_drain_through_caddy_waits_for_its_own_websocket_and_closes_no_other() {
+        drain_beside_websockets(Program::caddy).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn traefik_without_loaded_is_unknown() {
+        let Some(mut host) = Host::new(|desk, _| Program::traefik(desk)).await else { return };
+        let correct = host.program.table.clone();
+        host.program.table = correct.replace("loaded =", "# loaded =");
+        host.start(2).await;
+        host.is_unknown("web-1", "set `loaded` or `command`");
+
+        let mut agent = host.agent.take().unwrap();
+        agent.signal("TERM");
+        agent.ended().await;
+        host.desk.configure("lb-1", "bind-port = 0", &correct);
+        host.agent = Some(host.desk.start_configured("lb-1").await);
+        for backend in &host.backends[..2] {
+            host.run(&["backends", "add", backend.name, &backend.address.to_string(), "--pool", "web"]);
+        }
+        host.drain(&["web-1"], &[0]).await;
+    }
 }

@@ -20,73 +20,6 @@ use self::{
     request::{Reply, Request, allowed},
 };
 
-#[tokio::test]
-#[ignore = "starts two balancers"]
-async fn two_nginx_keep_one_limit() {
-    keep_one_limit(Kind::Nginx, 200).await;
-}
-
-#[tokio::test]
-#[ignore = "starts two balancers"]
-async fn two_traefiks_keep_one_limit() {
-    keep_one_limit(Kind::Traefik, 500).await;
-}
-
-#[tokio::test]
-#[ignore = "starts two balancers"]
-async fn two_caddies_keep_one_limit() {
-    keep_one_limit(Kind::Caddy, 200).await;
-}
-
-#[tokio::test]
-#[ignore = "starts two balancers"]
-async fn two_envoys_keep_one_limit() {
-    keep_one_limit(Kind::Envoy, 200).await;
-}
-
-#[tokio::test]
-#[ignore = "starts two balancers"]
-async fn nginx_charges_once_despite_an_internal_redirect() {
-    let redirect = "location /page { try_files /missing /; } location / {";
-    let Some(pair) = Pair::start_with(Kind::Nginx, |text| text.replace("location / {", redirect)).await
-    else {
-        return;
-    };
-    pair.set(&["per-client", "edge/remote_address=*", "12/d"]).await;
-    let page = Request::get("/page");
-    assert_eq!(page.send(pair.fronts()[0]).await.header("x-ratelimit-limit"), Some("12"));
-    assert_eq!(allowed(&page, &pair.fronts(), 11).await, 11);
-}
-
-#[tokio::test]
-#[ignore = "starts two balancers"]
-async fn only_a_trusted_proxy_names_the_client() {
-    let caddy = "admin off\nservers {\ntrusted_proxies static 127.0.0.7\ntrusted_proxies_strict\n}";
-    for (kind, from, to) in [
-        (Kind::Nginx, "$remote_addr", "$proxy_add_x_forwarded_for"),
-        (Kind::Traefik, "trustForwardHeader: false", "trustForwardHeader: true"),
-        (Kind::Caddy, "admin off", caddy),
-        (
-            Kind::Envoy,
-            "use_remote_address: true",
-            "use_remote_address: true\n          xff_num_trusted_hops: 1",
-        ),
-    ] {
-        let Some(pair) = Pair::start_with(kind, |text| text.replace(from, to)).await else { continue };
-        pair.set(&["blocked", "edge/remote_address=2001:db8::/64", "0/s"]).await;
-        // Envoy trusts any peer by the number of hops.
-        let direct = if kind == Kind::Envoy { 429 } else { 200 };
-        for (peer, list, status) in [
-            (7, "192.0.2.1, 2001:db8::5", 429),
-            (7, "2001:db8::5, 192.0.2.1", 200),
-            (2, "2001:db8::5", direct),
-        ] {
-            let request = Request::get("/").client(peer).header("X-Forwarded-For", list);
-            assert_eq!(request.send(pair.fronts()[0]).await.status, status, "{kind:?} {peer} {list}");
-        }
-    }
-}
-
 async fn keep_one_limit(kind: Kind, without_agent: u16) {
     let Some(mut pair) = Pair::start(kind).await else { return };
     let fronts = pair.fronts();
@@ -140,5 +73,71 @@ async fn keep_one_limit(kind: Kind, without_agent: u16) {
     pair.order(&["limits", "remove", "per-client"]);
     for front in fronts {
         client.until(front, 200).await;
+    }
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn two_nginx_keep_one_limit() {
+        keep_one_limit(Kind::Nginx, 200).await;
+    }
+
+    #[tokio::test]
+    async fn two_traefiks_keep_one_limit() {
+        keep_one_limit(Kind::Traefik, 500).await;
+    }
+
+    #[tokio::test]
+    async fn two_caddies_keep_one_limit() {
+        keep_one_limit(Kind::Caddy, 200).await;
+    }
+
+    #[tokio::test]
+    async fn two_envoys_keep_one_limit() {
+        keep_one_limit(Kind::Envoy, 200).await;
+    }
+
+    #[tokio::test]
+    async fn nginx_charges_once_despite_an_internal_redirect() {
+        let redirect = "location /page { try_files /missing /; } location / {";
+        let Some(pair) = Pair::start_with(Kind::Nginx, |text| text.replace("location / {", redirect)).await
+        else {
+            return;
+        };
+        pair.set(&["per-client", "edge/remote_address=*", "12/d"]).await;
+        let page = Request::get("/page");
+        assert_eq!(page.send(pair.fronts()[0]).await.header("x-ratelimit-limit"), Some("12"));
+        assert_eq!(allowed(&page, &pair.fronts(), 11).await, 11);
+    }
+
+    #[tokio::test]
+    async fn only_a_trusted_proxy_names_the_client() {
+        let caddy = "admin off\nservers {\ntrusted_proxies static 127.0.0.7\ntrusted_proxies_strict\n}";
+        for (kind, from, to) in [
+            (Kind::Nginx, "$remote_addr", "$proxy_add_x_forwarded_for"),
+            (Kind::Traefik, "trustForwardHeader: false", "trustForwardHeader: true"),
+            (Kind::Caddy, "admin off", caddy),
+            (
+                Kind::Envoy,
+                "use_remote_address: true",
+                "use_remote_address: true\n          xff_num_trusted_hops: 1",
+            ),
+        ] {
+            let Some(pair) = Pair::start_with(kind, |text| text.replace(from, to)).await else { continue };
+            pair.set(&["blocked", "edge/remote_address=2001:db8::/64", "0/s"]).await;
+            // Envoy trusts any peer by the number of hops.
+            let direct = if kind == Kind::Envoy { 429 } else { 200 };
+            for (peer, list, status) in [
+                (7, "192.0.2.1, 2001:db8::5", 429),
+                (7, "2001:db8::5, 192.0.2.1", 200),
+                (2, "2001:db8::5", direct),
+            ] {
+                let request = Request::get("/").client(peer).header("X-Forwarded-For", list);
+                assert_eq!(request.send(pair.fronts()[0]).await.status, status, "{kind:?} {peer} {list}");
+            }
+        }
     }
 }

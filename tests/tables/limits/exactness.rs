@@ -113,16 +113,20 @@ async fn a_flood_that_does_not_wait_gets_a_fast_limit_to_within_five_percent() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation"]
-async fn many_modest_clients_of_one_limit_cost_a_client_of_another_no_request() {
-    let fleet = Balancers::start(4).await;
-    for client in 0..18_000 {
-        let (limits, key) = (fleet.at(client), format!("client-{client}"));
-        assert!((0..12).all(|_| limits.check(&key, Rate::per_hour(100)).is_allowed()));
-        if client % 200 == 199 {
-            pause(100).await;
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn many_modest_clients_of_one_limit_cost_a_client_of_another_no_request() {
+        let fleet = Balancers::start(4).await;
+        for client in 0..18_000 {
+            let (limits, key) = (fleet.at(client), format!("client-{client}"));
+            assert!((0..12).all(|_| limits.check(&key, Rate::per_hour(100)).is_allowed()));
+            if client % 200 == 199 {
+                pause(100).await;
+            }
         }
+        assert_eq!(fleet.in_turn(8, 0, "ann", Rate::per_minute(5)).await, 5);
     }
-    assert_eq!(fleet.in_turn(8, 0, "ann", Rate::per_minute(5)).await, 5);
 }

@@ -152,10 +152,15 @@ async fn compare(nodes: usize) {
     assert_eq!((score.beyond_bound, score.fair_denied), (0, 0), "{score:?}");
 }
 
-#[tokio::test(start_paused = true)]
-#[ignore = "slow without optimisation; LIMIT_NODES=3,8,32,64 sets the sizes of the fleets"]
-async fn fleets_decide_as_a_central_bucket() {
-    for nodes in std::env::var("LIMIT_NODES").unwrap_or_else(|_| "3".into()).split(',') {
-        compare(nodes.parse().unwrap()).await;
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    /// `LIMIT_NODES=3,8,32,64` sets the sizes of the fleets.
+    #[tokio::test(start_paused = true)]
+    async fn fleets_decide_as_a_central_bucket() {
+        for nodes in std::env::var("LIMIT_NODES").unwrap_or_else(|_| "3".into()).split(',') {
+            compare(nodes.parse().unwrap()).await;
+        }
     }
 }

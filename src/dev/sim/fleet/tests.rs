@@ -44,29 +44,6 @@ fn complaint(defect: Defect, befalls: Option<fn(&mut SimFleet, &mut World)>) -> 
     panic.downcast_ref::<String>().cloned().unwrap_or_default()
 }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn each_check_fires() {
-    let hangs: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.pause(world, 1, secs(50));
-    let dies: fn(&mut SimFleet, &mut World) = |fleet, world| world.crash(&fleet.hosts[2].id);
-    let trips: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.trip(world, 0, secs(30));
-    for (defect, befalls, complains) in [
-        (Defect::IgnoresHealth, None, "it is in use, and was found dead"),
-        (Defect::SendsNothing, None, "it is out of use, and all have found it well"),
-        (Defect::NeverChecks, None, "nobody has checked it"),
-        (Defect::HidesConnections, None, "it is drained, and a balancer that is there has"),
-        (Defect::HidesConnections, Some(hangs), "it is drained, and a balancer that may come back has"),
-        (Defect::IsNeverDone, None, "it still drains"),
-        (Defect::TakesClients, None, "owners after"),
-        (Defect::SeesNobodyGo, Some(dies), "it has the part of a balancer that is gone"),
-        (Defect::IgnoresCircuits, Some(trips), "a circuit is closed with"),
-        (Defect::NeverClosesCircuits, Some(trips), "after its period"),
-    ] {
-        let complaint = complaint(defect, befalls);
-        assert!(complaint.contains(complains), "{defect:?}: {complaint}");
-    }
-}
-
 /// The violation reported for a fleet of three in which only one balancer, of this kind, still reaches the backends.
 fn complaint_of_survivor(floor: MinReady, defect: Option<Defect>) -> Option<String> {
     let mut world = World::new(1);
@@ -91,17 +68,6 @@ fn the_checker_of_the_floor_fires_when_the_floor_is_switched_off() {
     assert!(doubts.unwrap().contains("than with the balancer alone"));
 }
 
-/// Two checkers that disagree write in the same instant, and then the one that finds the backend healthy leaves.
-#[test]
-#[ignore = "takes several seconds"]
-fn reports_of_equal_versions_are_settled() {
-    let mut world = World::for_counting(952);
-    let mut fleet = SimFleet::start(&mut world);
-    fleet.trouble(&mut world);
-    fleet.run(&mut world, secs(1_750));
-    assert!(fleet.seen.dead > 0);
-}
-
 #[test]
 fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
     seeds(0..12, |world| {
@@ -110,4 +76,41 @@ fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
         fleet.run(world, secs(600));
         assert!(fleet.seen.troubles > 0 && fleet.seen.dead + fleet.seen.drained > 0);
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn each_check_fires() {
+        let hangs: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.pause(world, 1, secs(50));
+        let dies: fn(&mut SimFleet, &mut World) = |fleet, world| world.crash(&fleet.hosts[2].id);
+        let trips: fn(&mut SimFleet, &mut World) = |fleet, world| fleet.trip(world, 0, secs(30));
+        for (defect, befalls, complains) in [
+            (Defect::IgnoresHealth, None, "it is in use, and was found dead"),
+            (Defect::SendsNothing, None, "it is out of use, and all have found it well"),
+            (Defect::NeverChecks, None, "nobody has checked it"),
+            (Defect::HidesConnections, None, "it is drained, and a balancer that is there has"),
+            (Defect::HidesConnections, Some(hangs), "it is drained, and a balancer that may come back has"),
+            (Defect::IsNeverDone, None, "it still drains"),
+            (Defect::TakesClients, None, "owners after"),
+            (Defect::SeesNobodyGo, Some(dies), "it has the part of a balancer that is gone"),
+            (Defect::IgnoresCircuits, Some(trips), "a circuit is closed with"),
+            (Defect::NeverClosesCircuits, Some(trips), "after its period"),
+        ] {
+            let complaint = complaint(defect, befalls);
+            assert!(complaint.contains(complains), "{defect:?}: {complaint}");
+        }
+    }
+
+    /// Two checkers that disagree write in the same instant, and then the one that finds the backend healthy leaves.
+    #[test]
+    fn reports_of_equal_versions_are_settled() {
+        let mut world = World::for_counting(952);
+        let mut fleet = SimFleet::start(&mut world);
+        fleet.trouble(&mut world);
+        fleet.run(&mut world, secs(1_750));
+        assert!(fleet.seen.dead > 0);
+    }
 }

@@ -45,42 +45,45 @@ fn a_connected_node_keeps_its_epoch_when_its_clock_goes_back() {
     assert_eq!(process.core.local_node().epoch, process.epoch);
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_lost_zone_is_forgotten_although_no_observer_runs_that_long() {
-    seeds(0..4, |world| {
-        world.settings.dead_node_reclaim = secs(200);
-        world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
-        let nodes = settled(world, 6);
-        for lost in nodes.iter().skip(1).step_by(2) {
-            world.crash(lost);
-        }
-        for observer in nodes.iter().step_by(2).cycle().take(12) {
-            world.run(secs(50));
-            world.restart(observer);
-        }
-        assert_eq!(world.process(&nodes[0]).core.nodes().len(), 3);
-    });
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn changing_names_do_not_grow_the_member_table() {
-    seeds(0..4, |world| {
-        world.settings.dead_node_reclaim = secs(60);
-        settled(world, 4);
-        for oldest in 0..30 {
-            let oldest = world.names[oldest].clone();
-            if world.rng.bool() {
-                world.leave(&oldest);
-            } else {
-                world.crash(&oldest);
+    #[test]
+    fn a_lost_zone_is_forgotten_although_no_observer_runs_that_long() {
+        seeds(0..4, |world| {
+            world.settings.dead_node_reclaim = secs(200);
+            world.zones = Some(Zones { count: 2, far: world.link, are_named: true, bytes: 0, copies: 0 });
+            let nodes = settled(world, 6);
+            for lost in nodes.iter().skip(1).step_by(2) {
+                world.crash(lost);
             }
-            world.run(secs(1));
-            let newest = world.start(1).remove(0);
-            world.run(secs(9));
-            let known = world.process(&newest).core.nodes().len();
-            assert!((4..=12).contains(&known), "{newest} knows {known}");
-        }
-    });
+            for observer in nodes.iter().step_by(2).cycle().take(12) {
+                world.run(secs(50));
+                world.restart(observer);
+            }
+            assert_eq!(world.process(&nodes[0]).core.nodes().len(), 3);
+        });
+    }
+
+    #[test]
+    fn changing_names_do_not_grow_the_member_table() {
+        seeds(0..4, |world| {
+            world.settings.dead_node_reclaim = secs(60);
+            settled(world, 4);
+            for oldest in 0..30 {
+                let oldest = world.names[oldest].clone();
+                if world.rng.bool() {
+                    world.leave(&oldest);
+                } else {
+                    world.crash(&oldest);
+                }
+                world.run(secs(1));
+                let newest = world.start(1).remove(0);
+                world.run(secs(9));
+                let known = world.process(&newest).core.nodes().len();
+                assert!((4..=12).contains(&known), "{newest} knows {known}");
+            }
+        });
+    }
 }

@@ -7,23 +7,26 @@ use crate::dev::sim::{
     seeds,
 };
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn honest_nodes_converge_despite_a_byzantine_member() {
-    seeds(0..12, |world| {
-        run_with_liar(world, secs(90), &LiarOptions::default());
-        assert!(world.lies_sent().values().sum::<u64>() > 0, "it never lied");
-    });
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "takes several seconds"]
-fn a_byzantine_run_replays_from_its_seed() {
-    let hash = |seed| {
-        let mut world = World::new(seed);
-        run_with_liar(&mut world, secs(20), &LiarOptions::default());
-        world.trace_hash()
-    };
-    assert_eq!(hash(3), hash(3));
-    assert_ne!(hash(3), hash(4));
+    #[test]
+    fn honest_nodes_converge_despite_a_byzantine_member() {
+        seeds(0..12, |world| {
+            run_with_liar(world, secs(90), &LiarOptions::default());
+            assert!(world.lies_sent().values().sum::<u64>() > 0, "it never lied");
+        });
+    }
+
+    #[test]
+    fn a_byzantine_run_replays_from_its_seed() {
+        let hash = |seed| {
+            let mut world = World::new(seed);
+            run_with_liar(&mut world, secs(20), &LiarOptions::default());
+            world.trace_hash()
+        };
+        assert_eq!(hash(3), hash(3));
+        assert_ne!(hash(3), hash(4));
+    }
 }

@@ -80,21 +80,6 @@ fn the_slow_acks_of_a_restart_do_not_delay_the_next_detection() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn nodes_without_evidence_take_the_usual_time() {
-    for (fault, blind) in [(PortFault::Filtered, 8), (PortFault::Answering, 8), (PortFault::Filtered, 1)] {
-        seeds(0..4, |world| {
-            let nodes = settled(world, 8);
-            world.falsify_port(&nodes[..blind], &nodes[5], fault);
-            world.kill(&nodes[5]);
-            world.run(secs(3));
-            assert_ne!(world.status(&nodes[0], &nodes[5]), Some(NodeStatus::Dead));
-            world.run_until(secs(3), |world| world.all_see(&nodes[5], NodeStatus::Dead));
-        });
-    }
-}
-
-#[test]
 fn port_probes_can_be_turned_off() {
     let mut world = World::new(0);
     world.settings.port_probes = false;
@@ -220,4 +205,24 @@ fn quick_kills_and_restarts_are_no_isolation() {
             world.run(secs(1));
         }
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn nodes_without_evidence_take_the_usual_time() {
+        for (fault, blind) in [(PortFault::Filtered, 8), (PortFault::Answering, 8), (PortFault::Filtered, 1)]
+        {
+            seeds(0..4, |world| {
+                let nodes = settled(world, 8);
+                world.falsify_port(&nodes[..blind], &nodes[5], fault);
+                world.kill(&nodes[5]);
+                world.run(secs(3));
+                assert_ne!(world.status(&nodes[0], &nodes[5]), Some(NodeStatus::Dead));
+                world.run_until(secs(3), |world| world.all_see(&nodes[5], NodeStatus::Dead));
+            });
+        }
+    }
 }

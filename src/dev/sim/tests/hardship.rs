@@ -55,64 +55,6 @@ fn a_node_that_restarts_with_a_clock_an_hour_behind_is_alive_again() {
 }
 
 #[test]
-#[ignore = "takes several seconds"]
-fn nodes_that_are_down_for_a_moment_are_not_suspected_in_their_next_epoch() {
-    seeds(0..2, |world| {
-        let nodes = settled(world, 32);
-        let mut back = Vec::new();
-        // Each is down for half a second, several at a time.
-        for step in 0..nodes.len() + 5 {
-            if let Some(node) = nodes.get(step) {
-                world.crash(node);
-            }
-            if let Some(node) = step.checked_sub(5).map(|back| &nodes[back]) {
-                world.restart(node);
-                back.push((node.clone(), world.now));
-            }
-            world.run(ms(100));
-        }
-        world.run(secs(3));
-        for (member, since) in back {
-            for observer in &nodes {
-                let mut times = world.event_times(observer, EventKind::NodeSuspect, &member).into_iter();
-                // Accusations in flight at the restart concern the previous epoch.
-                assert!(times.all(|at| at < since + 5_000), "{observer} suspects {member}, which runs");
-            }
-        }
-        assert!(world.all_agree(), "{:?}", world.disagreement());
-    });
-}
-
-#[test]
-#[ignore = "takes several seconds"]
-fn a_cluster_that_restarts_all_at_once_forms_again() {
-    seeds(0..4, |world| {
-        let nodes = settled(world, 32);
-        for node in &nodes {
-            world.restart(node);
-            world.run(ms(150));
-        }
-        world.run_until(secs(10), World::all_agree);
-        assert_eq!(world.count(FaultKind::Restart), 32);
-    });
-}
-
-#[test]
-#[ignore = "takes over a second"]
-fn two_survivors_of_twenty_detect_all_deaths() {
-    seeds(0..4, |world| {
-        let nodes = settled(world, 20);
-        world.broadcast(&nodes[5], &StateType::DRAIN, "b", "on");
-        world.run(secs(1));
-        for node in &nodes[2..] {
-            world.crash(node);
-        }
-        world.run_until(secs(150), World::all_agree);
-        assert!(world.all_read(&StateType::DRAIN, "b", Some("on")), "a lost peer must not empty a table");
-    });
-}
-
-#[test]
 fn an_isolated_node_reports_it_and_keeps_the_records_of_others() {
     seeds(0..4, |world| {
         let nodes = settled(world, 8);
@@ -132,64 +74,122 @@ fn an_isolated_node_reports_it_and_keeps_the_records_of_others() {
     });
 }
 
-/// A paused node receives nothing, and must not blame its peers for that.
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_node_that_pauses_for_long_declares_nobody_dead() {
-    seeds(0..4, |world| {
-        let nodes = settled(world, 8);
-        for _ in 0..3 {
-            world.pause(&nodes[2], secs(25));
-            world.run(secs(35));
-        }
-        assert!(nodes.iter().all(|id| world.event_times(&nodes[2], EventKind::NodeDead, id).is_empty()));
-        world.run_until(secs(30), World::all_agree);
-    });
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-/// consul#5928: one member that loses most packets makes the others flap.
-#[test]
-#[ignore = "takes several seconds"]
-fn a_half_connected_member_causes_no_false_deaths_among_the_others() {
-    seeds(0..2, |world| {
-        let nodes = settled(world, 16);
-        world.half_connect(&nodes[5], 0.8);
-        world.run(secs(if cases::all() { 120 } else { 60 }));
-        for observer in nodes.iter().filter(|id| **id != nodes[5]) {
-            for member in nodes.iter().filter(|id| **id != nodes[5]) {
-                let deaths = world.event_times(observer, EventKind::NodeDead, member);
-                assert!(deaths.is_empty(), "{observer} declared {member} dead at {deaths:?}");
+    #[test]
+    fn nodes_that_are_down_for_a_moment_are_not_suspected_in_their_next_epoch() {
+        seeds(0..2, |world| {
+            let nodes = settled(world, 32);
+            let mut back = Vec::new();
+            // Each is down for half a second, several at a time.
+            for step in 0..nodes.len() + 5 {
+                if let Some(node) = nodes.get(step) {
+                    world.crash(node);
+                }
+                if let Some(node) = step.checked_sub(5).map(|back| &nodes[back]) {
+                    world.restart(node);
+                    back.push((node.clone(), world.now));
+                }
+                world.run(ms(100));
             }
-        }
-        world.half_connect(&nodes[5], 0.0);
-        world.run_until(secs(60), World::all_agree);
-    });
-}
-
-#[test]
-#[ignore = "takes several seconds"]
-fn the_last_checks_of_a_half_connected_member_do_not_pass_by_chance() {
-    seeds(0..16, |world| {
-        (world.settings.confirmations, world.settings.suspicion) = (0, Some(ms(500)));
-        let nodes = settled(world, 8);
-        world.half_connect(&nodes[5], 0.8);
-        world.run(secs(600));
-        assert!(
-            nodes.iter().all(|member| world.event_times(&nodes[5], EventKind::NodeDead, member).is_empty())
-        );
-    });
-}
-
-#[test]
-#[ignore = "takes several seconds"]
-fn a_paused_process_catches_up_after_its_inbox_overflows() {
-    let mut world = World::new(1);
-    let nodes = settled(&mut world, 3);
-    world.pause(&nodes[2], secs(10));
-    for round in 0..6_000 {
-        world.broadcast(&nodes[0], &StateType::CONNTRACK, &format!("c{}", round % 7), "up");
-        world.run(ms(1));
+            world.run(secs(3));
+            for (member, since) in back {
+                for observer in &nodes {
+                    let mut times = world.event_times(observer, EventKind::NodeSuspect, &member).into_iter();
+                    // Accusations in flight at the restart concern the previous epoch.
+                    assert!(times.all(|at| at < since + 5_000), "{observer} suspects {member}, which runs");
+                }
+            }
+            assert!(world.all_agree(), "{:?}", world.disagreement());
+        });
     }
-    assert!(world.count(FaultKind::Overflow) > 0);
-    world.run_until(secs(30), World::all_agree);
+
+    #[test]
+    fn a_cluster_that_restarts_all_at_once_forms_again() {
+        seeds(0..4, |world| {
+            let nodes = settled(world, 32);
+            for node in &nodes {
+                world.restart(node);
+                world.run(ms(150));
+            }
+            world.run_until(secs(10), World::all_agree);
+            assert_eq!(world.count(FaultKind::Restart), 32);
+        });
+    }
+
+    #[test]
+    fn two_survivors_of_twenty_detect_all_deaths() {
+        seeds(0..4, |world| {
+            let nodes = settled(world, 20);
+            world.broadcast(&nodes[5], &StateType::DRAIN, "b", "on");
+            world.run(secs(1));
+            for node in &nodes[2..] {
+                world.crash(node);
+            }
+            world.run_until(secs(150), World::all_agree);
+            assert!(world.all_read(&StateType::DRAIN, "b", Some("on")), "a lost peer must not empty a table");
+        });
+    }
+
+    /// A paused node receives nothing, and must not blame its peers for that.
+    #[test]
+    fn a_node_that_pauses_for_long_declares_nobody_dead() {
+        seeds(0..4, |world| {
+            let nodes = settled(world, 8);
+            for _ in 0..3 {
+                world.pause(&nodes[2], secs(25));
+                world.run(secs(35));
+            }
+            assert!(nodes.iter().all(|id| world.event_times(&nodes[2], EventKind::NodeDead, id).is_empty()));
+            world.run_until(secs(30), World::all_agree);
+        });
+    }
+
+    /// consul#5928: one member that loses most packets makes the others flap.
+    #[test]
+    fn a_half_connected_member_causes_no_false_deaths_among_the_others() {
+        seeds(0..2, |world| {
+            let nodes = settled(world, 16);
+            world.half_connect(&nodes[5], 0.8);
+            world.run(secs(if cases::all() { 120 } else { 60 }));
+            for observer in nodes.iter().filter(|id| **id != nodes[5]) {
+                for member in nodes.iter().filter(|id| **id != nodes[5]) {
+                    let deaths = world.event_times(observer, EventKind::NodeDead, member);
+                    assert!(deaths.is_empty(), "{observer} declared {member} dead at {deaths:?}");
+                }
+            }
+            world.half_connect(&nodes[5], 0.0);
+            world.run_until(secs(60), World::all_agree);
+        });
+    }
+
+    #[test]
+    fn the_last_checks_of_a_half_connected_member_do_not_pass_by_chance() {
+        seeds(0..16, |world| {
+            (world.settings.confirmations, world.settings.suspicion) = (0, Some(ms(500)));
+            let nodes = settled(world, 8);
+            world.half_connect(&nodes[5], 0.8);
+            world.run(secs(600));
+            assert!(
+                nodes
+                    .iter()
+                    .all(|member| world.event_times(&nodes[5], EventKind::NodeDead, member).is_empty())
+            );
+        });
+    }
+
+    #[test]
+    fn a_paused_process_catches_up_after_its_inbox_overflows() {
+        let mut world = World::new(1);
+        let nodes = settled(&mut world, 3);
+        world.pause(&nodes[2], secs(10));
+        for round in 0..6_000 {
+            world.broadcast(&nodes[0], &StateType::CONNTRACK, &format!("c{}", round % 7), "up");
+            world.run(ms(1));
+        }
+        assert!(world.count(FaultKind::Overflow) > 0);
+        world.run_until(secs(30), World::all_agree);
+    }
 }

@@ -108,24 +108,6 @@ fn an_update_crosses_once_to_the_hub_for_each_zone_and_once_from_there() {
 }
 
 #[test]
-#[ignore = "takes over a second"]
-fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_does_without_them() {
-    seeds(0..4, |world| {
-        let star = Star::formed(world, 4, 5, false);
-        for most in [ms(130), ms(45)] {
-            for writer in &star.hub {
-                let took = time_to_all(world, writer, Options::default());
-                // A hub node that no spoke has asked for help learns nothing.
-                let is_helper =
-                    world.live().iter().any(|id| helper(world, id, star.ends().0).as_ref() == Some(writer));
-                assert!(took <= if is_helper { most } else { ms(130) }, "{took:?} from {writer}");
-            }
-            world.run(secs(45));
-        }
-    });
-}
-
-#[test]
 fn losing_a_hub_node_costs_one_retry_and_an_urgent_update_none() {
     for (urgent, first) in [(false, TWO_CROSSINGS + RETRY), (true, TWO_CROSSINGS)] {
         seeds(0..4, |world| {
@@ -201,22 +183,6 @@ fn paths_are_found_after_a_cut_and_direct_ones_return_within_a_minute() {
     }
 }
 
-/// The probe schedule of this cluster comes to a remote member once a minute, and dials back off for longer.
-#[test]
-#[ignore = "takes over a second"]
-fn every_direct_path_is_tried_again_within_45_seconds() {
-    seeds(0..2, |world| {
-        let star = Star::formed(world, 3, 5, true);
-        let probes = |world: &World| {
-            let last = |id| world.info(star.ends().0, id).unwrap().last_probe.unwrap().at;
-            star.spokes[1..].iter().flatten().map(last).collect::<Vec<_>>()
-        };
-        let before = probes(world);
-        world.run(secs(45));
-        assert!(probes(world).iter().zip(&before).all(|(now, before)| now > before));
-    });
-}
-
 #[test]
 fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
     seeds(0..4, |world| {
@@ -225,23 +191,6 @@ fn a_crash_in_another_spoke_is_a_death_and_not_the_loss_of_its_zone() {
         world.crash(there);
         world.run_until(secs(40), |world| world.all_see(there, NodeStatus::Dead));
         assert_eq!(world.process(here).core.counters().zones_lost, 0);
-    });
-}
-
-#[test]
-#[ignore = "takes over a second"]
-fn a_zone_that_was_lost_with_the_hub_returns_with_it() {
-    seeds(0..4, |world| {
-        let star = Star::formed(world, 2, 2, true);
-        let (here, there) = star.ends();
-        world.partition(&[&star.hub, &star.spokes[1]]);
-        world.run_until(secs(60), |world| world.process(here).core.lost_zones().count() == 1);
-        assert_eq!(helper(world, here, there), None);
-        world.heal();
-        star.cut(world);
-        world.run_until(secs(60), |world| world.process(here).core.lost_zones().count() == 0);
-        world.run(secs(10));
-        assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
     });
 }
 
@@ -281,33 +230,87 @@ fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
     });
 }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn spokes_behind_nat_meet_through_a_hub_in_the_overlay_too() {
-    // Small spokes may keep their connections to different nodes of a large hub.
-    for (hub, each) in [(7, 7), (16, 2)] {
-        seeds(0..2, |world| {
-            world.settings.kept_connections = 6;
-            let mut star = Star::start(world, 3, hub, true);
-            world.is_nat_shared = true;
-            for spoke in &mut star.spokes {
-                for node in spoke.split_off(each) {
-                    world.crash(&node);
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_hub_serves_the_ranges_that_its_relays_hand_back_and_then_does_without_them() {
+        seeds(0..4, |world| {
+            let star = Star::formed(world, 4, 5, false);
+            for most in [ms(130), ms(45)] {
+                for writer in &star.hub {
+                    let took = time_to_all(world, writer, Options::default());
+                    // A hub node that no spoke has asked for help learns nothing.
+                    let is_helper = world
+                        .live()
+                        .iter()
+                        .any(|id| helper(world, id, star.ends().0).as_ref() == Some(writer));
+                    assert!(took <= if is_helper { most } else { ms(130) }, "{took:?} from {writer}");
                 }
-                for node in spoke {
-                    world.put_behind_nat(node);
-                }
+                world.run(secs(45));
             }
-            world.run(secs(20));
-            world.crash(&star.hub[0]); // the seed, to which all are connected
-            world.run(secs(60));
-            for writer in star.spokes.concat() {
-                let took = time_to_all(world, &writer, Options::default());
-                assert!(took <= TWO_CROSSINGS, "{took:?} from {writer}");
-            }
-            let holders = confirmed_write(world, star.ends().0);
-            assert_eq!((holders.silent.len(), holders.second_hand.len()), (0, 2 * each), "{holders:?}");
-            assert_nobody_was(world, EventKind::NodeDead);
         });
+    }
+
+    /// The probe schedule of this cluster comes to a remote member once a minute, and dials back off for longer.
+    #[test]
+    fn every_direct_path_is_tried_again_within_45_seconds() {
+        seeds(0..2, |world| {
+            let star = Star::formed(world, 3, 5, true);
+            let probes = |world: &World| {
+                let last = |id| world.info(star.ends().0, id).unwrap().last_probe.unwrap().at;
+                star.spokes[1..].iter().flatten().map(last).collect::<Vec<_>>()
+            };
+            let before = probes(world);
+            world.run(secs(45));
+            assert!(probes(world).iter().zip(&before).all(|(now, before)| now > before));
+        });
+    }
+
+    #[test]
+    fn a_zone_that_was_lost_with_the_hub_returns_with_it() {
+        seeds(0..4, |world| {
+            let star = Star::formed(world, 2, 2, true);
+            let (here, there) = star.ends();
+            world.partition(&[&star.hub, &star.spokes[1]]);
+            world.run_until(secs(60), |world| world.process(here).core.lost_zones().count() == 1);
+            assert_eq!(helper(world, here, there), None);
+            world.heal();
+            star.cut(world);
+            world.run_until(secs(60), |world| world.process(here).core.lost_zones().count() == 0);
+            world.run(secs(10));
+            assert!(time_to_all(world, here, Options::default()) <= TWO_CROSSINGS);
+        });
+    }
+
+    #[test]
+    fn spokes_behind_nat_meet_through_a_hub_in_the_overlay_too() {
+        // Small spokes may keep their connections to different nodes of a large hub.
+        for (hub, each) in [(7, 7), (16, 2)] {
+            seeds(0..2, |world| {
+                world.settings.kept_connections = 6;
+                let mut star = Star::start(world, 3, hub, true);
+                world.is_nat_shared = true;
+                for spoke in &mut star.spokes {
+                    for node in spoke.split_off(each) {
+                        world.crash(&node);
+                    }
+                    for node in spoke {
+                        world.put_behind_nat(node);
+                    }
+                }
+                world.run(secs(20));
+                world.crash(&star.hub[0]); // the seed, to which all are connected
+                world.run(secs(60));
+                for writer in star.spokes.concat() {
+                    let took = time_to_all(world, &writer, Options::default());
+                    assert!(took <= TWO_CROSSINGS, "{took:?} from {writer}");
+                }
+                let holders = confirmed_write(world, star.ends().0);
+                assert_eq!((holders.silent.len(), holders.second_hand.len()), (0, 2 * each), "{holders:?}");
+                assert_nobody_was(world, EventKind::NodeDead);
+            });
+        }
     }
 }

@@ -85,36 +85,40 @@ impl Ledger {
     }
 }
 
-#[test]
-#[ignore = "virtual hours take seconds unoptimised; CI runs it optimised"]
-fn agreed_values_stay_and_replaced_ones_never_return_however_long_a_node_is_away() {
-    seeds(0..12, |world| {
-        world.checked = false; // those checkers assume that nothing is learnt twice
-        (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (secs(20), secs(40));
-        let of = if world.rng.bool() { StateType::DRAIN } else { StateType::shared("routes") };
-        let mut ledger =
-            Ledger { of, agreed: BTreeMap::new(), replaced: BTreeSet::new(), ends: BTreeMap::new() };
-        let count = world.rng.usize(2..6);
-        let mut nodes = settled(world, count);
-        for _ in 0..14 {
-            world.rng.shuffle(&mut nodes);
-            match world.rng.u32(..5) {
-                0 => {
-                    world.restart(&nodes[0]);
-                    world.run(secs(20));
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn agreed_values_stay_and_replaced_ones_never_return_however_long_a_node_is_away() {
+        seeds(0..12, |world| {
+            world.checked = false; // those checkers assume that nothing is learnt twice
+            (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (secs(20), secs(40));
+            let of = if world.rng.bool() { StateType::DRAIN } else { StateType::shared("routes") };
+            let mut ledger =
+                Ledger { of, agreed: BTreeMap::new(), replaced: BTreeSet::new(), ends: BTreeMap::new() };
+            let count = world.rng.usize(2..6);
+            let mut nodes = settled(world, count);
+            for _ in 0..14 {
+                world.rng.shuffle(&mut nodes);
+                match world.rng.u32(..5) {
+                    0 => {
+                        world.restart(&nodes[0]);
+                        world.run(secs(20));
+                    }
+                    1 if ledger.of == StateType::DRAIN => ledger.write_while_switched_off(world, &nodes),
+                    _ => ledger.write_in_partition(world, &nodes),
                 }
-                1 if ledger.of == StateType::DRAIN => ledger.write_while_switched_off(world, &nodes),
-                _ => ledger.write_in_partition(world, &nodes),
+                world.run_to_agreement(secs(300));
+                world.run(secs(3));
+                world.run_to_agreement(secs(60));
+                for node in &nodes {
+                    ledger.check(world, node);
+                }
+                for _ in 0..world.rng.u32(..4) {
+                    ledger.write(world, &nodes);
+                }
             }
-            world.run_to_agreement(secs(300));
-            world.run(secs(3));
-            world.run_to_agreement(secs(60));
-            for node in &nodes {
-                ledger.check(world, node);
-            }
-            for _ in 0..world.rng.u32(..4) {
-                ledger.write(world, &nodes);
-            }
-        }
-    });
+        });
+    }
 }

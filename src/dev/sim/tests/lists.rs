@@ -8,20 +8,6 @@ fn all_have(world: &World, number: u64) -> bool {
 }
 
 #[test]
-#[ignore = "takes several seconds"]
-fn a_list_given_to_one_node_is_everywhere_within_a_gossip_round() {
-    seeds(0..8, |world| {
-        let nodes = settled(world, 24);
-        world.give_list(&nodes[5], 1, 7);
-        world.run_until(ms(200), |world| all_have(world, 7));
-        let served: u64 = nodes.iter().map(|id| world.process(id).core.counters().lists_served).sum();
-        assert_eq!(served, 23, "it crosses to each node once");
-        world.give_list(&nodes[9], 1, 8);
-        world.run_until(ms(200), |world| all_have(world, 8));
-    });
-}
-
-#[test]
 fn a_list_spreads_despite_lost_announcements() {
     seeds(0..4, |world| {
         let nodes = settled(world, 12);
@@ -67,4 +53,22 @@ fn an_older_list_stays_where_it_was_given() {
         assert!(all_have(world, 7));
         assert_eq!(taken(world), before + 1);
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_list_given_to_one_node_is_everywhere_within_a_gossip_round() {
+        seeds(0..8, |world| {
+            let nodes = settled(world, 24);
+            world.give_list(&nodes[5], 1, 7);
+            world.run_until(ms(200), |world| all_have(world, 7));
+            let served: u64 = nodes.iter().map(|id| world.process(id).core.counters().lists_served).sum();
+            assert_eq!(served, 23, "it crosses to each node once");
+            world.give_list(&nodes[9], 1, 8);
+            world.run_until(ms(200), |world| all_have(world, 8));
+        });
+    }
 }

@@ -21,36 +21,39 @@ fn started(world: &mut World) -> Vec<NodeId> {
     nodes
 }
 
-#[test]
-#[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
-fn an_update_gets_past_a_seed_that_crashes_during_the_start() {
-    seeds(0..3, |world| {
-        let nodes = started(world);
-        world.run(ms(100));
-        world.crash(&nodes[0]);
-        world.broadcast(&nodes[9], &StateType::DRAIN, "b1", "on");
-        world.run_until(secs(3), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
-    });
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "48 nodes take seconds unoptimised; CI runs it optimised"]
-fn retries_stop_when_all_acks_are_merely_late() {
-    seeds(0..1, |world| {
-        world.zones = None;
-        let nodes = settled(world, NODES);
-        world.run(secs(30));
-        world.link.delay = ms(150);
-        let mut round = || {
-            let before = handoffs(world);
-            for origin in &nodes {
-                world.broadcast(origin, &StateType::DRAIN, "b1", "on");
-                world.run(ms(100));
-            }
-            (handoffs(world) - before) / NODES
-        };
-        // The first round also has the suspicions that the sudden delay causes.
-        let each = [round(), round()];
-        assert!(each[1] < NODES * 7 / 4, "hand-offs per update: {each:?}");
-    });
+    #[test]
+    fn an_update_gets_past_a_seed_that_crashes_during_the_start() {
+        seeds(0..3, |world| {
+            let nodes = started(world);
+            world.run(ms(100));
+            world.crash(&nodes[0]);
+            world.broadcast(&nodes[9], &StateType::DRAIN, "b1", "on");
+            world.run_until(secs(3), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
+        });
+    }
+
+    #[test]
+    fn retries_stop_when_all_acks_are_merely_late() {
+        seeds(0..1, |world| {
+            world.zones = None;
+            let nodes = settled(world, NODES);
+            world.run(secs(30));
+            world.link.delay = ms(150);
+            let mut round = || {
+                let before = handoffs(world);
+                for origin in &nodes {
+                    world.broadcast(origin, &StateType::DRAIN, "b1", "on");
+                    world.run(ms(100));
+                }
+                (handoffs(world) - before) / NODES
+            };
+            // The first round also has the suspicions that the sudden delay causes.
+            let each = [round(), round()];
+            assert!(each[1] < NODES * 7 / 4, "hand-offs per update: {each:?}");
+        });
+    }
 }

@@ -137,12 +137,6 @@ fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
 }
 
 #[test]
-#[ignore = "simulates minutes of faults"]
-fn no_key_is_lost_and_none_returns_through_old_files_wrong_clocks_and_bad_links() {
-    seeds(1..7, |world| assert!(!keys::keep_keys(world, 4, secs(300)).deleted.is_empty()));
-}
-
-#[test]
 fn a_lost_and_a_returned_key_are_detected() {
     let (mut ledger, held) = (keys::KeyLedger::default(), BTreeSet::from(["a".to_owned()]));
     assert_eq!(ledger.see(held.clone(), |_| false), Ok(()));
@@ -180,4 +174,14 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
         world.heal();
         assert_keys(world);
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn no_key_is_lost_and_none_returns_through_old_files_wrong_clocks_and_bad_links() {
+        seeds(1..7, |world| assert!(!keys::keep_keys(world, 4, secs(300)).deleted.is_empty()));
+    }
 }

@@ -29,51 +29,6 @@ fn spreads_within(world: &mut World, origin: &NodeId, limit_ms: u64) {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn surplus_connections_are_released_and_updates_and_probes_need_no_others() {
-    seeds(0..4, |world| {
-        world.zones = Zones::drawn(world.seed, world.link);
-        let nodes = with_overlay(world);
-        assert!(nodes.iter().all(|node| open(world, node) < NODES - 1), "not even the seed keeps all");
-        let made = world.conns.len();
-        for origin in &nodes {
-            spreads_within(world, origin, 40);
-        }
-        world.run(secs(40));
-        assert_eq!(world.conns.len(), made);
-    });
-}
-
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_range_whose_relay_has_crashed_is_served_without_a_handshake() {
-    seeds(0..6, |world| {
-        let nodes = with_overlay(world);
-        let made = world.conns.len();
-        world.crash(&nodes[0]);
-        for origin in &nodes[1..12] {
-            spreads_within(world, origin, 20);
-        }
-        assert_eq!(world.conns.len(), made);
-    });
-}
-
-#[test]
-#[ignore = "slow without optimisation"]
-fn unconnected_members_know_of_a_kill_at_once_and_spare_a_pause() {
-    seeds(0..6, |world| {
-        let nodes = with_overlay(world);
-        world.pause(&nodes[2], secs(3));
-        world.falsify_port(&nodes, &nodes[3], PortFault::Refusing);
-        world.run(secs(10));
-        world.kill(&nodes[1]);
-        spreads_within(world, &nodes[0], 20);
-        world.run_until(ms(300), |world| world.all_see(&nodes[1], NodeStatus::Dead));
-        assert!(nodes[2..].iter().all(|node| !world.any_emitted(EventKind::NodeDead, node)));
-    });
-}
-
-#[test]
 fn a_confirmed_write_reaches_unconnected_members() {
     seeds(0..2, |world| {
         let nodes = with_overlay(world);
@@ -85,58 +40,103 @@ fn a_confirmed_write_reaches_unconnected_members() {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn a_cluster_that_shrinks_becomes_a_full_mesh_again() {
-    seeds(0..4, |world| {
-        let nodes = with_overlay(world);
-        for node in &nodes[..NODES - 6] {
-            world.crash(node);
-        }
-        world.run_to_agreement(secs(120));
-        world.run(secs(5));
-        let live = world.live();
-        let is_linked = |a: &NodeId, b: &NodeId| a == b || world.process(a).conns.contains_key(b);
-        assert!(live.iter().all(|a| live.iter().all(|b| is_linked(a, b))));
-    });
-}
-
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_cluster() {
-    for kept in [4, KEPT] {
-        seeds(0..3, |world| {
-            world.settings.kept_connections = kept;
-            world.start(1);
-            world.run(secs(5));
-            world.start(39);
-            world.run_until(secs(8), |world| world.procs.iter().all(|process| process.core.is_synced()));
-            assert!(world.conns.len() < 40 * (kept + 4), "{}", world.conns.len());
-        });
-    }
-}
-
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_member_that_the_others_have_forgotten_does_not_stay_alive_at_a_stranger() {
-    seeds(0..3, |world| {
-        let nodes = with_overlay(world);
-        let (gone, others) = nodes.split_last().unwrap();
-        let stranger = others[1..].iter().find(|node| !world.process(node).conns.contains_key(gone)).unwrap();
-        let rest: Vec<_> = others.iter().filter(|node| *node != stranger).cloned().collect();
-        world.partition(&[&rest, std::slice::from_ref(stranger)]);
-        world.crash(gone);
-        world.run(secs(20));
-        world.forget(&nodes[0], gone);
-        world.run(secs(1));
-        world.heal();
-        world.run_until(secs(120), |world| world.status(stranger, gone).is_none());
-    });
-}
-
-#[test]
 fn the_thinnest_overlay_converges_after_any_faults() {
     seeds(0..12, |world| {
         world.settings.kept_connections = 4;
         assert!(storm(world, 14, secs(30), None).agreed_after < secs(150));
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn surplus_connections_are_released_and_updates_and_probes_need_no_others() {
+        seeds(0..4, |world| {
+            world.zones = Zones::drawn(world.seed, world.link);
+            let nodes = with_overlay(world);
+            assert!(nodes.iter().all(|node| open(world, node) < NODES - 1), "not even the seed keeps all");
+            let made = world.conns.len();
+            for origin in &nodes {
+                spreads_within(world, origin, 40);
+            }
+            world.run(secs(40));
+            assert_eq!(world.conns.len(), made);
+        });
+    }
+
+    #[test]
+    fn a_range_whose_relay_has_crashed_is_served_without_a_handshake() {
+        seeds(0..6, |world| {
+            let nodes = with_overlay(world);
+            let made = world.conns.len();
+            world.crash(&nodes[0]);
+            for origin in &nodes[1..12] {
+                spreads_within(world, origin, 20);
+            }
+            assert_eq!(world.conns.len(), made);
+        });
+    }
+
+    #[test]
+    fn unconnected_members_know_of_a_kill_at_once_and_spare_a_pause() {
+        seeds(0..6, |world| {
+            let nodes = with_overlay(world);
+            world.pause(&nodes[2], secs(3));
+            world.falsify_port(&nodes, &nodes[3], PortFault::Refusing);
+            world.run(secs(10));
+            world.kill(&nodes[1]);
+            spreads_within(world, &nodes[0], 20);
+            world.run_until(ms(300), |world| world.all_see(&nodes[1], NodeStatus::Dead));
+            assert!(nodes[2..].iter().all(|node| !world.any_emitted(EventKind::NodeDead, node)));
+        });
+    }
+
+    #[test]
+    fn a_cluster_that_shrinks_becomes_a_full_mesh_again() {
+        seeds(0..4, |world| {
+            let nodes = with_overlay(world);
+            for node in &nodes[..NODES - 6] {
+                world.crash(node);
+            }
+            world.run_to_agreement(secs(120));
+            world.run(secs(5));
+            let live = world.live();
+            let is_linked = |a: &NodeId, b: &NodeId| a == b || world.process(a).conns.contains_key(b);
+            assert!(live.iter().all(|a| live.iter().all(|b| is_linked(a, b))));
+        });
+    }
+
+    #[test]
+    fn a_mass_start_ends_synced_with_few_handshakes_though_one_node_founds_the_cluster() {
+        for kept in [4, KEPT] {
+            seeds(0..3, |world| {
+                world.settings.kept_connections = kept;
+                world.start(1);
+                world.run(secs(5));
+                world.start(39);
+                world.run_until(secs(8), |world| world.procs.iter().all(|process| process.core.is_synced()));
+                assert!(world.conns.len() < 40 * (kept + 4), "{}", world.conns.len());
+            });
+        }
+    }
+
+    #[test]
+    fn a_member_that_the_others_have_forgotten_does_not_stay_alive_at_a_stranger() {
+        seeds(0..3, |world| {
+            let nodes = with_overlay(world);
+            let (gone, others) = nodes.split_last().unwrap();
+            let stranger =
+                others[1..].iter().find(|node| !world.process(node).conns.contains_key(gone)).unwrap();
+            let rest: Vec<_> = others.iter().filter(|node| *node != stranger).cloned().collect();
+            world.partition(&[&rest, std::slice::from_ref(stranger)]);
+            world.crash(gone);
+            world.run(secs(20));
+            world.forget(&nodes[0], gone);
+            world.run(secs(1));
+            world.heal();
+            world.run_until(secs(120), |world| world.status(stranger, gone).is_none());
+        });
+    }
 }

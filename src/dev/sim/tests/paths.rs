@@ -28,15 +28,19 @@ fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
     });
 }
 
-#[test]
-#[ignore = "takes over a second"]
-fn a_connection_that_works_is_not_redialled_for_lost_packets() {
-    seeds(0..2, |world| {
-        world.link.loss = 0.01;
-        let nodes = settled(world, 12);
-        world.run(secs(600));
-        let saved: u64 = nodes.iter().map(|id| world.process(id).core.counters().probes_saved).sum();
-        assert!(saved > 50 && world.redials * 10 < saved, "{} of {saved}", world.redials);
-        world.run_until(secs(10), World::all_agree);
-    });
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_connection_that_works_is_not_redialled_for_lost_packets() {
+        seeds(0..2, |world| {
+            world.link.loss = 0.01;
+            let nodes = settled(world, 12);
+            world.run(secs(600));
+            let saved: u64 = nodes.iter().map(|id| world.process(id).core.counters().probes_saved).sum();
+            assert!(saved > 50 && world.redials * 10 < saved, "{} of {saved}", world.redials);
+            world.run_until(secs(10), World::all_agree);
+        });
+    }
 }

@@ -121,15 +121,19 @@ fn signatures_that_nobody_has_are_requested_less_and_less_often() {
     });
 }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn new_signatures_reach_nodes_that_are_not_connected_to_the_writer_despite_loss() {
-    seeds(0..3, |world| {
-        let (nodes, old) = written(world, 100, 40);
-        world.link.loss = 0.02;
-        world.crash(&nodes[0]);
-        issue(world, &nodes[0]);
-        world.restart(&nodes[0]);
-        world.run_until(secs(240), |world| holders(world, &nodes[0], old) == 0);
-    });
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn new_signatures_reach_nodes_that_are_not_connected_to_the_writer_despite_loss() {
+        seeds(0..3, |world| {
+            let (nodes, old) = written(world, 100, 40);
+            world.link.loss = 0.02;
+            world.crash(&nodes[0]);
+            issue(world, &nodes[0]);
+            world.restart(&nodes[0]);
+            world.run_until(secs(240), |world| holders(world, &nodes[0], old) == 0);
+        });
+    }
 }

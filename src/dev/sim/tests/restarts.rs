@@ -117,13 +117,17 @@ fn the_first_node_of_a_cluster_is_in_sync_after_a_few_seconds() {
     });
 }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn a_cluster_that_starts_all_at_once_is_in_sync_soon() {
-    for count in [2, 5, 32] {
-        seeds(0..4, |world| {
-            let nodes = world.start(count);
-            world.run_until(secs(6), |world: &World| nodes.iter().all(|id| world.is_in_sync(id)));
-        });
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_cluster_that_starts_all_at_once_is_in_sync_soon() {
+        for count in [2, 5, 32] {
+            seeds(0..4, |world| {
+                let nodes = world.start(count);
+                world.run_until(secs(6), |world: &World| nodes.iter().all(|id| world.is_in_sync(id)));
+            });
+        }
     }
 }

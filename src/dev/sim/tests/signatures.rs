@@ -49,56 +49,6 @@ fn forged(world: &World, node: &NodeId) -> u64 {
 }
 
 #[test]
-#[ignore = "takes over a second"]
-fn a_relay_that_alters_records_is_named_by_the_next_node_and_the_originals_still_arrive() {
-    seeds(0..6, |world| {
-        world.settings.signed = Signed::All;
-        world.link.loss = 0.01;
-        let nodes = settled(world, 24);
-        let liar = &nodes[5];
-        world.alters.insert(liar.clone(), altered);
-        for number in 0..40 {
-            let writer = &nodes[number % 5];
-            world.broadcast(writer, &StateType::DRAIN, &format!("b{number}"), "on");
-            world.run(ms(50));
-        }
-        world.run_until(secs(60), |world| {
-            (0..40).all(|number| world.all_read(&StateType::DRAIN, &format!("b{number}"), Some("on")))
-        });
-        world.run_to_agreement(secs(60));
-        assert!(world.count(FaultKind::Loss) > 0);
-        let detectors: Vec<_> = nodes.iter().filter(|id| forged(world, id) > 0).collect();
-        assert!(!detectors.is_empty(), "nothing was altered on the way to an honest node");
-        for node in &nodes {
-            let by_liar = !world.event_times(node, EventKind::RecordForged, liar).is_empty();
-            assert_eq!(by_liar, forged(world, node) > 0, "{node}");
-            assert_eq!(
-                world.event_times_of_others(node, EventKind::RecordForged, liar),
-                [0_u64; 0],
-                "{node}"
-            );
-        }
-    });
-}
-
-#[test]
-#[ignore = "takes several seconds"]
-fn without_signatures_the_same_relay_is_believed() {
-    seeds(0..2, |world| {
-        let nodes = settled(world, 24);
-        world.alters.insert(nodes[5].clone(), altered);
-        // The simulator's checks panic when an altered record is delivered.
-        let believed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            for number in 0..40 {
-                world.broadcast(&nodes[number % 5], &StateType::DRAIN, &format!("b{number}"), "on");
-                world.run(ms(50));
-            }
-        }));
-        assert!(believed.is_err(), "the test above proves nothing");
-    });
-}
-
-#[test]
 fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
     seeds(0..6, |world| {
         world.settings.signed = Signed::All;
@@ -127,4 +77,57 @@ fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
             assert_eq!((counters.records_forged, counters.records_unsigned), (0, 0), "{node}");
         }
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_relay_that_alters_records_is_named_by_the_next_node_and_the_originals_still_arrive() {
+        seeds(0..6, |world| {
+            world.settings.signed = Signed::All;
+            world.link.loss = 0.01;
+            let nodes = settled(world, 24);
+            let liar = &nodes[5];
+            world.alters.insert(liar.clone(), altered);
+            for number in 0..40 {
+                let writer = &nodes[number % 5];
+                world.broadcast(writer, &StateType::DRAIN, &format!("b{number}"), "on");
+                world.run(ms(50));
+            }
+            world.run_until(secs(60), |world| {
+                (0..40).all(|number| world.all_read(&StateType::DRAIN, &format!("b{number}"), Some("on")))
+            });
+            world.run_to_agreement(secs(60));
+            assert!(world.count(FaultKind::Loss) > 0);
+            let detectors: Vec<_> = nodes.iter().filter(|id| forged(world, id) > 0).collect();
+            assert!(!detectors.is_empty(), "nothing was altered on the way to an honest node");
+            for node in &nodes {
+                let by_liar = !world.event_times(node, EventKind::RecordForged, liar).is_empty();
+                assert_eq!(by_liar, forged(world, node) > 0, "{node}");
+                assert_eq!(
+                    world.event_times_of_others(node, EventKind::RecordForged, liar),
+                    [0_u64; 0],
+                    "{node}"
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn without_signatures_the_same_relay_is_believed() {
+        seeds(0..2, |world| {
+            let nodes = settled(world, 24);
+            world.alters.insert(nodes[5].clone(), altered);
+            // The simulator's checks panic when an altered record is delivered.
+            let believed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                for number in 0..40 {
+                    world.broadcast(&nodes[number % 5], &StateType::DRAIN, &format!("b{number}"), "on");
+                    world.run(ms(50));
+                }
+            }));
+            assert!(believed.is_err(), "the test above proves nothing");
+        });
+    }
 }

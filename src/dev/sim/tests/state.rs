@@ -12,31 +12,6 @@ use crate::{
 };
 
 #[test]
-#[ignore = "takes several seconds"]
-fn a_record_reaches_32_nodes_within_20_ms() {
-    seeds(0..4, |world| {
-        let nodes = settled(world, 32);
-        world.broadcast(&nodes[7], &StateType::DRAIN, "b1", "on");
-        world.run_until(ms(20), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
-    });
-}
-
-#[test]
-#[ignore = "takes several seconds"]
-fn a_record_reaches_32_nodes_within_1500_ms_through_five_percent_of_loss() {
-    seeds(0..4, |world| {
-        let nodes = settled(world, 32);
-        world.link.loss = 0.05;
-        for node in &nodes[..10] {
-            let key = format!("of {node}");
-            world.broadcast(node, &StateType::DRAIN, &key, "on");
-            world.run_until(ms(1_500), |world| world.all_read(&StateType::DRAIN, &key, Some("on")));
-        }
-        assert!(world.count(FaultKind::Loss) > 0);
-    });
-}
-
-#[test]
 fn a_restarted_node_gets_what_it_missed() {
     seeds(0..4, |world| {
         let nodes = settled(world, 5);
@@ -98,22 +73,6 @@ fn each_node_has_a_register_of_its_own() {
     });
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_late_joiner_has_all_records_when_it_reports_synced() {
-    seeds(0..4, |world| {
-        let nodes = settled(world, 4);
-        for key in 0..2_000 {
-            world.broadcast(&nodes[key % 4], &StateType::CONNTRACK, &format!("c{key}"), "up");
-        }
-        world.run_until(secs(20), World::all_agree);
-        let late = world.start(1).remove(0);
-        world.run_until(secs(5), |world| world.process(&late).record.synced.is_some());
-        assert_eq!(world.process(&late).core.states(&StateType::CONNTRACK).len(), 2_000);
-        assert_eq!(world.all_applied(), Ok(()));
-    });
-}
-
 /// Writes a record, and returns the time until all live nodes have it.
 fn spread_of(world: &mut World, node: &NodeId, of: &StateType, key: &str) -> Duration {
     world.broadcast(node, of, key, "open");
@@ -125,74 +84,8 @@ fn spread_of(world: &mut World, node: &NodeId, of: &StateType, key: &str) -> Dur
     })
 }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn an_opened_circuit_overtakes_a_flood_of_flows() {
-    seeds(0..2, |world| {
-        let nodes = settled(world, 10);
-        let circuits = StateType::CIRCUIT_BREAKER;
-        let mut idle = Duration::ZERO;
-        for round in 0..8 {
-            idle = idle.max(spread_of(world, &nodes[0], &circuits, &format!("idle-{round}")));
-            world.run(secs(1));
-        }
-        let mut worst = Duration::ZERO;
-        let rounds = if cases::all() { 2 } else { 1 };
-        for round in 0..rounds {
-            for flow in 0..12_000 {
-                world.broadcast(&nodes[0], &StateType::CONNTRACK, &format!("{round}-{flow:012}"), FLOW);
-            }
-            let waiting = world.process(&nodes[0]).core.unspread_bytes();
-            assert!(waiting > 500_000, "the flood is over before the circuits: {waiting} bytes");
-            // From the node that floods, and from one that only passes the flood on.
-            for writer in [0, 9] {
-                let key = format!("{round}-{writer}");
-                worst = worst.max(spread_of(world, &nodes[writer], &circuits, &key));
-            }
-        }
-        assert!(worst <= idle * 2, "{worst:?} in the flood, {idle:?} without");
-        world.run(secs(10));
-        for id in &nodes {
-            assert_eq!(world.process(id).core.states(&StateType::CONNTRACK).len(), rounds * 12_000, "{id}");
-        }
-        assert!(nodes.iter().all(|id| !world.any_emitted(EventKind::NodeSuspect, id)));
-    });
-}
-
 /// A value of the typical size of a flow's.
 const FLOW: &str = "0123456789abcdef01234567";
-
-#[test]
-#[ignore = "takes over a second"]
-fn ten_thousand_records_are_one_call_and_few_batches() {
-    seeds(0..2, |world| {
-        let nodes = settled(world, 4);
-        let pid = world.pid_of(&nodes[0]);
-        let before = world.process(&nodes[0]).core.counters();
-        let taken = world.command(pid, |core, now| {
-            let record = |number: u32| {
-                let value = Value::encode(FLOW).unwrap();
-                let version = core.next_version(now);
-                SyncableState::new(
-                    StateType::CONNTRACK,
-                    format!("{number:016}"),
-                    value,
-                    version,
-                    core.id().clone(),
-                )
-            };
-            let records = (0..10_000).map(record).collect();
-            core.broadcast_many(records, now)
-        });
-        assert_eq!(taken.unwrap(), 10_000);
-        world.run(secs(2));
-        for id in &nodes {
-            assert_eq!(world.process(id).core.states(&StateType::CONNTRACK).len(), 10_000, "{id}");
-        }
-        let batches = world.process(&nodes[0]).core.counters().batches_spread - before.batches_spread;
-        assert!(batches <= 40, "{batches} batches for 10,000 records of 80 bytes");
-    });
-}
 
 #[test]
 fn a_type_that_is_switched_off_and_on_comes_back_whole() {
@@ -272,4 +165,115 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
         let (_, spread) = &world.process(&nodes[0]).record.confirmed[&8];
         assert!(spread.missing.is_empty() && spread.reached.len() == 5, "{spread:?}");
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_record_reaches_32_nodes_within_20_ms() {
+        seeds(0..4, |world| {
+            let nodes = settled(world, 32);
+            world.broadcast(&nodes[7], &StateType::DRAIN, "b1", "on");
+            world.run_until(ms(20), |world| world.all_read(&StateType::DRAIN, "b1", Some("on")));
+        });
+    }
+
+    #[test]
+    fn a_record_reaches_32_nodes_within_1500_ms_through_five_percent_of_loss() {
+        seeds(0..4, |world| {
+            let nodes = settled(world, 32);
+            world.link.loss = 0.05;
+            for node in &nodes[..10] {
+                let key = format!("of {node}");
+                world.broadcast(node, &StateType::DRAIN, &key, "on");
+                world.run_until(ms(1_500), |world| world.all_read(&StateType::DRAIN, &key, Some("on")));
+            }
+            assert!(world.count(FaultKind::Loss) > 0);
+        });
+    }
+
+    #[test]
+    fn a_late_joiner_has_all_records_when_it_reports_synced() {
+        seeds(0..4, |world| {
+            let nodes = settled(world, 4);
+            for key in 0..2_000 {
+                world.broadcast(&nodes[key % 4], &StateType::CONNTRACK, &format!("c{key}"), "up");
+            }
+            world.run_until(secs(20), World::all_agree);
+            let late = world.start(1).remove(0);
+            world.run_until(secs(5), |world| world.process(&late).record.synced.is_some());
+            assert_eq!(world.process(&late).core.states(&StateType::CONNTRACK).len(), 2_000);
+            assert_eq!(world.all_applied(), Ok(()));
+        });
+    }
+
+    #[test]
+    fn an_opened_circuit_overtakes_a_flood_of_flows() {
+        seeds(0..2, |world| {
+            let nodes = settled(world, 10);
+            let circuits = StateType::CIRCUIT_BREAKER;
+            let mut idle = Duration::ZERO;
+            for round in 0..8 {
+                idle = idle.max(spread_of(world, &nodes[0], &circuits, &format!("idle-{round}")));
+                world.run(secs(1));
+            }
+            let mut worst = Duration::ZERO;
+            let rounds = if cases::all() { 2 } else { 1 };
+            for round in 0..rounds {
+                for flow in 0..12_000 {
+                    world.broadcast(&nodes[0], &StateType::CONNTRACK, &format!("{round}-{flow:012}"), FLOW);
+                }
+                let waiting = world.process(&nodes[0]).core.unspread_bytes();
+                assert!(waiting > 500_000, "the flood is over before the circuits: {waiting} bytes");
+                // From the node that floods, and from one that only passes the flood on.
+                for writer in [0, 9] {
+                    let key = format!("{round}-{writer}");
+                    worst = worst.max(spread_of(world, &nodes[writer], &circuits, &key));
+                }
+            }
+            assert!(worst <= idle * 2, "{worst:?} in the flood, {idle:?} without");
+            world.run(secs(10));
+            for id in &nodes {
+                assert_eq!(
+                    world.process(id).core.states(&StateType::CONNTRACK).len(),
+                    rounds * 12_000,
+                    "{id}"
+                );
+            }
+            assert!(nodes.iter().all(|id| !world.any_emitted(EventKind::NodeSuspect, id)));
+        });
+    }
+
+    #[test]
+    fn ten_thousand_records_are_one_call_and_few_batches() {
+        seeds(0..2, |world| {
+            let nodes = settled(world, 4);
+            let pid = world.pid_of(&nodes[0]);
+            let before = world.process(&nodes[0]).core.counters();
+            let taken = world.command(pid, |core, now| {
+                let record = |number: u32| {
+                    let value = Value::encode(FLOW).unwrap();
+                    let version = core.next_version(now);
+                    SyncableState::new(
+                        StateType::CONNTRACK,
+                        format!("{number:016}"),
+                        value,
+                        version,
+                        core.id().clone(),
+                    )
+                };
+                let records = (0..10_000).map(record).collect();
+                core.broadcast_many(records, now)
+            });
+            assert_eq!(taken.unwrap(), 10_000);
+            world.run(secs(2));
+            for id in &nodes {
+                assert_eq!(world.process(id).core.states(&StateType::CONNTRACK).len(), 10_000, "{id}");
+            }
+            let batches = world.process(&nodes[0]).core.counters().batches_spread - before.batches_spread;
+            assert!(batches <= 40, "{batches} batches for 10,000 records of 80 bytes");
+        });
+    }
 }

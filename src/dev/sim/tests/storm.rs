@@ -6,11 +6,15 @@ use crate::dev::{
     sim::{seeds, storm::storm},
 };
 
-#[test]
-#[ignore = "takes several seconds"]
-fn a_cluster_in_a_storm_comes_to_agree() {
-    let nodes = if cases::all() { 32 } else { 12 };
-    seeds(0..6, |world| {
-        storm(world, nodes, secs(120), None);
-    });
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_cluster_in_a_storm_comes_to_agree() {
+        let nodes = if cases::all() { 32 } else { 12 };
+        seeds(0..6, |world| {
+            storm(world, nodes, secs(120), None);
+        });
+    }
 }

@@ -42,99 +42,9 @@ fn sync(world: &World, nodes: &[NodeId]) -> (u64, u64) {
     })
 }
 
-#[test]
-#[ignore = "takes over a second"]
-fn equal_stores_settle_in_under_200_bytes_each_way_whatever_their_size() {
-    for records in [0, 1_000, 20_000] {
-        seeds(0..1, |world| {
-            let nodes = settled(world, 2);
-            write(world, &nodes[0], 0..records, 0);
-            world.run(secs(30));
-            assert_eq!(stored(world, &nodes[1]), records as usize);
-            let (bytes, begun) = sync(world, &nodes);
-            world.run(secs(100));
-            let (later, more) = sync(world, &nodes);
-            assert!(more >= begun + 10, "push-pulls go on");
-            let each_way = (later - bytes) / (more - begun) / 2;
-            assert!(each_way < 200, "{each_way} bytes each way for {records} records");
-        });
-    }
-}
-
-#[test]
-#[ignore = "takes several seconds"]
-fn changes_cost_under_1_3_times_their_records_whatever_there_is_besides() {
-    for changes in [1, 10, 100, 1_000, 10_000_u32] {
-        seeds(0..1, |world| {
-            let nodes = settled(world, 2);
-            write(world, &nodes[0], 0..20_000, 0);
-            world.run(secs(15));
-            assert_eq!(stored(world, &nodes[1]), 20_000);
-            // A record on the wire: key, value, and 30 bytes of dot, version, timestamp and flags.
-            let wire = u64::from(changes) * (16 + 32 + 30);
-            world.partition(&[&nodes[..1], &nodes[1..]]);
-            world.run(secs(60)); // no connection is left, on which writes would wait
-            write(world, &nodes[0], 0..changes, 1);
-            let newest = |world: &World| {
-                let records = world.process(&nodes[1]).core.states(&OF);
-                records.iter().filter(|record| record.value == value(1 << 24)).count()
-            };
-            assert_eq!(newest(world), 0);
-            let total = |world: &World| {
-                let sent = |id| world.process(id).core.counters();
-                nodes.iter().map(|id| sent(id).sync_bytes_sent + sent(id).bytes_sent).sum::<u64>()
-            };
-            world.heal();
-            let before = total(world);
-            world.run_until(secs(60), World::all_agree);
-            let cost = total(world) - before;
-            // The constant allows for membership traffic and the openings of exchanges.
-            assert!(cost < wire * 13 / 10 + 1_400, "{cost} bytes for {wire} of records, {changes} changes");
-        });
-    }
-}
-
 /// Records that arrived in exchanges.
 fn received(world: &World, node: &NodeId) -> u64 {
     world.process(node).core.counters().records_synced
-}
-
-#[test]
-#[ignore = "takes several seconds"]
-fn a_joiner_is_sent_each_record_once_whoever_begins() {
-    const RECORDS: u32 = 20_000;
-    for members in [1, 2, 4] {
-        seeds(0..3, |world| {
-            let nodes = settled(world, members);
-            write(world, &nodes[0], 0..RECORDS, 0);
-            world.run(secs(30));
-            let joiner = world.start(1).remove(0);
-            world.run_until(secs(60), World::all_agree);
-            assert_eq!(stored(world, &joiner), RECORDS as usize);
-            let received = received(world, &joiner);
-            assert!(received <= u64::from(RECORDS) * 105 / 100, "{received} records for {members} members");
-        });
-    }
-}
-
-#[test]
-#[ignore = "takes over a second"]
-fn a_joiner_that_is_cut_off_half_way_resumes_its_sync() {
-    const RECORDS: u32 = 40_000;
-    seeds(0..3, |world| {
-        let nodes = settled(world, 1);
-        write(world, &nodes[0], 0..RECORDS, 0);
-        let joiner = world.start(1).remove(0);
-        world.run_until(secs(10), |world| received(world, &joiner) > u64::from(RECORDS) / 2);
-        assert!(received(world, &joiner) < u64::from(RECORDS) * 9 / 10, "cut half way");
-        world.partition(&[&nodes[..1], std::slice::from_ref(&joiner)]);
-        world.run(secs(60));
-        world.heal();
-        world.run_until(secs(60), World::all_agree);
-        assert_eq!(stored(world, &joiner), RECORDS as usize);
-        let received = received(world, &joiner);
-        assert!(received <= u64::from(RECORDS) * 105 / 100, "{received} records");
-    });
 }
 
 #[test]
@@ -150,4 +60,101 @@ fn a_joiner_receives_the_maximum_number_of_types() {
         let last = StateType::shared(format!("t{}", limits::TYPES_MAX - 1));
         assert_eq!(world.text(&joiner, &last, "k").as_deref(), Some("v"));
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn equal_stores_settle_in_under_200_bytes_each_way_whatever_their_size() {
+        for records in [0, 1_000, 20_000] {
+            seeds(0..1, |world| {
+                let nodes = settled(world, 2);
+                write(world, &nodes[0], 0..records, 0);
+                world.run(secs(30));
+                assert_eq!(stored(world, &nodes[1]), records as usize);
+                let (bytes, begun) = sync(world, &nodes);
+                world.run(secs(100));
+                let (later, more) = sync(world, &nodes);
+                assert!(more >= begun + 10, "push-pulls go on");
+                let each_way = (later - bytes) / (more - begun) / 2;
+                assert!(each_way < 200, "{each_way} bytes each way for {records} records");
+            });
+        }
+    }
+
+    #[test]
+    fn changes_cost_under_1_3_times_their_records_whatever_there_is_besides() {
+        for changes in [1, 10, 100, 1_000, 10_000_u32] {
+            seeds(0..1, |world| {
+                let nodes = settled(world, 2);
+                write(world, &nodes[0], 0..20_000, 0);
+                world.run(secs(15));
+                assert_eq!(stored(world, &nodes[1]), 20_000);
+                // A record on the wire: key, value, and 30 bytes of dot, version, timestamp and flags.
+                let wire = u64::from(changes) * (16 + 32 + 30);
+                world.partition(&[&nodes[..1], &nodes[1..]]);
+                world.run(secs(60)); // no connection is left, on which writes would wait
+                write(world, &nodes[0], 0..changes, 1);
+                let newest = |world: &World| {
+                    let records = world.process(&nodes[1]).core.states(&OF);
+                    records.iter().filter(|record| record.value == value(1 << 24)).count()
+                };
+                assert_eq!(newest(world), 0);
+                let total = |world: &World| {
+                    let sent = |id| world.process(id).core.counters();
+                    nodes.iter().map(|id| sent(id).sync_bytes_sent + sent(id).bytes_sent).sum::<u64>()
+                };
+                world.heal();
+                let before = total(world);
+                world.run_until(secs(60), World::all_agree);
+                let cost = total(world) - before;
+                // The constant allows for membership traffic and the openings of exchanges.
+                assert!(
+                    cost < wire * 13 / 10 + 1_400,
+                    "{cost} bytes for {wire} of records, {changes} changes"
+                );
+            });
+        }
+    }
+
+    #[test]
+    fn a_joiner_is_sent_each_record_once_whoever_begins() {
+        const RECORDS: u32 = 20_000;
+        for members in [1, 2, 4] {
+            seeds(0..3, |world| {
+                let nodes = settled(world, members);
+                write(world, &nodes[0], 0..RECORDS, 0);
+                world.run(secs(30));
+                let joiner = world.start(1).remove(0);
+                world.run_until(secs(60), World::all_agree);
+                assert_eq!(stored(world, &joiner), RECORDS as usize);
+                let received = received(world, &joiner);
+                assert!(
+                    received <= u64::from(RECORDS) * 105 / 100,
+                    "{received} records for {members} members"
+                );
+            });
+        }
+    }
+
+    #[test]
+    fn a_joiner_that_is_cut_off_half_way_resumes_its_sync() {
+        const RECORDS: u32 = 40_000;
+        seeds(0..3, |world| {
+            let nodes = settled(world, 1);
+            write(world, &nodes[0], 0..RECORDS, 0);
+            let joiner = world.start(1).remove(0);
+            world.run_until(secs(10), |world| received(world, &joiner) > u64::from(RECORDS) / 2);
+            assert!(received(world, &joiner) < u64::from(RECORDS) * 9 / 10, "cut half way");
+            world.partition(&[&nodes[..1], std::slice::from_ref(&joiner)]);
+            world.run(secs(60));
+            world.heal();
+            world.run_until(secs(60), World::all_agree);
+            assert_eq!(stored(world, &joiner), RECORDS as usize);
+            let received = received(world, &joiner);
+            assert!(received <= u64::from(RECORDS) * 105 / 100, "{received} records");
+        });
+    }
 }

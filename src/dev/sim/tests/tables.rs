@@ -124,122 +124,6 @@ fn flow() -> Flow {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn after_any_troubles_all_see_the_same_in_every_table() {
-    seeds(0..6, |world| {
-        world.has_tables = true;
-        settled(world, 6);
-        let mut fleet = Fleet::new(secs(10_000));
-        let span = secs(40);
-        world.draw_troubles(span);
-        for _ in 0..400 {
-            fleet.run(world, ms(100));
-            for _ in 0..world.rng.u32(..4) {
-                fleet.act(world);
-            }
-        }
-        fleet.run(world, secs(2));
-        world.run_to_agreement(secs(120));
-        // Allow for staggered takeovers, and for the grace period of nodes that came back.
-        for _ in 0..320 {
-            fleet.run(world, ms(200));
-        }
-        world.run_to_agreement(secs(60));
-        fleet.run(world, ms(200));
-        let mut live = fleet.live(world);
-        // An isolated node keeps the reports of members that it declared dead.
-        live.retain(|tables| !world.process(&tables.live.me).core.is_isolated());
-        if live.is_empty() {
-            return;
-        }
-        for tables in &live[1..] {
-            let (a, b) = (&tables.live.me, &live[0].live.me);
-            for key in 0..4_u8 {
-                let target = format!("t{key}");
-                let health = |tables: &Tables| tables.health.status(&target);
-                assert_eq!(health(tables), health(live[0]), "{a} and {b} differ in the health of {target}");
-                let circuit = |tables: &Tables| tables.circuits.view(&target);
-                assert_eq!(
-                    circuit(tables),
-                    circuit(live[0]),
-                    "{a} and {b} differ in the circuit of {target}"
-                );
-                let drain = |tables: &Tables| tables.drains.view(&target);
-                assert_eq!(drain(tables), drain(live[0]), "{a} and {b} differ in the drain of {target}");
-                let counter = |tables: &Tables| tables.counters.view(&target);
-                assert_eq!(counter(tables), counter(live[0]), "{a} and {b} differ in the counter {target}");
-                let owner = |tables: &Tables| {
-                    let view = tables.flows.view(&flow_key(key.into()));
-                    view.map(|view| (view.owner, view.generation))
-                };
-                assert_eq!(owner(tables), owner(live[0]), "{a} and {b} differ in flow {key}");
-                assert!(
-                    owner(tables).is_none_or(|(owner, _)| world.is_up(&owner)),
-                    "flow {key} has no owner"
-                );
-            }
-        }
-    });
-}
-
-#[test]
-#[ignore = "takes over a second"]
-fn every_flow_of_the_dead_passes_to_one_survivor_and_stays_there_when_they_return() {
-    const FLOWS: u16 = 300;
-    seeds(0..4, |world| {
-        world.has_tables = true;
-        let nodes = settled(world, 8);
-        world.link.loss = 0.02;
-        let mut fleet = Fleet::new(secs(10_000));
-        fleet.run(world, ms(100));
-        for number in 0..FLOWS {
-            let owner = &nodes[usize::from(number % 8)];
-            let now = Duration::from_micros(world.now);
-            let tables = fleet.of.get_mut(owner).unwrap();
-            tables.flows.insert(flow_key(number), flow(), now, &mut Changes::new(true));
-        }
-        let all_know =
-            |fleet: &Fleet, world: &World| fleet.live(world).iter().all(|tables| tables.flows.len() == 300);
-        fleet.run_until(world, secs(30), all_know);
-        for dead in &nodes[5..7] {
-            world.crash(dead);
-        }
-        let is_settled = |fleet: &Fleet, world: &World| {
-            let live = fleet.live(world);
-            (0..FLOWS).all(|number| {
-                let view = |tables: &Tables| tables.flows.view(&flow_key(number)).map(|view| view.owner);
-                let owners: BTreeSet<_> = live.iter().map(|tables| view(tables)).collect();
-                owners.len() == 1 && owners.iter().flatten().all(|owner| world.is_up(owner))
-            })
-        };
-        fleet.run_until(world, secs(60), is_settled);
-        fleet.run(world, secs(5));
-        let owners = |fleet: &Fleet| -> Vec<_> {
-            let tables = &fleet.of[&nodes[0]];
-            (0..FLOWS).map(|number| tables.flows.view(&flow_key(number)).unwrap().owner).collect()
-        };
-        let after = owners(&fleet);
-        let mut promoted: Vec<FlowKey> = Vec::new();
-        for tables in fleet.live(world) {
-            promoted.extend(tables.promoted.lock().unwrap().iter());
-        }
-        promoted.sort_unstable();
-        let of_dead = (0..FLOWS).filter(|number| (5..7).contains(&(number % 8)));
-        let mut expected: Vec<_> = of_dead.map(flow_key).collect();
-        expected.sort_unstable();
-        assert_eq!(promoted, expected, "each once, and none of the living");
-        for back in &nodes[5..7] {
-            world.restart(back);
-        }
-        fleet.run_until(world, secs(60), all_know);
-        fleet.run(world, secs(10));
-        assert!(is_settled(&fleet, world));
-        assert_eq!(owners(&fleet), after, "they took back what had passed on");
-        assert_eq!(world.count(FaultKind::Crash), 2);
-    });
-}
-
-#[test]
 fn a_flow_costs_less_than_80_bytes_on_the_wire() {
     let rules = ConntrackRules { min_packets: 0, ..ConntrackRules::default() };
     let mut table = Flows::new(rules, NodeId::new("lb-1").unwrap(), Box::new(drop));
@@ -260,4 +144,132 @@ fn a_flow_costs_less_than_80_bytes_on_the_wire() {
     };
     let bytes = rmp_serde::to_vec(&record).unwrap();
     assert!(bytes.len() < 80, "{} bytes", bytes.len());
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn after_any_troubles_all_see_the_same_in_every_table() {
+        seeds(0..6, |world| {
+            world.has_tables = true;
+            settled(world, 6);
+            let mut fleet = Fleet::new(secs(10_000));
+            let span = secs(40);
+            world.draw_troubles(span);
+            for _ in 0..400 {
+                fleet.run(world, ms(100));
+                for _ in 0..world.rng.u32(..4) {
+                    fleet.act(world);
+                }
+            }
+            fleet.run(world, secs(2));
+            world.run_to_agreement(secs(120));
+            // Allow for staggered takeovers, and for the grace period of nodes that came back.
+            for _ in 0..320 {
+                fleet.run(world, ms(200));
+            }
+            world.run_to_agreement(secs(60));
+            fleet.run(world, ms(200));
+            let mut live = fleet.live(world);
+            // An isolated node keeps the reports of members that it declared dead.
+            live.retain(|tables| !world.process(&tables.live.me).core.is_isolated());
+            if live.is_empty() {
+                return;
+            }
+            for tables in &live[1..] {
+                let (a, b) = (&tables.live.me, &live[0].live.me);
+                for key in 0..4_u8 {
+                    let target = format!("t{key}");
+                    let health = |tables: &Tables| tables.health.status(&target);
+                    assert_eq!(
+                        health(tables),
+                        health(live[0]),
+                        "{a} and {b} differ in the health of {target}"
+                    );
+                    let circuit = |tables: &Tables| tables.circuits.view(&target);
+                    assert_eq!(
+                        circuit(tables),
+                        circuit(live[0]),
+                        "{a} and {b} differ in the circuit of {target}"
+                    );
+                    let drain = |tables: &Tables| tables.drains.view(&target);
+                    assert_eq!(drain(tables), drain(live[0]), "{a} and {b} differ in the drain of {target}");
+                    let counter = |tables: &Tables| tables.counters.view(&target);
+                    assert_eq!(
+                        counter(tables),
+                        counter(live[0]),
+                        "{a} and {b} differ in the counter {target}"
+                    );
+                    let owner = |tables: &Tables| {
+                        let view = tables.flows.view(&flow_key(key.into()));
+                        view.map(|view| (view.owner, view.generation))
+                    };
+                    assert_eq!(owner(tables), owner(live[0]), "{a} and {b} differ in flow {key}");
+                    assert!(
+                        owner(tables).is_none_or(|(owner, _)| world.is_up(&owner)),
+                        "flow {key} has no owner"
+                    );
+                }
+            }
+        });
+    }
+
+    #[test]
+    fn every_flow_of_the_dead_passes_to_one_survivor_and_stays_there_when_they_return() {
+        const FLOWS: u16 = 300;
+        seeds(0..4, |world| {
+            world.has_tables = true;
+            let nodes = settled(world, 8);
+            world.link.loss = 0.02;
+            let mut fleet = Fleet::new(secs(10_000));
+            fleet.run(world, ms(100));
+            for number in 0..FLOWS {
+                let owner = &nodes[usize::from(number % 8)];
+                let now = Duration::from_micros(world.now);
+                let tables = fleet.of.get_mut(owner).unwrap();
+                tables.flows.insert(flow_key(number), flow(), now, &mut Changes::new(true));
+            }
+            let all_know = |fleet: &Fleet, world: &World| {
+                fleet.live(world).iter().all(|tables| tables.flows.len() == 300)
+            };
+            fleet.run_until(world, secs(30), all_know);
+            for dead in &nodes[5..7] {
+                world.crash(dead);
+            }
+            let is_settled = |fleet: &Fleet, world: &World| {
+                let live = fleet.live(world);
+                (0..FLOWS).all(|number| {
+                    let view = |tables: &Tables| tables.flows.view(&flow_key(number)).map(|view| view.owner);
+                    let owners: BTreeSet<_> = live.iter().map(|tables| view(tables)).collect();
+                    owners.len() == 1 && owners.iter().flatten().all(|owner| world.is_up(owner))
+                })
+            };
+            fleet.run_until(world, secs(60), is_settled);
+            fleet.run(world, secs(5));
+            let owners = |fleet: &Fleet| -> Vec<_> {
+                let tables = &fleet.of[&nodes[0]];
+                (0..FLOWS).map(|number| tables.flows.view(&flow_key(number)).unwrap().owner).collect()
+            };
+            let after = owners(&fleet);
+            let mut promoted: Vec<FlowKey> = Vec::new();
+            for tables in fleet.live(world) {
+                promoted.extend(tables.promoted.lock().unwrap().iter());
+            }
+            promoted.sort_unstable();
+            let of_dead = (0..FLOWS).filter(|number| (5..7).contains(&(number % 8)));
+            let mut expected: Vec<_> = of_dead.map(flow_key).collect();
+            expected.sort_unstable();
+            assert_eq!(promoted, expected, "each once, and none of the living");
+            for back in &nodes[5..7] {
+                world.restart(back);
+            }
+            fleet.run_until(world, secs(60), all_know);
+            fleet.run(world, secs(10));
+            assert!(is_settled(&fleet, world));
+            assert_eq!(owners(&fleet), after, "they took back what had passed on");
+            assert_eq!(world.count(FaultKind::Crash), 2);
+        });
+    }
 }

@@ -5,18 +5,6 @@ use std::time::Duration;
 use crate::dev::sim::{World, seeds, storm::storm};
 
 #[test]
-#[ignore = "takes several seconds"]
-fn the_same_seed_gives_the_same_trace() {
-    let hash = |seed| {
-        let mut world = World::new(seed);
-        storm(&mut world, 8, Duration::from_secs(20), None);
-        world.trace_hash()
-    };
-    assert_eq!(hash(7), hash(7));
-    assert_ne!(hash(7), hash(8));
-}
-
-#[test]
 fn five_nodes_join_through_one_seed() {
     seeds(0..8, |world| {
         world.start(5);
@@ -25,4 +13,20 @@ fn five_nodes_join_through_one_seed() {
         let synced = |id| world.process(id).record.synced.is_some();
         assert!(world.names[1..].iter().all(synced));
     });
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_same_seed_gives_the_same_trace() {
+        let hash = |seed| {
+            let mut world = World::new(seed);
+            storm(&mut world, 8, Duration::from_secs(20), None);
+            world.trace_hash()
+        };
+        assert_eq!(hash(7), hash(7));
+        assert_ne!(hash(7), hash(8));
+    }
 }

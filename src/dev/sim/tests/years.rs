@@ -4,25 +4,28 @@ use super::secs;
 use crate::dev::sim::{seeds, storm::storm, years};
 
 #[test]
-#[ignore = "simulates two months"]
-fn a_fleet_under_changing_names_does_not_grow_and_keeps_exactly_its_keys() {
-    seeds(0..1, |world| assert_eq!(years::stays_flat(&years::live(world, 6, 60)), Ok(())));
-}
-
-#[test]
 fn a_growing_size_is_detected() {
     let days: Vec<_> = (0..90).map(|day| [9, 100 + day, 9, 9, 9]).collect();
     assert_eq!(years::stays_flat(&days), Err("vector entries grew from 144 to 189".into()));
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn clusters_converge_after_faults_that_outlast_tombstones_and_dead_members() {
-    seeds(0..12, |world| {
-        // The checkers of each step assume that no member and no record is learnt twice.
-        world.checked = false;
-        (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (secs(20), secs(30));
-        let nodes = world.rng.usize(3..8);
-        assert!(storm(world, nodes, secs(240), None).agreed_after < secs(120));
-    });
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_fleet_under_changing_names_does_not_grow_and_keeps_exactly_its_keys() {
+        seeds(0..1, |world| assert_eq!(years::stays_flat(&years::live(world, 6, 60)), Ok(())));
+    }
+
+    #[test]
+    fn clusters_converge_after_faults_that_outlast_tombstones_and_dead_members() {
+        seeds(0..12, |world| {
+            // The checkers of each step assume that no member and no record is learnt twice.
+            world.checked = false;
+            (world.settings.tombstone_ttl, world.settings.dead_node_reclaim) = (secs(20), secs(30));
+            let nodes = world.rng.usize(3..8);
+            assert!(storm(world, nodes, secs(240), None).agreed_after < secs(120));
+        });
+    }
 }

@@ -34,55 +34,6 @@ fn zones_reported(world: &World, observer: &NodeId, kind: EventKind) -> BTreeSet
 }
 
 #[test]
-#[ignore = "takes over a second"]
-fn a_zone_that_is_cut_off_is_unreachable_and_none_of_its_nodes_is_declared_dead() {
-    seeds(0..4, |world| {
-        let [lost, here, there] = three_zones(world, 6, 0.01);
-        let rest = [here.clone(), there.clone()].concat();
-        world.broadcast(&lost[0], &StateType::HEALTH, "b", "up");
-        world.run(secs(2));
-        world.partition(&[&lost, &rest]);
-        let all_know = |world: &World| {
-            let knows = |id: &NodeId, zones: &[&str]| {
-                zones_reported(world, id, EventKind::ZoneUnreachable)
-                    == zones.iter().map(|z| (*z).into()).collect()
-            };
-            rest.iter().all(|id| knows(id, &["zone-0"]))
-                && lost.iter().all(|id| knows(id, &["zone-1", "zone-2"]))
-        };
-        world.run_until(secs(60), all_know);
-        world.run(secs(60));
-        for (observers, gone, isolated) in [(&rest, &lost, false), (&lost, &rest, true)] {
-            for observer in observers {
-                assert!(gone.iter().all(|id| world.status(observer, id) == Some(NodeStatus::Suspect)));
-                let core = &world.process(observer).core;
-                assert_eq!(matches!(core.view(), ClusterView::Isolated(_)), isolated, "{observer}");
-                assert_eq!(core.states(&StateType::HEALTH).len(), 1, "its observation still counts");
-            }
-        }
-        // Both sides go on.
-        world.broadcast(&lost[1], &StateType::DRAIN, "x", "lost");
-        world.broadcast(&rest[1], &StateType::DRAIN, "y", "rest");
-        world.heal();
-        world.run_until(secs(10), |world| {
-            world.all_read(&StateType::DRAIN, "x", Some("lost"))
-                && world.all_read(&StateType::DRAIN, "y", Some("rest"))
-        });
-        world.run_until(secs(20), |world| {
-            let sees_all = |id| world.process(id).core.lost_zones().next().is_none();
-            world.all_agree() && world.names.iter().all(sees_all)
-        });
-        for id in &world.names {
-            assert!(!world.any_emitted(EventKind::NodeDead, id), "{id} was never dead");
-            assert_eq!(
-                zones_reported(world, id, EventKind::ZoneReachable),
-                zones_reported(world, id, EventKind::ZoneUnreachable)
-            );
-        }
-    });
-}
-
-#[test]
 fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
     seeds(0..4, |world| {
         let [zone, ..] = three_zones(world, 6, 0.01);
@@ -92,22 +43,6 @@ fn a_crash_in_another_zone_is_a_death_there_and_everywhere() {
         assert!(
             world.names.iter().all(|id| zones_reported(world, id, EventKind::ZoneUnreachable).is_empty())
         );
-    });
-}
-
-/// Other zones must not wait for an accusation that was sent during the partition.
-#[test]
-#[ignore = "takes over a second"]
-fn a_crash_in_a_zone_that_is_cut_off_is_known_to_all_once_it_is_back() {
-    seeds(0..4, |world| {
-        let [zone, here, there] = three_zones(world, 6, 0.01);
-        world.partition(&[&zone, &[here, there].concat()]);
-        world.run(secs(40));
-        world.crash(&zone[2]);
-        world.run(secs(40));
-        world.heal();
-        world.run_until(secs(60), |world| world.all_see(&zone[2], NodeStatus::Dead));
-        world.run_until(secs(30), World::all_agree);
     });
 }
 
@@ -121,57 +56,122 @@ fn the_only_node_of_a_zone_is_dead_when_it_is_silent() {
     });
 }
 
-/// Two zones without a direct path reach each other through the third.
-#[test]
-#[ignore = "takes several seconds"]
-fn two_zones_that_only_a_third_can_reach_declare_nobody_dead() {
-    seeds(0..4, |world| {
-        let [one, two, _] = three_zones(world, 6, 0.0);
-        world.partition(&[&one, &two]);
-        world.run(secs(90));
-        world.broadcast(&one[0], &StateType::DRAIN, "x", "on");
-        world.run_until(secs(20), |world| world.all_read(&StateType::DRAIN, "x", Some("on")));
-        world.heal();
-        world.run_until(secs(30), World::all_agree);
-        for id in &world.names {
-            assert!(!world.any_emitted(EventKind::NodeDead, id), "{id} was never dead");
-        }
-    });
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_whole_zone_that_is_gone_for_good_is_forgotten_by_an_operator_or_after_its_time() {
-    let mut world = World::new(3);
-    world.settings.dead_node_reclaim = secs(120);
-    let [gone, here, _] = three_zones(&mut world, 3, 0.0);
-    for id in &gone {
-        world.crash(id);
+    #[test]
+    fn a_zone_that_is_cut_off_is_unreachable_and_none_of_its_nodes_is_declared_dead() {
+        seeds(0..4, |world| {
+            let [lost, here, there] = three_zones(world, 6, 0.01);
+            let rest = [here.clone(), there.clone()].concat();
+            world.broadcast(&lost[0], &StateType::HEALTH, "b", "up");
+            world.run(secs(2));
+            world.partition(&[&lost, &rest]);
+            let all_know = |world: &World| {
+                let knows = |id: &NodeId, zones: &[&str]| {
+                    zones_reported(world, id, EventKind::ZoneUnreachable)
+                        == zones.iter().map(|z| (*z).into()).collect()
+                };
+                rest.iter().all(|id| knows(id, &["zone-0"]))
+                    && lost.iter().all(|id| knows(id, &["zone-1", "zone-2"]))
+            };
+            world.run_until(secs(60), all_know);
+            world.run(secs(60));
+            for (observers, gone, isolated) in [(&rest, &lost, false), (&lost, &rest, true)] {
+                for observer in observers {
+                    assert!(gone.iter().all(|id| world.status(observer, id) == Some(NodeStatus::Suspect)));
+                    let core = &world.process(observer).core;
+                    assert_eq!(matches!(core.view(), ClusterView::Isolated(_)), isolated, "{observer}");
+                    assert_eq!(core.states(&StateType::HEALTH).len(), 1, "its observation still counts");
+                }
+            }
+            // Both sides go on.
+            world.broadcast(&lost[1], &StateType::DRAIN, "x", "lost");
+            world.broadcast(&rest[1], &StateType::DRAIN, "y", "rest");
+            world.heal();
+            world.run_until(secs(10), |world| {
+                world.all_read(&StateType::DRAIN, "x", Some("lost"))
+                    && world.all_read(&StateType::DRAIN, "y", Some("rest"))
+            });
+            world.run_until(secs(20), |world| {
+                let sees_all = |id| world.process(id).core.lost_zones().next().is_none();
+                world.all_agree() && world.names.iter().all(sees_all)
+            });
+            for id in &world.names {
+                assert!(!world.any_emitted(EventKind::NodeDead, id), "{id} was never dead");
+                assert_eq!(
+                    zones_reported(world, id, EventKind::ZoneReachable),
+                    zones_reported(world, id, EventKind::ZoneUnreachable)
+                );
+            }
+        });
     }
-    world.run(secs(60));
-    assert_eq!(world.status(&here[0], &gone[0]), Some(NodeStatus::Suspect));
-    world.forget(&here[0], &gone[0]);
-    world.run(secs(2));
-    assert!(world.live().iter().all(|id| world.info(id, &gone[0]).is_none()));
-    // The others are declared dead in the end, and then removed like any dead member.
-    world.run(secs(120));
-    assert!(world.all_see(&gone[1], NodeStatus::Dead), "{:?}", world.status(&here[0], &gone[1]));
-    world.run(secs(150));
-    assert!(world.live().iter().all(|id| world.info(id, &gone[1]).is_none()));
-}
 
-#[test]
-#[ignore = "takes over a second"]
-fn an_update_crosses_to_each_other_zone_about_once() {
-    seeds(0..4, |world| {
-        let [one, ..] = three_zones(world, 10, 0.01);
-        let before = world.zones.map_or(0, |zones| zones.copies);
-        for number in 0..100 {
-            world.broadcast(&one[number % one.len()], &StateType::DRAIN, &format!("k{number}"), "on");
-            world.run(ms(200));
+    /// Other zones must not wait for an accusation that was sent during the partition.
+    #[test]
+    fn a_crash_in_a_zone_that_is_cut_off_is_known_to_all_once_it_is_back() {
+        seeds(0..4, |world| {
+            let [zone, here, there] = three_zones(world, 6, 0.01);
+            world.partition(&[&zone, &[here, there].concat()]);
+            world.run(secs(40));
+            world.crash(&zone[2]);
+            world.run(secs(40));
+            world.heal();
+            world.run_until(secs(60), |world| world.all_see(&zone[2], NodeStatus::Dead));
+            world.run_until(secs(30), World::all_agree);
+        });
+    }
+
+    /// Two zones without a direct path reach each other through the third.
+    #[test]
+    fn two_zones_that_only_a_third_can_reach_declare_nobody_dead() {
+        seeds(0..4, |world| {
+            let [one, two, _] = three_zones(world, 6, 0.0);
+            world.partition(&[&one, &two]);
+            world.run(secs(90));
+            world.broadcast(&one[0], &StateType::DRAIN, "x", "on");
+            world.run_until(secs(20), |world| world.all_read(&StateType::DRAIN, "x", Some("on")));
+            world.heal();
+            world.run_until(secs(30), World::all_agree);
+            for id in &world.names {
+                assert!(!world.any_emitted(EventKind::NodeDead, id), "{id} was never dead");
+            }
+        });
+    }
+
+    #[test]
+    fn a_whole_zone_that_is_gone_for_good_is_forgotten_by_an_operator_or_after_its_time() {
+        let mut world = World::new(3);
+        world.settings.dead_node_reclaim = secs(120);
+        let [gone, here, _] = three_zones(&mut world, 3, 0.0);
+        for id in &gone {
+            world.crash(id);
         }
-        world.run_until(secs(10), World::all_agree);
-        let copies = world.zones.map_or(0, |zones| zones.copies) - before;
-        assert!((200..=240).contains(&copies), "{copies} copies of 100 updates to two other zones");
-    });
+        world.run(secs(60));
+        assert_eq!(world.status(&here[0], &gone[0]), Some(NodeStatus::Suspect));
+        world.forget(&here[0], &gone[0]);
+        world.run(secs(2));
+        assert!(world.live().iter().all(|id| world.info(id, &gone[0]).is_none()));
+        // The others are declared dead in the end, and then removed like any dead member.
+        world.run(secs(120));
+        assert!(world.all_see(&gone[1], NodeStatus::Dead), "{:?}", world.status(&here[0], &gone[1]));
+        world.run(secs(150));
+        assert!(world.live().iter().all(|id| world.info(id, &gone[1]).is_none()));
+    }
+
+    #[test]
+    fn an_update_crosses_to_each_other_zone_about_once() {
+        seeds(0..4, |world| {
+            let [one, ..] = three_zones(world, 10, 0.01);
+            let before = world.zones.map_or(0, |zones| zones.copies);
+            for number in 0..100 {
+                world.broadcast(&one[number % one.len()], &StateType::DRAIN, &format!("k{number}"), "on");
+                world.run(ms(200));
+            }
+            world.run_until(secs(10), World::all_agree);
+            let copies = world.zones.map_or(0, |zones| zones.copies) - before;
+            assert!((200..=240).contains(&copies), "{copies} copies of 100 updates to two other zones");
+        });
+    }
 }

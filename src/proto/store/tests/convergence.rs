@@ -313,30 +313,6 @@ impl World {
 }
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn each_store_keeps_the_greatest_known_record_despite_loss_and_repeats() {
-    proptest!(crate::dev::cases::proptest(1_024), |(steps in steps())| {
-        let mut world = World::new();
-        for step in steps {
-            world.step(&step);
-            world.check();
-        }
-        world.settle();
-        world.check();
-        for (node, store) in world.stores.iter().enumerate() {
-            prop_assert_eq!(view_of(store), view(&world.written, world.ms));
-            for ((name, source, epoch), count) in &world.counts {
-                let of = if *name == "owned" { owned() } else { shared() };
-                prop_assert_eq!(store.ranges(&of, &id(NAMES[*source]), *epoch).to_wire(), [(1, *count)]);
-            }
-            for of in [shared(), owned()] {
-                prop_assert_eq!(store.digest(&of), world.stores[0].digest(&of), "{}", NAMES[node]);
-            }
-        }
-    });
-}
-
-#[test]
 fn the_same_batches_in_any_order_and_any_number_make_the_same_store() {
     let shuffle = || prop::collection::vec(any::<u64>(), 64);
     proptest!(|(steps in steps(), first in shuffle(), again in shuffle())| {
@@ -385,4 +361,32 @@ fn an_expiring_record_is_not_replaced_at_an_equal_version() {
         late.expire(at(5), &mut Vec::new());
     }
     assert_eq!(view_of(&late), view_of(&a));
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn each_store_keeps_the_greatest_known_record_despite_loss_and_repeats() {
+        proptest!(crate::dev::cases::proptest(1_024), |(steps in steps())| {
+            let mut world = World::new();
+            for step in steps {
+                world.step(&step);
+                world.check();
+            }
+            world.settle();
+            world.check();
+            for (node, store) in world.stores.iter().enumerate() {
+                prop_assert_eq!(view_of(store), view(&world.written, world.ms));
+                for ((name, source, epoch), count) in &world.counts {
+                    let of = if *name == "owned" { owned() } else { shared() };
+                    prop_assert_eq!(store.ranges(&of, &id(NAMES[*source]), *epoch).to_wire(), [(1, *count)]);
+                }
+                for of in [shared(), owned()] {
+                    prop_assert_eq!(store.digest(&of), world.stores[0].digest(&of), "{}", NAMES[node]);
+                }
+            }
+        });
+    }
 }

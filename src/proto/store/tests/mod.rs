@@ -116,33 +116,6 @@ fn a_key_written_twice_before_it_is_spread_costs_one_record_and_leaves_no_hole()
 }
 
 #[test]
-#[ignore = "takes several seconds"]
-fn a_delta_slice_stays_within_its_bound_with_many_small_sources() {
-    const SLICE: usize = 8 * 1024;
-    let mut a = store("a");
-    for number in 0..1_000 {
-        let mut other = store(&format!("{number:0>60}"));
-        put(&mut other, &routes(), &number.to_string(), number);
-        merge(&mut a, &take(&mut other));
-    }
-    let (mut theirs, mut told) = (Vector::default(), 0);
-    loop {
-        let (batches, more) = a.delta(&routes(), &theirs, SLICE, at(0));
-        let size: usize = batches.iter().map(|batch| codec::encode(batch).len()).sum();
-        // The last record may lie across the bound.
-        assert!(size <= SLICE + 256, "{size} bytes");
-        for batch in batches {
-            told += batch.records.len();
-            theirs.entry((batch.source, batch.epoch)).or_default().insert(batch.records[0].seq);
-        }
-        if !more {
-            break;
-        }
-    }
-    assert_eq!(told, 1_000);
-}
-
-#[test]
 fn a_write_after_a_repair_wins() {
     let (mut a, mut b) = (store("a"), store("b"));
     a.witness_clock(1_000, at(0));
@@ -329,27 +302,6 @@ fn a_new_epoch_republishes_own_records() {
     }
     assert_eq!((number(&b, &routes(), "x"), b.len()), (Some(1), 2));
     assert_eq!(b.register_epoch(&StateType::HEALTH, "y", &id("a")), Some(EPOCH + 5));
-}
-
-#[test]
-#[ignore = "slow without optimisation"]
-fn a_peer_cannot_make_more_gaps_than_the_bound() {
-    let mut a = store("a");
-    put(&mut a, &routes(), "x", 1);
-    let mut batch = take(&mut a);
-    let one = batch.records[0].clone();
-    batch.records = (1..=34_000)
-        .map(|seq| WireRecord { seq: seq * 2, key: seq.to_string().into(), ..one.clone() })
-        .collect();
-    let mut b = store("b");
-    let outcome = merge(&mut b, &batch);
-    assert_eq!((outcome.accepted, outcome.refused.len()), (32_768, 1_232));
-    let gaps = Ranges::from_wire(&(1..70_000).map(|n| (n * 2, n * 2)).collect::<Vec<_>>()).unwrap();
-    let claim = Vector::from([((id("a"), EPOCH), gaps)]);
-    b.cover(&routes(), &claim, at(0));
-    // One gap per stored record, plus as many as the bound allows.
-    assert_eq!(b.ranges(&routes(), &id("a"), EPOCH).len(), 2 * RANGES_MAX);
-    b.check();
 }
 
 #[test]
@@ -690,27 +642,77 @@ fn an_accepted_version_is_applied_once() {
     });
 }
 
-#[test]
-#[ignore = "takes several seconds"]
-fn a_source_whose_live_records_are_sparse_is_taken_over_whole() {
-    let (mut a, mut b) = (store("a"), store("b"));
-    let count = 70_000;
-    for number in (0..count).chain((0..count).step_by(2)) {
-        let key = number.to_string();
-        a.put(&routes(), &key, value(1), Options::default(), at(0), &mut Vec::new());
-    }
-    // Every other dot of the first writes has no record any more.
-    let (batches, more) = a.delta(&routes(), &Vector::new(), usize::MAX, at(0));
-    assert!(!more);
-    for batch in &batches {
-        for slice in batch.records.chunks(1_000) {
-            let slice = RecordBatch { records: slice.to_vec(), ..batch.clone() };
-            let outcome = b.merge(&slice, at(0), &mut Vec::new());
-            assert_eq!((outcome.accepted, outcome.refused), (slice.records.len() as u64, Vec::new()));
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_delta_slice_stays_within_its_bound_with_many_small_sources() {
+        const SLICE: usize = 8 * 1024;
+        let mut a = store("a");
+        for number in 0..1_000 {
+            let mut other = store(&format!("{number:0>60}"));
+            put(&mut other, &routes(), &number.to_string(), number);
+            merge(&mut a, &take(&mut other));
         }
+        let (mut theirs, mut told) = (Vector::default(), 0);
+        loop {
+            let (batches, more) = a.delta(&routes(), &theirs, SLICE, at(0));
+            let size: usize = batches.iter().map(|batch| codec::encode(batch).len()).sum();
+            // The last record may lie across the bound.
+            assert!(size <= SLICE + 256, "{size} bytes");
+            for batch in batches {
+                told += batch.records.len();
+                theirs.entry((batch.source, batch.epoch)).or_default().insert(batch.records[0].seq);
+            }
+            if !more {
+                break;
+            }
+        }
+        assert_eq!(told, 1_000);
     }
-    assert!(b.ranges(&routes(), &id("a"), EPOCH).len() > RANGES_MAX);
-    b.cover(&routes(), &a.vector(&routes()), at(0));
-    assert_eq!((b.len(), b.digest(&routes())), (a.len(), a.digest(&routes())));
-    b.check();
+
+    #[test]
+    fn a_peer_cannot_make_more_gaps_than_the_bound() {
+        let mut a = store("a");
+        put(&mut a, &routes(), "x", 1);
+        let mut batch = take(&mut a);
+        let one = batch.records[0].clone();
+        batch.records = (1..=34_000)
+            .map(|seq| WireRecord { seq: seq * 2, key: seq.to_string().into(), ..one.clone() })
+            .collect();
+        let mut b = store("b");
+        let outcome = merge(&mut b, &batch);
+        assert_eq!((outcome.accepted, outcome.refused.len()), (32_768, 1_232));
+        let gaps = Ranges::from_wire(&(1..70_000).map(|n| (n * 2, n * 2)).collect::<Vec<_>>()).unwrap();
+        let claim = Vector::from([((id("a"), EPOCH), gaps)]);
+        b.cover(&routes(), &claim, at(0));
+        // One gap per stored record, plus as many as the bound allows.
+        assert_eq!(b.ranges(&routes(), &id("a"), EPOCH).len(), 2 * RANGES_MAX);
+        b.check();
+    }
+
+    #[test]
+    fn a_source_whose_live_records_are_sparse_is_taken_over_whole() {
+        let (mut a, mut b) = (store("a"), store("b"));
+        let count = 70_000;
+        for number in (0..count).chain((0..count).step_by(2)) {
+            let key = number.to_string();
+            a.put(&routes(), &key, value(1), Options::default(), at(0), &mut Vec::new());
+        }
+        // Every other dot of the first writes has no record any more.
+        let (batches, more) = a.delta(&routes(), &Vector::new(), usize::MAX, at(0));
+        assert!(!more);
+        for batch in &batches {
+            for slice in batch.records.chunks(1_000) {
+                let slice = RecordBatch { records: slice.to_vec(), ..batch.clone() };
+                let outcome = b.merge(&slice, at(0), &mut Vec::new());
+                assert_eq!((outcome.accepted, outcome.refused), (slice.records.len() as u64, Vec::new()));
+            }
+        }
+        assert!(b.ranges(&routes(), &id("a"), EPOCH).len() > RANGES_MAX);
+        b.cover(&routes(), &a.vector(&routes()), at(0));
+        assert_eq!((b.len(), b.digest(&routes())), (a.len(), a.digest(&routes())));
+        b.check();
+    }
 }

@@ -237,39 +237,43 @@ impl GcWorld {
     }
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn stores_converge_without_resurrection_or_loss_whenever_tombstones_are_collected() {
-    proptest!(crate::dev::cases::proptest(500), |(steps in steps(), order: u64)| {
-        let mut world = GcWorld::new();
-        for step in steps {
-            world.step(&step);
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn stores_converge_without_resurrection_or_loss_whenever_tombstones_are_collected() {
+        proptest!(crate::dev::cases::proptest(500), |(steps in steps(), order: u64)| {
+            let mut world = GcWorld::new();
+            for step in steps {
+                world.step(&step);
+                world.stores.iter().for_each(Store::check);
+            }
+            world.settle(order);
             world.stores.iter().for_each(Store::check);
-        }
-        world.settle(order);
-        world.stores.iter().for_each(Store::check);
-        for store in &world.stores {
-            prop_assert_eq!(view_of(store), view_of(&world.stores[0]));
-            for of in [shared(), owned()] {
-                prop_assert_eq!(store.vector(&of), world.stores[0].vector(&of));
-                prop_assert_eq!(store.digest(&of), world.stores[0].digest(&of));
+            for store in &world.stores {
+                prop_assert_eq!(view_of(store), view_of(&world.stores[0]));
+                for of in [shared(), owned()] {
+                    prop_assert_eq!(store.vector(&of), world.stores[0].vector(&of));
+                    prop_assert_eq!(store.digest(&of), world.stores[0].digest(&of));
+                }
             }
-        }
-        let shown: BTreeSet<Bytes> = view_of(&world.stores[0]).into_iter().map(|row| row.5).collect();
-        for write in &world.writes {
-            let back = write.seen.intersection(&shown).next();
-            prop_assert!(back.is_none(), "{:?} came back, which {:?} had seen", back, write);
-        }
-        let mut last: BTreeMap<&Place, &Write> = BTreeMap::new();
-        for write in &world.writes {
-            let held = last.entry(&write.place).or_insert(write);
-            if write.rank > held.rank {
-                *held = write;
+            let shown: BTreeSet<Bytes> = view_of(&world.stores[0]).into_iter().map(|row| row.5).collect();
+            for write in &world.writes {
+                let back = write.seen.intersection(&shown).next();
+                prop_assert!(back.is_none(), "{:?} came back, which {:?} had seen", back, write);
             }
-        }
-        for write in last.values() {
-            let kept = write.value.as_ref().is_none_or(|value| shown.contains(value));
-            prop_assert!(kept, "{:?} is gone", write);
-        }
-    });
+            let mut last: BTreeMap<&Place, &Write> = BTreeMap::new();
+            for write in &world.writes {
+                let held = last.entry(&write.place).or_insert(write);
+                if write.rank > held.rank {
+                    *held = write;
+                }
+            }
+            for write in last.values() {
+                let kept = write.value.as_ref().is_none_or(|value| shown.contains(value));
+                prop_assert!(kept, "{:?} is gone", write);
+            }
+        });
+    }
 }

@@ -32,24 +32,6 @@ const ROWS: [(&str, Setup, &str); 7] = [
     ("Traefik, Redis", Setup::TraefikWithRedis, "Redis"),
 ];
 
-#[test]
-#[ignore = "floods fourteen balancers"]
-fn one_client_at_two_balancers_of_each_kind() {
-    let Some(wrk) = &Wrk::find() else { return };
-    let seconds = std::env::var("FLOOD_SECONDS").ok().map(|text| text.parse().expect("FLOOD_SECONDS"));
-    println!(
-        "\n| balancers | offered/s | allowed/s at first | then | added latency | killed | then at A | at B |"
-    );
-    println!("|---|--:|--:|--:|--:|---|---|---|");
-    for rows in ROWS.chunks(if seconds.is_some() { 1 } else { ROWS.len() }) {
-        thread::scope(|scope| {
-            for row in rows {
-                scope.spawn(move || print_row(wrk, *row, seconds.unwrap_or(1)));
-            }
-        });
-    }
-}
-
 #[tokio::main]
 async fn print_row(wrk: &Wrk, (name, setup, killed): (&str, Setup, &str), seconds: u32) -> Option<()> {
     let added = latency(wrk, setup, Some(UNREACHED)).await? - latency(wrk, setup, None).await?;
@@ -86,4 +68,26 @@ async fn latency(wrk: &Wrk, setup: Setup, limit: Option<u32>) -> Option<i32> {
     let [a, b] = wrk.run(running.fronts, 1, 1).await;
     assert!([a, b].iter().all(|tally| tally.denied + tally.failed == 0), "{setup:?}: {a:?}, {b:?}");
     Some(a.median_us.midpoint(b.median_us))
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn one_client_at_two_balancers_of_each_kind() {
+        let Some(wrk) = &Wrk::find() else { return };
+        let seconds = std::env::var("FLOOD_SECONDS").ok().map(|text| text.parse().expect("FLOOD_SECONDS"));
+        println!(
+            "\n| balancers | offered/s | allowed/s at first | then | added latency | killed | then at A | at B |"
+        );
+        println!("|---|--:|--:|--:|--:|---|---|---|");
+        for rows in ROWS.chunks(if seconds.is_some() { 1 } else { ROWS.len() }) {
+            thread::scope(|scope| {
+                for row in rows {
+                    scope.spawn(move || print_row(wrk, *row, seconds.unwrap_or(1)));
+                }
+            });
+        }
+    }
 }

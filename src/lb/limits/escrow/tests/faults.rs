@@ -150,19 +150,23 @@ fn leases_under_random_faults(seed: u64) {
     assert!((max * 9 / 10..=max).contains(&most) && most > 0, "seed {seed}: {most} of {max} were open");
 }
 
-#[test]
-#[ignore = "slow without optimisation"]
-fn strict_limits_hold_under_random_faults() {
-    rate_under_random_faults(0);
-    leases_under_random_faults(0);
-}
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
 
-#[test]
-#[ignore = "simulates minutes of traffic; LIMIT_SEEDS sets the number of seeds"]
-fn strict_limits_hold_under_many_random_faults() {
-    for seed in 1..=std::env::var("LIMIT_SEEDS").map_or(12, |seeds| seeds.parse().unwrap()) {
-        println!("seed {seed}");
-        rate_under_random_faults(seed);
-        leases_under_random_faults(seed);
+    #[test]
+    fn strict_limits_hold_under_random_faults() {
+        rate_under_random_faults(0);
+        leases_under_random_faults(0);
+    }
+
+    /// `LIMIT_SEEDS` sets the number of seeds.
+    #[test]
+    fn strict_limits_hold_under_many_random_faults() {
+        for seed in 1..=std::env::var("LIMIT_SEEDS").map_or(12, |seeds| seeds.parse().unwrap()) {
+            println!("seed {seed}");
+            rate_under_random_faults(seed);
+            leases_under_random_faults(seed);
+        }
     }
 }

@@ -6,19 +6,6 @@ use crate::lb::limits::rate::{Concurrency, Decision, LimitMode, Rate};
 const MODES: [LimitMode; 2] = [LimitMode::Fair, LimitMode::Strict];
 
 #[test]
-#[ignore = "slow without optimisation"]
-fn the_limit_is_used_100_ms_after_demand_moves_to_another_node() {
-    for (seed, (burst, demand)) in (0..).zip([(50, 1_100), (50, 2_000), (100, 10_000), (1_000, 3_000)]) {
-        let mut load = SkewedLoad::new(Rate::per_second(1_000).burst(burst).strict(), demand, seed);
-        load.run(1_000);
-        load.favourite = Some(5);
-        load.run(100);
-        let used = load.run(500);
-        assert!(used >= 475, "burst {burst}, demand {demand}: {used} of 500");
-    }
-}
-
-#[test]
 fn a_steady_demand_needs_few_messages_and_none_once_it_ends() {
     let mut load = SkewedLoad::new(Rate::per_second(1_000).burst(100), 2_000, 1);
     load.run(1_000);
@@ -120,5 +107,22 @@ fn one_node_can_take_all_leases_and_another_gets_those_that_end() {
         (1..max).for_each(|_| world.release(0, limit));
         world.idle(8_000);
         assert!((0..8).all(|node| world.stats(node).hot_keys == 0), "{limit}");
+    }
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_limit_is_used_100_ms_after_demand_moves_to_another_node() {
+        for (seed, (burst, demand)) in (0..).zip([(50, 1_100), (50, 2_000), (100, 10_000), (1_000, 3_000)]) {
+            let mut load = SkewedLoad::new(Rate::per_second(1_000).burst(burst).strict(), demand, seed);
+            load.run(1_000);
+            load.favourite = Some(5);
+            load.run(100);
+            let used = load.run(500);
+            assert!(used >= 475, "burst {burst}, demand {demand}: {used} of 500");
+        }
     }
 }

@@ -195,7 +195,6 @@ fn a_live_change_overtakes_a_resync() {
 }
 
 #[test]
-#[ignore = "takes several seconds"]
 fn traffic_follows_the_changes_and_not_the_100_000_keys() {
     let mut fleet = Simulation::new(1, 100_000);
     (0..100_000).for_each(|key| fleet.hosts[0].count(key, 0, 1));
