@@ -1,10 +1,7 @@
 //! The core's settings, which the driver derives from the user's `Config`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{net::SocketAddr, time::Duration};
 
 pub(crate) use crate::wire::{
     hello::{VERSION_MAX, VERSION_MIN},

@@ -1,14 +1,9 @@
 //! The only calls that go up. The rooms stand in the order `push_pull`, `dissemination`, `records`, `membership`, `store`,
 //! and each calls those after it. Where a lower room has news for a higher one, it calls a hook, which holds no rule.
 
-use crate::{
-    NodeId, StateType,
-    proto::{Now, Protocol},
-    wire::{
-        codec::Packet,
-        message::{Digests, RecordBatch, WireRecord},
-    },
-};
+use crate::proto::{Now, Protocol};
+use crate::wire::{Digests, Packet, RecordBatch, WireRecord};
+use crate::{NodeId, StateType};
 
 /// News of one member for the rooms above `membership`.
 #[derive(Clone, Copy, Debug)]

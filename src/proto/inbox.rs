@@ -2,23 +2,13 @@
 
 use bytes::Bytes;
 
-use crate::{
-    NodeId,
-    proto::{
-        Now, Output, Protocol, ProtocolConfig,
-        io::Io,
-        membership::table::claims::{ClaimOrigin, ClaimOutcome},
-    },
-    wire::{
-        CloseCode,
-        codec::{self, Malformed},
-        message::{
-            Accusation, Ack, AskHeld, AskHeldOf, Chain, Conflict, DotList, Forget, Held, HeldBy, ListHeads,
-            ListPiece, Nack, NeedChain, NeedClaim, NeedList, NeedPiece, Ping, PingReq, Reached, RecordBatch,
-            SeenAt, SignedClaim, Solicit, SyncStatus, TheList, Took, kind,
-        },
-        packed,
-    },
+use crate::NodeId;
+use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
+use crate::proto::{Io, Now, Output, Protocol, ProtocolConfig};
+use crate::wire::{
+    Accusation, Ack, AskHeld, AskHeldOf, Chain, CloseCode, Conflict, DotList, Forget, Held, HeldBy,
+    ListHeads, ListPiece, Malformed, Nack, NeedChain, NeedClaim, NeedList, NeedPiece, Ping, PingReq, Reached,
+    RecordBatch, SeenAt, SignedClaim, Solicit, SyncStatus, TheList, Took, codec, kind, packed,
 };
 
 /// Limits amplification: each small part of a message may cause a large answer.

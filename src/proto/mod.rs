@@ -62,17 +62,19 @@ pub(crate) use self::{
 use self::{
     dissemination::{Spreader, confirm::Confirms, gossip::Gossip},
     hooks::MemberChange,
-    io::Io,
-    membership::{Swim, links::seeds::Answer, table::members::Members, wrong_clocks::WrongClocks},
+    membership::{Swim, links::seeds::Answer, wrong_clocks::WrongClocks},
     push_pull::{PushPull, bootstrap::Bootstrap},
     records::{Restored, renewal::Renewal, retirement::Retirement, signatures::Signatures},
     revocation_lists::Lists,
-    store::{Store, StoreConfig},
-    sync_state::SyncState,
-    timers::Timer,
+    store::StoreConfig,
     unknown_roots::UnknownRoots,
 };
 use crate::{EventData, EventKind, NodeId, NodeInfo, NodeStatus};
+
+// The vocabulary of all parts, which import it from here.
+use self::membership::table::members::{Member, Members, RingPlace};
+use self::store::{Effect, EntryKey, Store, Vector, ranges::Ranges};
+use self::{io::Io, sync_state::SyncState, timers::Timer};
 
 /// The longest interval between sweeps for old members, tombstones and unanswered pings.
 const SWEEP_MAX: Duration = Duration::from_secs(10);

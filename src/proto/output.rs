@@ -4,11 +4,9 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use crate::{
-    ClusterEvent, Holders, NodeId, ProbeOutcome, StateChange, SyncableState,
-    proto::crypto::List,
-    wire::{CloseCode, StreamId},
-};
+use crate::proto::crypto::List;
+use crate::wire::{CloseCode, StreamId};
+use crate::{ClusterEvent, Holders, NodeId, ProbeOutcome, StateChange, SyncableState};
 
 /// An effect for the host to perform.
 #[derive(Clone, Debug, PartialEq)]

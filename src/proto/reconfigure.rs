@@ -1,9 +1,7 @@
 //! Applies new settings to a running node. Its identity, address and signed types stay fixed.
 
-use crate::{
-    StateType,
-    proto::{Now, Protocol, ProtocolConfig, timers::Timer},
-};
+use crate::StateType;
+use crate::proto::{Now, Protocol, ProtocolConfig, Timer};
 
 impl Protocol {
     /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its end.

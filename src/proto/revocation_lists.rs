@@ -4,26 +4,17 @@
 //! pushed unasked. Lists are opaque here; the host verifies them. A list that does not fit a frame is fetched piece by
 //! piece.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 
 pub(crate) use super::crypto::List;
-use crate::{
-    NodeId,
-    proto::{
-        CoreCrypto, Now, Output, Protocol, Time,
-        io::Io,
-        membership::{detection::schedule::log10_ceil, table::members::Members},
-    },
-    wire::{
-        codec::{Malformed, Packet},
-        limits,
-        message::{ListHead, ListHeads, ListPiece, NeedList, NeedPiece, TheList, kind},
-    },
+use crate::NodeId;
+use crate::proto::membership::detection::schedule::log10_ceil;
+use crate::proto::{CoreCrypto, Io, Members, Now, Output, Protocol, Time};
+use crate::wire::{
+    ListHead, ListHeads, ListPiece, Malformed, NeedList, NeedPiece, Packet, TheList, kind, limits,
 };
 
 /// The fanout with which a new list is first advertised. More spreads it in fewer hops, and costs a message each.

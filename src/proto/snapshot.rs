@@ -1,25 +1,15 @@
 //! Encodes the store as slices for the state file, and restores it like a push-pull with the previous run. No I/O.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol, ProtocolConfig,
-        membership::table::{claims::is_future, stored_claim::chain_hash},
-        records::expiry_guesses::ExpiryGuesses,
-        store::{Effect, EntryKey, Store, Vector, ranges::Ranges},
-    },
-    wire::{
-        codec::{self, Malformed, Packet},
-        message::{Chain, Covers, Dots, RecordBatch, SpentDates, kind},
-    },
-};
+use crate::proto::membership::table::{claims::is_future, stored_claim::chain_hash};
+use crate::proto::records::expiry_guesses::ExpiryGuesses;
+use crate::proto::{Effect, EntryKey, Now, Protocol, ProtocolConfig, Ranges, Store, Vector};
+use crate::wire::{Chain, Covers, Dots, Malformed, Packet, RecordBatch, SpentDates, codec, kind};
+use crate::{NodeId, StateType};
 
 /// Record bytes per slice; bounds how long the core is blocked.
 const SLICE_LEN: usize = 256 * 1024;

@@ -2,13 +2,8 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::{
-    StateType,
-    proto::{
-        Time,
-        store::{EntryKey, ranges::Ranges},
-    },
-};
+use crate::StateType;
+use crate::proto::{EntryKey, Ranges, Time};
 
 /// A transfer without a byte for this long counts as stopped.
 pub(super) const QUIET: Duration = Duration::from_secs(5);

@@ -1,10 +1,8 @@
 //! Monotonic and wall-clock time, as values that the host passes with each input.
 
-use std::{
-    fmt,
-    ops::{Add, AddAssign, Sub},
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::fmt;
+use std::ops::{Add, AddAssign, Sub};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Microseconds since the node was created. For timeouts only; versions order the records.
 ///

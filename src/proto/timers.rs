@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::{NodeId, proto::Time, wire::StreamId};
+use crate::NodeId;
+use crate::proto::Time;
+use crate::wire::StreamId;
 
 /// A reason to wake the core. Setting a timer again moves it; at equal deadlines they fire in this order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

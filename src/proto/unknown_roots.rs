@@ -5,16 +5,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use crate::{
-    NodeId,
-    proto::{
-        CoreCrypto, Now, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::{claims::signed_message, stored_claim::chain_hash},
-        store::{EntryKey, ranges::Ranges},
-    },
-    wire::message::{ClaimBody, SignedClaim, Wants},
-};
+use crate::NodeId;
+use crate::proto::membership::table::{claims::signed_message, stored_claim::chain_hash};
+use crate::proto::{CoreCrypto, EntryKey, Io, Now, Protocol, ProtocolConfig, Ranges, Time};
+use crate::wire::{ClaimBody, SignedClaim, Wants};
 
 /// The most entries in each map. Data beyond that is counted each time it arrives.
 const REMEMBERED_MAX: usize = 4_096;

@@ -22,6 +22,8 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 pub(crate) use self::close::CloseCode;
+pub(crate) use self::codec::{Malformed, Packet};
+pub(crate) use self::message::*;
 
 /// Identifies a bidirectional stream, uniquely for one core. The core gives odd numbers to the streams it opens; the
 /// driver gives even numbers, from 2, to those that peers open.

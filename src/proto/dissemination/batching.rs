@@ -1,22 +1,13 @@
 //! The origin's side: collects membership updates and this node's writes into batches, and paces them.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::sync::{Arc, Weak};
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 
 use super::{BATCH_LEN, BULK_FROM, BULK_LEN, Batch, Spreader};
-use crate::{
-    proto::{
-        Now, Protocol, Time,
-        store::{SendLane, Store},
-        timers::Timer,
-    },
-    wire::{codec::Packet, message::kind, packed},
-};
+use crate::proto::{Now, Protocol, Store, Time, Timer, store::SendLane};
+use crate::wire::{Packet, kind, packed};
 
 /// Consecutive updates are batched for this long: the most that batching adds to the latency of a write.
 const BATCH_TIME: Duration = Duration::from_millis(1);

@@ -4,22 +4,13 @@
 //!
 //! A member that this node cannot reach is polled through a helper, and its answer is marked as second-hand.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::forwarded_polls::neighbour_to_ask;
-use crate::{
-    Holders, NodeId, NodeStatus, StateType,
-    proto::{
-        Now, Output, Protocol, Time,
-        io::Io,
-        membership::table::members::{Member, Members, RingPlace},
-        timers::Timer,
-    },
-    wire::message::{AskHeld, AskHeldOf, Held, HeldBy, kind},
-};
+use crate::proto::{Io, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
+use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
+use crate::{Holders, NodeId, NodeStatus, StateType};
 
 /// Gives the relays time to deliver before the first poll.
 const FIRST_ASK: Duration = Duration::from_millis(4);

@@ -4,11 +4,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{
-    NodeId,
-    proto::{Now, Protocol, Time, io::Io, membership::table::members::Members},
-    wire::message::{AskHeld, AskHeldOf, HeldBy, kind},
-};
+use crate::NodeId;
+use crate::proto::{Io, Members, Now, Protocol, Time};
+use crate::wire::{AskHeld, AskHeldOf, HeldBy, kind};
 
 /// The first ticket of a forwarded poll. The host numbers this node's own confirmations from zero.
 const FIRST_TICKET: u64 = 1 << 63;

@@ -1,24 +1,12 @@
 //! Gossip, the fallback for the relays: each tick sends changed version vector entries to a few peers, which pull the
 //! records that they lack.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol, Time,
-        store::{EntryKey, Store, ranges::Ranges},
-        timers::Timer,
-    },
-    wire::{
-        codec::Packet,
-        limits,
-        message::{DotList, Dots, kind},
-    },
-};
+use crate::proto::{EntryKey, Now, Protocol, Ranges, Store, Time, Timer};
+use crate::wire::{DotList, Dots, Packet, kind, limits};
+use crate::{NodeId, StateType};
 
 /// Gives the relays time to deliver before a change is gossiped.
 const NEWS_AGE: Duration = Duration::from_millis(30);

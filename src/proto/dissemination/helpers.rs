@@ -6,14 +6,9 @@
 use std::time::Duration;
 
 use super::{Batch, Handoff, Route};
-use crate::{
-    NodeId,
-    proto::{
-        Now, Time,
-        membership::table::members::{Member, Members},
-    },
-    wire::message::Span,
-};
+use crate::NodeId;
+use crate::proto::{Member, Members, Now, Time};
+use crate::wire::Span;
 
 /// How long a peer counts as needing help. It says so again whenever it probes a path, at least every 40 s.
 const NEEDS_HELP_FOR: Duration = Duration::from_secs(60);

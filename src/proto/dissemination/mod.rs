@@ -22,22 +22,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
-use self::{
-    batching::Batcher,
-    forwarded_polls::ForwardedPolls,
-    helpers::{HelpRequests, is_handing_back},
-    relaying::SeenBatches,
-    retries::Retries,
-};
-use crate::{
-    NodeId,
-    proto::{Now, Protocol, Time, io::Io, membership::table::members::Members, timers::Timer},
-    wire::{
-        codec::{self, Packet},
-        message::{Span, SpreadHead, Took, kind},
-        version_1,
-    },
-};
+use self::helpers::{HelpRequests, is_handing_back};
+use self::{batching::Batcher, forwarded_polls::ForwardedPolls, relaying::SeenBatches, retries::Retries};
+use crate::NodeId;
+use crate::proto::{Io, Members, Now, Protocol, Time, Timer};
+use crate::wire::{Packet, Span, SpreadHead, Took, codec, kind, version_1};
 
 /// Payload bytes that fit in a datagram with the headers.
 const BATCH_LEN: usize = 900;

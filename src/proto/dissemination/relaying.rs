@@ -1,27 +1,15 @@
 //! The receiver's side of a hand-off: suppresses duplicates, relays the batch and applies it.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 
 use super::{Batch, SPANS_RETRIED, Spreader};
-use crate::{
-    NodeId,
-    proto::{
-        Now, Protocol, Time,
-        inbox::{self, Part},
-        membership::table::members::Members,
-        records::signatures::RecordPath,
-    },
-    wire::{
-        codec::{self, Malformed},
-        message::{Span, SpreadHead},
-    },
-};
+use crate::NodeId;
+use crate::proto::inbox::{self, Part};
+use crate::proto::{Members, Now, Protocol, Time, records::signatures::RecordPath};
+use crate::wire::{Malformed, Span, SpreadHead, codec};
 
 /// Above this many unacknowledged hand-offs, this node refuses to relay.
 const HANDOFFS_MAX: usize = 65_536;

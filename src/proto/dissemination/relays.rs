@@ -2,22 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{
-    Batch, Route,
-    helpers::{HelpRequests, is_within, route_through_helpers},
-};
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        Now, Protocol,
-        io::Io,
-        membership::table::{
-            members::{self, Member, Members, RingPlace},
-            settling::is_settling,
-        },
-    },
-    wire::message::Span,
-};
+use super::helpers::{HelpRequests, is_within, route_through_helpers};
+use super::{Batch, Route};
+use crate::proto::membership::table::{members, settling::is_settling};
+use crate::proto::{Io, Member, Members, Now, Protocol, RingPlace};
+use crate::wire::Span;
+use crate::{NodeId, NodeStatus};
 
 /// The fanout. For the same bytes, 8 needs fewer levels than 4 and so has fewer chances of loss
 /// (`docs/experiments/dissemination.md` has the model for both).

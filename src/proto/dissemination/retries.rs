@@ -3,20 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Batch, Handoff, SPANS_RETRIED, Spreader, relays::choose_relay};
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        Now, Protocol, Time,
-        io::Io,
-        membership::{
-            detection::closed_port::PortCue,
-            table::members::{self, Members},
-            timeouts::RetryWait,
-        },
-        timers::Timer,
-    },
-    wire::message::{Span, Took},
-};
+use crate::proto::membership::{detection::closed_port::PortCue, table::members, timeouts::RetryWait};
+use crate::proto::{Io, Members, Now, Protocol, Time, Timer};
+use crate::wire::{Span, Took};
+use crate::{NodeId, NodeStatus};
 
 /// A longer payload has a large value, since a bulk batch is full at half of this.
 const LARGE: usize = 2 * super::BULK_LEN;

@@ -6,11 +6,9 @@ pub(super) mod samples;
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::{
-    ClusterEvent, EventData, EventKind, NodeId,
-    proto::{Now, Output, ProtoCounters, Time, membership::table::members::Members, timers::Timers},
-    wire::codec::Packet,
-};
+use crate::proto::{Members, Now, Output, ProtoCounters, Time, timers::Timers};
+use crate::wire::Packet;
+use crate::{ClusterEvent, EventData, EventKind, NodeId};
 
 #[derive(Clone, Debug)]
 pub(super) struct Io {

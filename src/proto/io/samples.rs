@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use crate::{
-    proto::{Now, Protocol},
-    wire::message::{RecordBatch, WireRecord},
-};
+use crate::proto::{Now, Protocol};
+use crate::wire::{RecordBatch, WireRecord};
 
 /// Further samples are dropped. Reached only if the host never collects them, as in the simulator.
 const WAITING_MAX: usize = 1_024;

@@ -9,10 +9,8 @@ pub(super) mod table;
 pub(super) mod timeouts;
 pub(super) mod wrong_clocks;
 
-use crate::{
-    NodeId,
-    proto::{Now, Protocol, ProtocolConfig, Time},
-};
+use crate::NodeId;
+use crate::proto::{Now, Protocol, ProtocolConfig, Time};
 
 /// Membership state other than the member table. Each part keeps its fields private to its file.
 #[derive(Clone, Debug)]

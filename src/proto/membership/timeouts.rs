@@ -5,14 +5,9 @@
 
 use std::time::Duration;
 
-use super::{
-    detection::{awareness::Awareness, false_alarms::FalseAlarms, overload::Overload, suspicion},
-    table::members::{Member, Members},
-};
-use crate::{
-    NodeId,
-    proto::{ProtocolConfig, Rule, Time},
-};
+use super::detection::{awareness::Awareness, false_alarms::FalseAlarms, overload::Overload, suspicion};
+use crate::NodeId;
+use crate::proto::{Member, Members, ProtocolConfig, Rule, Time};
 
 /// The shortest wait for a ping's ack, so that scheduling delay does not look like a failure.
 const ACK_MIN: Duration = Duration::from_millis(25);

@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{
-    NodeId,
-    proto::{Now, Output, Time, io::Io},
-};
+use crate::NodeId;
+use crate::proto::{Io, Now, Output, Time};
 
 /// A smaller difference may be the time that a frame has spent on a slow link, or in a paused process.
 const DIFFERENCE_MIN_MS: u64 = 10 * 60 * 1_000;

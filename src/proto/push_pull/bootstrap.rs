@@ -1,23 +1,13 @@
 //! Decides when the initial sync is complete: after full exchanges with synced peers, or on evidence that none exist.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::regular_interval;
-use crate::{
-    EventData, EventKind, NodeId, NodeStatus,
-    proto::{
-        Now, Output, Protocol, Time,
-        membership::{
-            links::rejoin::REDIALLED_FOR,
-            table::members::{Member, Members},
-        },
-        timers::Timer,
-    },
-    wire::message::{SyncStatus, kind},
-};
+use crate::proto::membership::links::rejoin::REDIALLED_FOR;
+use crate::proto::{Member, Members, Now, Output, Protocol, Time, Timer};
+use crate::wire::{SyncStatus, kind};
+use crate::{EventData, EventKind, NodeId, NodeStatus};
 
 /// Full exchanges with synced peers needed, if there are that many.
 const PEERS: usize = 2;

@@ -4,29 +4,15 @@
 //! The peer judges by this node's vector of when it asked. A record that another node delivers after that is checked
 //! here: if the peer covers its dot and has not sent it, it is bygone too.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::{ENTRIES_MAX, Exchange, PushPull};
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol,
-        io::Io,
-        membership::table::members::Members,
-        records::expiry_guesses::ExpiryGuesses,
-        store::{EntryKey, PAGE, Store, Vector, ranges::Ranges},
-        sync_state::SyncState,
-        timers::Timer,
-    },
-    wire::{
-        StreamId,
-        codec::Malformed,
-        message::{Covers, Dots, RecordBatch, SpentDates, WireRecord},
-    },
-};
+use crate::proto::records::expiry_guesses::ExpiryGuesses;
+use crate::proto::store::PAGE;
+use crate::proto::{EntryKey, Io, Members, Now, Protocol, Ranges, Store, SyncState, Timer, Vector};
+use crate::wire::{Covers, Dots, Malformed, RecordBatch, SpentDates, StreamId, WireRecord};
+use crate::{NodeId, StateType};
 
 /// Above this many ranges, only the dots of live local records are kept.
 const RANGES_MAX: usize = 1 << 18;

@@ -1,35 +1,16 @@
 //! Repairs replicas whose version vectors are equal but whose records differ. The node that notices lists its stored
 //! dots in the next exchange, and the peer resends the difference, or drops the records that the node has deleted.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::{
-    Exchange, FRAME_LEN, PushPull,
-    deletions::{PURGE_PAUSE, has_live_owner},
-    plan::TypeDelta,
-    wants::RANGES_PER_ENTRY,
-};
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::members::Members,
-        records::signatures::RecordPath,
-        store::{Holdings, Store, Vector},
-        time::millis,
-        timers::Timer,
-    },
-    wire::{
-        StreamId,
-        codec::Packet,
-        limits,
-        message::{Bygone, Dots, LeaseHashes, RecordBatch, Wants, kind},
-    },
-};
+use super::deletions::{PURGE_PAUSE, has_live_owner};
+use super::{Exchange, FRAME_LEN, PushPull, plan::TypeDelta, wants::RANGES_PER_ENTRY};
+use crate::proto::records::signatures::RecordPath;
+use crate::proto::store::Holdings;
+use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Store, Time, Timer, Vector, time::millis};
+use crate::wire::{Bygone, Dots, LeaseHashes, Packet, RecordBatch, StreamId, Wants, kind, limits};
+use crate::{NodeId, StateType};
 
 /// The minimum interval between full comparisons, which are linear in the store and not needed among honest nodes.
 const PAUSE: Duration = Duration::from_secs(30);

@@ -5,15 +5,9 @@
 //! the clock of the peer in an exchange refuses it too.
 
 use super::Exchange;
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol,
-        membership::table::claims::is_future,
-        store::{EntryKey, Store, Vector},
-    },
-    wire::StreamId,
-};
+use crate::proto::{EntryKey, Now, Protocol, Store, Vector, membership::table::claims::is_future};
+use crate::wire::StreamId;
+use crate::{NodeId, StateType};
 
 /// The wrong epochs that one exchange reveals.
 #[derive(Clone, Debug, Default)]

@@ -24,35 +24,17 @@ mod send;
 mod turns;
 mod wants;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use self::{
-    deletions::Deletions,
-    divergence::{Comparison, Divergence},
-    future_epochs::FutureEpochs,
-    plan::Plan,
-    send::SendWindow,
-    turns::Transfer,
-    wants::PeerWants,
-};
-use crate::{
-    NodeId,
-    proto::{
-        Now, Output, Protocol, Time,
-        io::Io,
-        membership::table::{members::Members, settling::is_settling},
-        records::old_file::PeerMemory,
-        store::{EntryKey, ranges::Ranges},
-        timers::Timer,
-    },
-    wire::{
-        StreamId, limits,
-        message::{Digests, ExchangeOpen, MemberRow},
-    },
-};
+use self::divergence::{Comparison, Divergence};
+use self::future_epochs::FutureEpochs;
+use self::{deletions::Deletions, plan::Plan, send::SendWindow, turns::Transfer, wants::PeerWants};
+use crate::NodeId;
+use crate::proto::membership::table::settling::is_settling;
+use crate::proto::records::old_file::PeerMemory;
+use crate::proto::{EntryKey, Io, Members, Now, Output, Protocol, Ranges, Time, Timer};
+use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};
 
 /// The target size of a frame of records or claims. It bounds how long one frame blocks the core.
 const FRAME_LEN: usize = 64 * 1024;

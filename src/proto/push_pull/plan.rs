@@ -2,24 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::{
-    FRAME_LEN,
-    rows::{claims_for, forgets_for},
-    wants::{cut_into_frames, entries, lists_all_held, to_dots},
+use super::FRAME_LEN;
+use super::rows::{claims_for, forgets_for};
+use super::wants::{cut_into_frames, entries, lists_all_held, to_dots};
+use crate::proto::store::{BlockSums, Cursor, Holdings, Postponed, undate_tombstones};
+use crate::proto::{Now, Protocol, Store, Vector};
+use crate::wire::{
+    Bygone, Covers, Dots, Forget, Packet, RecordBatch, StreamId, Wants, WireRecord, kind, packed,
 };
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol,
-        store::{BlockSums, Cursor, Holdings, Postponed, Store, Vector, undate_tombstones},
-    },
-    wire::{
-        StreamId,
-        codec::Packet,
-        message::{Bygone, Covers, Dots, Forget, RecordBatch, Wants, WireRecord, kind},
-        packed,
-    },
-};
+use crate::{NodeId, StateType};
 
 /// About a hundred signed records, whose verification blocks the core for about 10 ms.
 const SIGNED_FRAME_LEN: usize = FRAME_LEN / 4;

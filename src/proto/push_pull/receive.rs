@@ -5,29 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 
 use super::{Exchange, JOIN_RETRY, PushPull, REFUSED_MAX, restart_stall_timer};
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Output, Protocol, Time, inbox,
-        membership::table::{
-            claims::{ClaimOrigin, ClaimOutcome},
-            members::Members,
-        },
-        records::{intake, old_file::PeerMemory},
-        store::Vector,
-        timers::Timer,
-    },
-    wire::{
-        CloseCode, StreamEvent, StreamId,
-        codec::{self, Malformed},
-        limits,
-        message::{
-            Bygone, Covers, ExchangeOpen, ReadRecord, RecordBatch, SignedClaim, SpentDates, SyncStatus,
-            WallClock, Wants, WireRecord, kind,
-        },
-        packed,
-    },
+use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
+use crate::proto::records::{intake, old_file::PeerMemory};
+use crate::proto::{Members, Now, Output, Protocol, Time, Timer, Vector, inbox};
+use crate::wire::{
+    Bygone, CloseCode, Covers, ExchangeOpen, Malformed, ReadRecord, RecordBatch, SignedClaim, SpentDates,
+    StreamEvent, StreamId, SyncStatus, WallClock, Wants, WireRecord, codec, kind, limits, packed,
 };
+use crate::{NodeId, StateType};
 
 /// The wait for a peer's backlog of hand-offs. After an outage QUIC overrates the round trip, and paces the stream
 /// accordingly: on loopback 400 kB then take 0.75 s.

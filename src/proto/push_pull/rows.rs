@@ -3,19 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Exchange;
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        Now, Protocol, Time,
-        io::Io,
-        membership::table::{
-            claims::is_future,
-            members::{Member, Members, rank},
-        },
-        time::millis,
-    },
-    wire::message::{Accusation, Forget, MemberRow, RowStatus, Wants},
-};
+use crate::proto::membership::table::{claims::is_future, members::rank};
+use crate::proto::{Io, Member, Members, Now, Protocol, Time, time::millis};
+use crate::wire::{Accusation, Forget, MemberRow, RowStatus, Wants};
+use crate::{NodeId, NodeStatus};
 
 /// Member rows per frame, each up to about 160 bytes.
 const ROWS_PER_FRAME: usize = 4_096;

@@ -5,21 +5,9 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 
 use super::{Exchange, JOIN_RETRY, PushPull, divergence::add_leases, restart_stall_timer};
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Output, Protocol,
-        io::Io,
-        membership::table::members::{Member, Members},
-        timers::Timer,
-    },
-    wire::{
-        StreamId,
-        codec::Packet,
-        limits,
-        message::{ExchangeOpen, SyncStatus, WallClock, kind},
-    },
-};
+use crate::proto::{Io, Member, Members, Now, Output, Protocol, Timer};
+use crate::wire::{ExchangeOpen, Packet, StreamId, SyncStatus, WallClock, kind, limits};
+use crate::{NodeId, StateType};
 
 /// The most frames in flight per exchange. It bounds what the transport buffers; the rest of a delta is not built yet.
 const FRAMES_AHEAD: usize = 4;

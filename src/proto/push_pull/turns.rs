@@ -7,10 +7,8 @@
 use std::time::Duration;
 
 use super::{Exchange, PushPull};
-use crate::{
-    proto::{Protocol, Time, io::Io, sync_state::QUIET, timers::Timer},
-    wire::StreamId,
-};
+use crate::proto::{Io, Protocol, Time, Timer, sync_state::QUIET};
+use crate::wire::StreamId;
 
 /// Bytes per second that a peer must deliver, from `WAIT_FOR_FIRST` to `WAIT_MAX`, or another peer is asked too.
 const WAIT_FOR_RATE: u64 = 256 * 1024;

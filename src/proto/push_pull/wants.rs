@@ -4,23 +4,12 @@
 use std::collections::BTreeMap;
 
 use super::{ENTRIES_MAX, Exchange, REFUSED_MAX};
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Protocol,
-        io::Io,
-        membership::table::members::{MEMBERS_MAX, Members},
-        records::expiry_guesses::ExpiryGuesses,
-        store::{BlockSums, EntryKey, Store, Vector, ranges::Ranges},
-        unknown_roots::UnknownRoots,
-    },
-    wire::{
-        StreamId,
-        codec::{Malformed, Packet},
-        limits,
-        message::{DotSums, Dots, Wants, kind},
-    },
-};
+use crate::proto::membership::table::members::MEMBERS_MAX;
+use crate::proto::records::expiry_guesses::ExpiryGuesses;
+use crate::proto::unknown_roots::UnknownRoots;
+use crate::proto::{EntryKey, Io, Members, Protocol, Ranges, Store, Vector, store::BlockSums};
+use crate::wire::{DotSums, Dots, Malformed, Packet, StreamId, Wants, kind, limits};
+use crate::{NodeId, StateType};
 
 /// The most vector entries per frame, each up to about 250 bytes plus its ranges.
 const ENTRIES_PER_FRAME: usize = 512;

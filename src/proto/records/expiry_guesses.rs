@@ -7,19 +7,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol, Time,
-        store::{Effect, EntryKey, Store, Vector},
-        sync_state::SyncState,
-        time::millis,
-    },
-    wire::{
-        codec,
-        message::{Proof, RecordBatch, WireRecord},
-    },
-};
+use crate::proto::{Effect, EntryKey, Now, Protocol, Store, SyncState, Time, Vector, time::millis};
+use crate::wire::{Proof, RecordBatch, WireRecord, codec};
+use crate::{NodeId, StateType};
 
 /// The most guesses per type; further records expire by the wall clock. Each may leave a gap in a vector entry, which
 /// has room for 32,768.

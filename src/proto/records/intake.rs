@@ -1,15 +1,9 @@
 //! Admits peers' records to the store, whether they came by relay, gossip or push-pull.
 
 use super::signatures::RecordPath;
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol,
-        membership::table::members::Members,
-        store::{Store, lamport},
-    },
-    wire::message::{RecordBatch, WireRecord},
-};
+use crate::proto::{Members, Now, Protocol, Store, store::lamport};
+use crate::wire::{RecordBatch, WireRecord};
+use crate::{NodeId, StateType};
 
 /// The margin above the version bound before a version is a violation. A node whose clock is ahead accepts versions
 /// that others still refuse, and then writes above them in good faith.

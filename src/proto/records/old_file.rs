@@ -9,16 +9,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::retirement::Retirement;
-use crate::{
-    NodeId, StateType,
-    proto::{
-        AHEAD_MAX_MS, Now, Protocol,
-        io::Io,
-        store::{Store, Vector, ranges::Ranges},
-        sync_state::SyncState,
-    },
-    wire::{limits, message::Retired},
-};
+use crate::proto::{AHEAD_MAX_MS, Io, Now, Protocol, Ranges, Store, SyncState, Vector};
+use crate::wire::{Retired, limits};
+use crate::{NodeId, StateType};
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct OldFile {

@@ -8,22 +8,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{
-    StateType, SyncableState, Value,
-    proto::{
-        Now, Output, Protocol,
-        io::Io,
-        membership::table::members::Members,
-        store::{Store, lamport},
-        sync_state::SyncState,
-        time::wall_ms,
-        timers::Timer,
-    },
-    wire::{
-        codec::Packet,
-        message::{Collected, kind},
-    },
-};
+use crate::proto::store::lamport;
+use crate::proto::{Io, Members, Now, Output, Protocol, Store, SyncState, Timer, time::wall_ms};
+use crate::wire::{Collected, Packet, kind};
+use crate::{StateType, SyncableState, Value};
 
 /// Types are hashed into this many buckets, which bounds what is remembered of types that are gone.
 const BUCKETS: u16 = 4_096;

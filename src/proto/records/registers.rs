@@ -2,15 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    NodeId, NodeStatus, StateChange, StateType, SyncableState,
-    proto::{
-        Now, Output, Protocol, Time,
-        membership::table::members::Member,
-        store::{Effect, listeners::RecordListeners},
-        timers::Timer,
-    },
-};
+use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer, store::listeners::RecordListeners};
+use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState};
 
 /// A member, as the tables of load balancers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,26 +4,13 @@
 //! that still has old ones pulls those records: from the writer if they are connected, else from any connected peer.
 //! That also renews the records of the writer's earlier epochs.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use super::{signatures::RecordPath, signing::RecordKey, slow_key::SigningQueue};
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::members::Members,
-        store::{SourceCursor, Store},
-        timers::Timer,
-    },
-    wire::{
-        limits::PULL_MAX,
-        message::{DotList, Dots, kind},
-    },
-};
+use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Store, Time, Timer, store::SourceCursor};
+use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};
+use crate::{NodeId, StateType};
 
 /// The pause between two pages of the store, in which other work runs.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);

@@ -5,19 +5,9 @@
 
 use std::time::Duration;
 
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        AHEAD_MAX_MS, Now, Protocol, Time,
-        membership::table::members::Members,
-        store::{Attendance, Store},
-        time::millis,
-    },
-    wire::{
-        codec::Packet,
-        message::{Absence, kind},
-    },
-};
+use crate::proto::{AHEAD_MAX_MS, Members, Now, Protocol, Store, Time, store::Attendance, time::millis};
+use crate::wire::{Absence, Packet, kind};
+use crate::{NodeId, NodeStatus};
 
 /// After a start of the whole cluster, nodes that are not members yet keep their observations for this long.
 /// A longer wait serves slower starts, and delays the first retirement of observations.

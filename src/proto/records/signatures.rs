@@ -6,24 +6,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{
-    signing::{KeyBackoff, signed_message},
-    slow_key::SigningQueue,
-    writer_chains::WriterChains,
-};
-use crate::{
-    EventData, EventKind, NodeId, StateType,
-    proto::{
-        CoreCrypto, Now, ProtoCounters, Protocol, Time,
-        io::Io,
-        membership::table::{members::Members, stored_claim::chain_hash},
-        store::{Alike, Store},
-    },
-    wire::{
-        codec, limits,
-        message::{Chain, Proof, RecordBatch, WireRecord},
-    },
-};
+use super::signing::{KeyBackoff, signed_message};
+use super::{slow_key::SigningQueue, writer_chains::WriterChains};
+use crate::proto::membership::table::stored_claim::chain_hash;
+use crate::proto::{CoreCrypto, Io, Members, Now, ProtoCounters, Protocol, Store, Time, store::Alike};
+use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
+use crate::{EventData, EventKind, NodeId, StateType};
 
 /// The minimum interval between `RecordForged` events for one sender, who could otherwise flood the subscribers.
 const REPORT_EVERY: Duration = Duration::from_secs(60);

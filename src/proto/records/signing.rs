@@ -4,20 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{
-    StateType,
-    proto::{
-        CoreCrypto, Now, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::{members::Members, stored_claim::chain_hash},
-        store::{Store, signer_of},
-        timers::Timer,
-    },
-    wire::{
-        codec,
-        message::{Lease, Proof, RecordBatch, WireRecord},
-    },
-};
+use crate::StateType;
+use crate::proto::membership::table::stored_claim::chain_hash;
+use crate::proto::store::signer_of;
+use crate::proto::{CoreCrypto, Io, Members, Now, Protocol, ProtocolConfig, Store, Time, Timer};
+use crate::wire::{Lease, Proof, RecordBatch, WireRecord, codec};
 
 /// The wait after the key failed to sign. A shorter one recovers sooner, and loads a failing key more.
 const RETRY: Duration = Duration::from_secs(1);

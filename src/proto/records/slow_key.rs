@@ -8,18 +8,10 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 
 use super::signing::{RecordKey, attach_proof};
-use crate::{
-    Error, NodeId, StateType,
-    proto::{
-        Now, Protocol, ProtocolConfig, Time,
-        store::{SendLane, Store, ranges::Ranges, signer_of},
-        time::millis,
-    },
-    wire::{
-        codec::Packet,
-        message::{Proof, RecordBatch, WireRecord, kind},
-    },
-};
+use crate::proto::store::{SendLane, signer_of};
+use crate::proto::{Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
+use crate::wire::{Packet, Proof, RecordBatch, WireRecord, kind};
+use crate::{Error, NodeId, StateType};
 
 /// Queued bytes above which writes of signed types fail with `Error::Overloaded`. It bounds the queue's memory.
 const QUEUED_MAX: usize = 16 * 1024 * 1024;

@@ -2,26 +2,14 @@
 //!
 //! They are separate from the member table's chains, because records outlive the claims and members that use those.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{
-    NodeId,
-    proto::{
-        CoreCrypto, Now, ProtocolConfig, Time,
-        io::Io,
-        membership::table::members::Members,
-        store::{Store, signer_of},
-    },
-    wire::{
-        codec::Packet,
-        message::{Chain, NeedChain, RecordBatch, kind},
-    },
-};
+use crate::NodeId;
+use crate::proto::{CoreCrypto, Io, Members, Now, ProtocolConfig, Store, Time, store::signer_of};
+use crate::wire::{Chain, NeedChain, Packet, RecordBatch, kind};
 
 /// The minimum interval between requests for one chain, or each of its records would cause one.
 const REQUEST_EVERY: Duration = Duration::from_millis(500);

@@ -1,16 +1,9 @@
 //! Local writes and removals: each is checked, stored, reported to readers and queued to be spread.
 
-use crate::{
-    Error, Options, StateType, SyncableState, Value,
-    proto::{
-        Now, Protocol,
-        store::{
-            SendLane,
-            lamport::{self, Lamport},
-        },
-        time::wall_ms,
-    },
-};
+use crate::proto::store::SendLane;
+use crate::proto::store::lamport::{self, Lamport};
+use crate::proto::{Now, Protocol, time::wall_ms};
+use crate::{Error, Options, StateType, SyncableState, Value};
 
 impl Protocol {
     pub(crate) fn broadcast(

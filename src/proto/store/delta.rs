@@ -4,17 +4,13 @@ use std::collections::BTreeSet;
 
 use bytes::BytesMut;
 
-use super::{
-    PAGE, RECORD_OVERHEAD, RecordTable, Store, Vector,
-    own::{ROOM, in_place, to_wire},
-    ranges::{self, Ranges},
-    table::{BlockSums, RecordRef},
-};
-use crate::{
-    NodeId, StateType,
-    proto::{Now, Time},
-    wire::message::{Dots, ReadRecord, RecordBatch},
-};
+use super::own::{ROOM, in_place, to_wire};
+use super::ranges::{self, Ranges};
+use super::table::{BlockSums, RecordRef};
+use super::{PAGE, RECORD_OVERHEAD, RecordTable, Store, Vector};
+use crate::proto::{Now, Time};
+use crate::wire::{Dots, ReadRecord, RecordBatch};
+use crate::{NodeId, StateType};
 
 /// The most records scanned per slice of bygone dots.
 const WALK_MAX: usize = 4_096;

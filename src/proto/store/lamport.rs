@@ -4,10 +4,8 @@
 //! A record whose version lies further ahead is accepted, because programs may choose their versions, and clusters have
 //! stored such records. It does not move the clock, and so affects only the writes to its own key: see [`above`].
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::SeqCst},
-};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 /// 2020-01-01 in milliseconds since 1970: versions count from there.
 const BEGIN_MS: u64 = 1_577_836_800_000;

@@ -4,18 +4,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::ranges::Ranges;
 use super::{
     BatchOutcome, CLOCKS_APART_MAX, ENTRIES_MAX, EPOCH_AHEAD_MS, EPOCHS_MAX, Effect, Fate, Heard, Incoming,
-    PREFETCHED, RANGES_MAX, RecordHead, SEQ_MAX, Store, Vector, lamport, ranges::Ranges,
+    PREFETCHED, RANGES_MAX, RecordHead, SEQ_MAX, Store, Vector, lamport,
 };
-use crate::{
-    NodeId, StateType,
-    proto::Now,
-    wire::{
-        limits,
-        message::{RecordBatch, WireRecord},
-    },
-};
+use crate::proto::Now;
+use crate::wire::{RecordBatch, WireRecord, limits};
+use crate::{NodeId, StateType};
 
 impl Store {
     /// Merges a batch. Each record is accepted, superseded, known or refused; a refused dot stays unknown.

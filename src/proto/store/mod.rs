@@ -30,13 +30,14 @@ mod tests;
 mod tombstones;
 mod write_limits;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 
+use self::listeners::{Heard, RecordListeners};
+use self::slots::{Fate, RecordHead};
+use self::table::{Incoming, RecordRef, RecordTable};
 pub(crate) use self::{
     delta::{Cursor, Holdings, Postponed},
     outbox::SendLane,
@@ -45,22 +46,10 @@ pub(crate) use self::{
     retirement::Attendance,
     table::{BlockSums, Vector, signer_of},
 };
-use self::{
-    lamport::Lamport,
-    listeners::{Heard, RecordListeners},
-    outbox::Outbox,
-    ranges::Ranges,
-    slots::{Fate, RecordHead},
-    table::{Incoming, RecordRef, RecordTable},
-};
-use crate::{
-    NodeId, StateChange, StateType, SyncableState,
-    proto::Now,
-    wire::{
-        limits,
-        message::{Dots, Signed, TypeName},
-    },
-};
+use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
+use crate::proto::Now;
+use crate::wire::{Dots, Signed, TypeName, limits};
+use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// The most vector entries per type. Beyond that, only epochs backed by a member's signed claim are added.
 const ENTRIES_MAX: usize = 65_536;

@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::{StateType, proto::store::ranges::Ranges};
+use crate::StateType;
+use crate::proto::store::ranges::Ranges;
 
 /// A send priority. Membership updates have their own queue, ahead of all lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

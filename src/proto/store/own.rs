@@ -3,21 +3,14 @@
 use bytes::{Bytes, BytesMut};
 use bytestring::ByteString;
 
-use super::{
-    Effect, PROOF_ROOM, RECORD_OVERHEAD, RecordTable, Store, StoreConfig, lamport,
-    outbox::SendLane,
-    ranges::Ranges,
-    slots::{Fate, RecordHead},
-    table::{OwnedRecord, RecordRef},
-};
-use crate::{
-    NodeId, Options, StateType, SyncableState,
-    proto::{
-        Now,
-        time::{millis, wall_ms},
-    },
-    wire::message::{ReadRecord, RecordBatch, WireRecord},
-};
+use super::outbox::SendLane;
+use super::slots::{Fate, RecordHead};
+use super::table::{OwnedRecord, RecordRef};
+use super::{Effect, PROOF_ROOM, RECORD_OVERHEAD, RecordTable, Store, StoreConfig, lamport, ranges::Ranges};
+use crate::proto::Now;
+use crate::proto::time::{millis, wall_ms};
+use crate::wire::{ReadRecord, RecordBatch, WireRecord};
+use crate::{NodeId, Options, StateType, SyncableState};
 
 /// The buffer size for encoding many records.
 pub(super) const ROOM: usize = 16 * 1024;

@@ -2,16 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{
-    PAGE, Store,
-    ranges::Ranges,
-    slots::Fate,
-    table::{RecordRef, RecordTable, signer_of},
-};
-use crate::{
-    NodeId, StateType,
-    wire::message::{RecordBatch, WireRecord},
-};
+use super::table::{RecordRef, RecordTable, signer_of};
+use super::{PAGE, Store, ranges::Ranges, slots::Fate};
+use crate::wire::{RecordBatch, WireRecord};
+use crate::{NodeId, StateType};
 
 /// How a received record compares with the one stored under its dot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

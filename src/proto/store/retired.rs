@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use super::{Store, ranges::Ranges};
-use crate::{NodeId, StateType, SyncableState, proto::Now, wire::limits};
+use crate::proto::Now;
+use crate::wire::limits;
+use crate::{NodeId, StateType, SyncableState};
 
 /// The most ranges per type. Beyond that the oldest gap is closed.
 const SPANS_MAX: usize = 16;

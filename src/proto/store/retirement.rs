@@ -7,22 +7,13 @@
 //! Retiring only forgets. It never makes a peer drop a record, so a mistake cannot lose a write, and a node that retired
 //! an entry too early learns it again from its peers. All decide by the same dates, or their digests would differ.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{cmp::Reverse, time::Duration};
 
 use super::{ENTRIES_MAX, Fate, RecordTable, Store, ranges::Ranges, retired::add_times, table::EntrySummary};
-use crate::{
-    NodeId, StateType, SyncableState,
-    proto::{Now, time::millis},
-    wire::{
-        codec::Packet,
-        limits,
-        message::{Dots, SpentDates, kind},
-    },
-};
+use crate::proto::{Now, time::millis};
+use crate::wire::{Dots, Packet, SpentDates, kind, limits};
+use crate::{NodeId, StateType, SyncableState};
 
 /// The shortest wait. A node that goes away must be missed well before it ends.
 const WAIT_MIN: Duration = Duration::from_secs(30);

@@ -10,12 +10,8 @@ mod record;
 mod signers;
 mod vector;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    hash::Hasher as _,
-    sync::OnceLock,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{hash::Hasher as _, sync::OnceLock, time::Duration};
 
 use siphasher::sip::SipHasher13;
 
@@ -24,16 +20,10 @@ pub(super) use self::{
     entries::EntrySummary,
     record::{Incoming, OwnedRecord, RecordRef},
 };
-use super::{
-    Taken,
-    dots::DotIndex,
-    index::Index,
-    slots::{Fate, RecordHead, Slots, Stored},
-};
-use crate::{
-    NodeId,
-    proto::{Time, store::ranges::Ranges},
-};
+use super::slots::{Fate, RecordHead, Slots, Stored};
+use super::{Taken, dots::DotIndex, index::Index};
+use crate::NodeId;
+use crate::proto::{Time, store::ranges::Ranges};
 
 /// Records up to this size are hashed from a single stack buffer.
 const HASHED_AT_ONCE: usize = 128;

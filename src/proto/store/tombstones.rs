@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use super::{Effect, Fate, PAGE, RecordTable, Store, ranges::Ranges};
-use crate::{
-    NodeId, StateChange, StateType, SyncableState,
-    proto::{Now, Time, time::millis},
-    wire::message::RecordBatch,
-};
+use crate::proto::{Now, Time, time::millis};
+use crate::wire::RecordBatch;
+use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// How long the tombstone of a record with a time to live outlasts the expiry.
 const KEPT_AFTER_ITS_END: Duration = Duration::from_secs(600);

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::{SendLane, Store, lamport};
-use crate::{Error, StateType, SyncableState, proto::Now, wire::limits};
+use crate::proto::Now;
+use crate::wire::limits;
+use crate::{Error, StateType, SyncableState};
 
 /// Unsent bytes above which writes fail with `Error::Overloaded`. It bounds the backlog of a fast writer.
 const UNSPREAD_MAX: usize = 16 * 1024 * 1024;

@@ -1,12 +1,7 @@
 //! Describes how two nodes' stores differ, to explain a simulation that did not converge.
 
-use crate::{
-    SyncableState,
-    proto::{
-        Now, Protocol,
-        store::{Vector, ranges::Ranges},
-    },
-};
+use crate::SyncableState;
+use crate::proto::{Now, Protocol, Ranges, Vector};
 
 impl Protocol {
     /// Whether the stored record has a time to live.

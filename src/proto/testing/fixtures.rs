@@ -5,17 +5,10 @@ use std::{hash::Hasher as _, sync::Arc};
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
-use crate::{
-    NodeId,
-    proto::{
-        CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time,
-        membership::table::{claims::signed_message, stored_claim::chain_hash},
-    },
-    wire::{
-        hello::VERSION_MAX,
-        message::{ClaimBody, SignedClaim},
-    },
-};
+use crate::NodeId;
+use crate::proto::membership::table::{claims::signed_message, stored_claim::chain_hash};
+use crate::proto::{CoreCrypto, Now, Output, Protocol, ProtocolConfig, Time};
+use crate::wire::{ClaimBody, SignedClaim, hello::VERSION_MAX};
 
 pub(crate) fn id(name: &str) -> NodeId {
     NodeId::new(name).expect("a test's name is valid")

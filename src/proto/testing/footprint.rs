@@ -2,13 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::{
-    proto::{
-        AHEAD_MAX_MS, Now, Protocol,
-        snapshot::{Refused, Slice, Written},
-    },
-    wire::codec,
-};
+use crate::proto::snapshot::{Refused, Slice, Written};
+use crate::proto::{AHEAD_MAX_MS, Now, Protocol};
+use crate::wire::codec;
 
 /// The sizes that must not grow with a cluster's age.
 #[derive(Clone, Copy, Debug, Default)]

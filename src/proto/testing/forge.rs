@@ -1,10 +1,8 @@
 //! Lets the simulator's Byzantine member sign arbitrary claims and records with its valid key.
 
-use crate::{
-    NodeId,
-    proto::{Now, Protocol},
-    wire::message::{ClaimBody, RecordBatch, SignedClaim},
-};
+use crate::NodeId;
+use crate::proto::{Now, Protocol};
+use crate::wire::{ClaimBody, RecordBatch, SignedClaim};
 
 impl Protocol {
     /// Signs any claim with this node's key.

@@ -1,9 +1,7 @@
 //! Invariants that hold between any two inputs: every wait has a timer, and cached counts are right.
 
-use crate::{
-    NodeStatus,
-    proto::{Protocol, timers::Timer},
-};
+use crate::NodeStatus;
+use crate::proto::{Protocol, Timer};
 
 /// The limit of each queue in `queues`, slightly above its bound in the code.
 const QUEUES_MAX: [(&str, usize); 10] = [

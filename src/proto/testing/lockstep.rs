@@ -5,11 +5,9 @@
 use std::{sync::Arc, time::Duration};
 
 use super::fixtures::{Seal, WALL_MS, at, config, drain, id};
-use crate::{
-    Options, StateType, Value,
-    proto::{Now, Output, Protocol, ProtocolConfig},
-    wire::{CloseCode, StreamEvent, StreamId},
-};
+use crate::proto::{Now, Output, Protocol, ProtocolConfig};
+use crate::wire::{CloseCode, StreamEvent, StreamId};
+use crate::{Options, StateType, Value};
 
 pub(crate) struct Lockstep {
     pub(crate) cores: Vec<Protocol>,

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::wire::{codec::Packet, hello::VERSION_NEXT, message::kind};
+use crate::wire::{Packet, hello::VERSION_NEXT, kind};
 
 fn is_next(version: Option<&u8>) -> bool {
     version.is_some_and(|version| u16::from(*version) == VERSION_NEXT)

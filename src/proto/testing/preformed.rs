@@ -2,16 +2,9 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use crate::{
-    NodeId,
-    proto::{
-        Now, Protocol,
-        membership::{
-            detection::round_trip::Rtt,
-            table::members::{Member, PortTrust},
-        },
-    },
-};
+use crate::NodeId;
+use crate::proto::membership::{detection::round_trip::Rtt, table::members::PortTrust};
+use crate::proto::{Member, Now, Protocol};
 
 /// The initial member rows, sorted by name.
 pub(crate) struct Formed {

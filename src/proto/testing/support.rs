@@ -6,15 +6,9 @@ use bytes::Bytes;
 
 use super::fixtures::made;
 pub(crate) use super::fixtures::{Seal, WALL_MS, at, config, core_with, drain, id};
-use crate::{
-    EventKind, NodeId,
-    proto::{Now, Output, Protocol},
-    wire::{
-        StreamEvent, StreamId,
-        codec::{self, Packet},
-        message::kind,
-    },
-};
+use crate::proto::{Now, Output, Protocol};
+use crate::wire::{Packet, StreamEvent, StreamId, codec, kind};
+use crate::{EventKind, NodeId};
 
 /// A core of that name, at an address of its own.
 pub(crate) fn core(name: &str) -> Protocol {

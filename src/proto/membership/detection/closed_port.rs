@@ -7,22 +7,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{lost_zones::LostZones, probe::Prober, suspicion};
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        Now, Output, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::{
-            members::{Member, Members, PortTrust},
-            rate_limit::RateLimit,
-        },
-        timers::Timer,
-    },
-    wire::{
-        codec::Packet,
-        message::{Solicit, kind},
-    },
-};
+use crate::proto::membership::table::{members::PortTrust, rate_limit::RateLimit};
+use crate::proto::{Io, Member, Members, Now, Output, Protocol, ProtocolConfig, Time, Timer};
+use crate::wire::{Packet, Solicit, kind};
+use crate::{NodeId, NodeStatus};
 
 /// The time that a restarting process has to open the port again. No kill is detected sooner.
 const REOPEN: Duration = Duration::from_millis(150);

@@ -5,7 +5,8 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::{NodeId, proto::Time};
+use crate::NodeId;
+use crate::proto::Time;
 
 /// How long a false alarm counts. A longer time keeps a busy cluster calm, and detects real deaths later meanwhile.
 const REMEMBERED: Duration = Duration::from_secs(30);

@@ -3,15 +3,8 @@
 use std::collections::VecDeque;
 
 use super::suspicion;
-use crate::{
-    ClusterView, EventData, EventKind, NodeId, NodeStatus,
-    proto::{
-        Now, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::members::{Member, Members},
-        time::wall_time,
-    },
-};
+use crate::proto::{Io, Member, Members, Now, Protocol, ProtocolConfig, Time, time::wall_time};
+use crate::{ClusterView, EventData, EventKind, NodeId, NodeStatus};
 
 /// The most recent deaths remembered: one for each row of a full member table.
 const DEATHS_MAX: usize = 65_536;

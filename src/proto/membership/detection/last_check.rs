@@ -1,25 +1,14 @@
 //! The last check before a suspect is declared dead: this node pings it, and some alive members as a control group.
 //! Reports from peers alone never cause a death.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::{
-    lost_zones::LostZones,
-    probe::{PingPurpose, Prober},
-    suspicion::{self, Suspicion},
-};
-use crate::{
-    NodeId,
-    proto::{
-        Now, Protocol, Rule, Time,
-        io::Io,
-        membership::table::members::{Member, Members},
-        timers::Timer,
-    },
-};
+use super::lost_zones::LostZones;
+use super::probe::{PingPurpose, Prober};
+use super::suspicion::{self, Suspicion};
+use crate::NodeId;
+use crate::proto::{Io, Member, Members, Now, Protocol, Rule, Time, Timer};
 
 /// The shortest timeout of a check, so that scheduling delay does not cause a death.
 const CHECK_MIN: Duration = Duration::from_millis(50);

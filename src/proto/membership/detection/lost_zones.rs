@@ -2,19 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    suspicion::{self, Suspicion},
-    zones::Zone,
-};
-use crate::{
-    EventData, EventKind, NodeId, NodeStatus,
-    proto::{
-        MemberChange, Now, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::members::{Member, Members},
-        timers::Timer,
-    },
-};
+use super::suspicion::{self, Suspicion};
+use super::zones::Zone;
+use crate::proto::{Io, Member, MemberChange, Members, Now, Protocol, ProtocolConfig, Time, Timer};
+use crate::{EventData, EventKind, NodeId, NodeStatus};
 
 /// Unreachable zones and when each was lost, in monotonic time and in milliseconds since 1970.
 #[derive(Clone, Debug, Default)]

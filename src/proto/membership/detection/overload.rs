@@ -6,13 +6,8 @@
 
 use std::time::Duration;
 
-use crate::{
-    NodeId,
-    proto::{
-        Time,
-        membership::table::members::{Member, Members},
-    },
-};
+use crate::NodeId;
+use crate::proto::{Member, Members, Time};
 
 /// The most that a late wake-up delays anything, and the shortest time for which a sign of overload counts.
 const WAKEUP_MAX: Duration = Duration::from_millis(750);

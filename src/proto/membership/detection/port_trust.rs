@@ -4,16 +4,10 @@
 use std::{collections::VecDeque, time::Duration};
 
 use super::closed_port::{self, PortChecks};
-use crate::{
-    NodeId,
-    proto::{
-        Now, Protocol, ProtocolConfig,
-        io::Io,
-        membership::table::members::{Members, PortTrust},
-        timers::Timer,
-    },
-    wire::{codec::Packet, message::kind},
-};
+use crate::NodeId;
+use crate::proto::membership::table::members::PortTrust;
+use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Timer};
+use crate::wire::{Packet, kind};
 
 /// The pause between tests, each of which takes a socket.
 const TEST_EVERY: Duration = Duration::from_millis(10);

@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{
-    NodeId,
-    proto::{ProtocolConfig, Rule, Time},
-};
+use crate::NodeId;
+use crate::proto::{ProtocolConfig, Rule, Time};
 
 /// Lifeguard's β: the ratio of the maximum timeout to the minimum.
 const BETA: u32 = 6;

@@ -3,17 +3,10 @@
 
 use std::ops::Range;
 
-use crate::{
-    NodeId,
-    proto::{
-        io::Io,
-        membership::{
-            links::connections::MIX,
-            table::members::{self, Member, Members, RingPlace},
-        },
-    },
-    wire::message::{Accusation, Solicit, Span},
-};
+use crate::NodeId;
+use crate::proto::membership::{links::connections::MIX, table::members};
+use crate::proto::{Io, Member, Members, RingPlace};
+use crate::wire::{Accusation, Solicit, Span};
 
 /// A remote zone is also probed once in this many periods. It trades traffic between zones for the time to notice a cut.
 const REMOTE_EVERY: u64 = 4;

@@ -1,26 +1,16 @@
 //! Decides whom to dial when, and handles lost connections and failed dials. A lost connection triggers a probe, never
 //! a death.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use super::rejoin;
-use crate::{
-    NodeId,
-    proto::{
-        MemberChange, Now, Output, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::{
-            Swim,
-            table::members::{Member, Members},
-        },
-        sync_state::SyncState,
-        timers::Timer,
-    },
-    wire::CloseCode,
+use crate::NodeId;
+use crate::proto::membership::Swim;
+use crate::proto::{
+    Io, Member, MemberChange, Members, Now, Output, Protocol, ProtocolConfig, SyncState, Time, Timer,
 };
+use crate::wire::CloseCode;
 
 /// Staggers the dials of nodes that discover each other together: a handshake costs each side about 1 ms.
 const DIAL_SPREAD_PER_MEMBER: Duration = Duration::from_millis(10);

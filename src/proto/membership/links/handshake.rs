@@ -5,27 +5,12 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use crate::{
-    NodeId,
-    proto::{
-        MemberChange, Now, Output, Protocol,
-        io::Io,
-        membership::{
-            detection::round_trip::Rtt,
-            table::{
-                claims::{ClaimOrigin, ClaimOutcome, is_signed},
-                members::Members,
-                rate_limit::RateLimit,
-                stored_claim::StoredClaim,
-            },
-        },
-    },
-    wire::{
-        CloseCode, Judgement, codec,
-        hello::Introduction,
-        message::{CoreHello, SeenAt, kind},
-    },
-};
+use crate::NodeId;
+use crate::proto::membership::detection::round_trip::Rtt;
+use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome, is_signed};
+use crate::proto::membership::table::{rate_limit::RateLimit, stored_claim::StoredClaim};
+use crate::proto::{Io, MemberChange, Members, Now, Output, Protocol};
+use crate::wire::{CloseCode, CoreHello, Judgement, SeenAt, codec, hello::Introduction, kind};
 
 impl Protocol {
     /// This node's part of the handshake.

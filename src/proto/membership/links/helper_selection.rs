@@ -3,17 +3,8 @@
 use std::cmp::Reverse;
 
 use super::{indirect_paths::distinct, overlay};
-use crate::{
-    NodeId,
-    proto::{
-        ProtocolConfig,
-        io::Io,
-        membership::{
-            Swim,
-            table::members::{Members, RingPlace},
-        },
-    },
-};
+use crate::NodeId;
+use crate::proto::{Io, Members, ProtocolConfig, RingPlace, membership::Swim};
 
 /// The most members asked when no helper is known. Most may be in this node's own site, and of no use.
 const SEARCH_MAX: usize = 12;

@@ -5,18 +5,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{
-    NodeId, NodeInfo, NodeStatus,
-    proto::{
-        Now, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::{
-            members::{Member, Members, RingPlace},
-            rate_limit::RateLimit,
-        },
-    },
-    wire::message::kind,
-};
+use crate::proto::membership::table::rate_limit::RateLimit;
+use crate::proto::{Io, Member, Members, Now, Protocol, ProtocolConfig, RingPlace, Time};
+use crate::wire::kind;
+use crate::{NodeId, NodeInfo, NodeStatus};
 
 /// The first sweep after this time probes a path again. Its direct ping dials, so a direct path that has returned is
 /// found within a minute.

@@ -7,16 +7,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use super::connections::MIX;
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        Now, Output, Protocol, ProtocolConfig, Time,
-        io::Io,
-        membership::table::members::{Member, Members, RingPlace},
-        sync_state::SyncState,
-        timers::Timer,
-    },
+use crate::proto::{
+    Io, Member, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, SyncState, Time, Timer,
 };
+use crate::{NodeId, NodeStatus};
 
 /// One in this many connections goes to the nearest neighbours on each side. The rest keep relay trees shallow.
 const NEAR_PART: usize = 5;

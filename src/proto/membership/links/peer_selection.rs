@@ -4,14 +4,9 @@ use std::{collections::BTreeSet, ops::Range};
 
 use fastrand::Rng;
 
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        ProtocolConfig,
-        membership::table::members::{Members, RingPlace, part_within},
-    },
-    wire::message::Span,
-};
+use crate::proto::{Members, ProtocolConfig, RingPlace, membership::table::members::part_within};
+use crate::wire::Span;
+use crate::{NodeId, NodeStatus};
 
 /// Random draws per wanted member before falling back to a full scan.
 const DRAWS: usize = 4;

@@ -3,19 +3,10 @@
 
 use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        Now, Output, Protocol, ProtocolConfig,
-        io::Io,
-        membership::{
-            Swim,
-            table::members::{Member, Members, RingPlace},
-        },
-        timers::Timer,
-    },
-    wire::CloseCode,
-};
+use crate::proto::membership::Swim;
+use crate::proto::{Io, Member, Members, Now, Output, Protocol, ProtocolConfig, RingPlace, Timer};
+use crate::wire::CloseCode;
+use crate::{NodeId, NodeStatus};
 
 /// Roughly the time that a process needs to restart.
 const FIRST: Duration = Duration::from_millis(50);

@@ -2,20 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{
-    overlay::Overlay,
-    rejoin::{first_wait, shared_interval},
-};
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        Now, Output, Protocol, Time,
-        io::Io,
-        membership::table::members::{Member, Members},
-        sync_state::SyncState,
-        timers::Timer,
-    },
-};
+use super::overlay::Overlay;
+use super::rejoin::{first_wait, shared_interval};
+use crate::proto::{Io, Member, Members, Now, Output, Protocol, SyncState, Time, Timer};
+use crate::{NodeId, NodeStatus};
 
 /// The interval for a seed that answers: its name may resolve differently later.
 const ANSWERED: Duration = Duration::from_secs(30);

@@ -3,17 +3,9 @@
 
 use std::time::Duration;
 
-use crate::{
-    NodeId, StateType,
-    proto::{
-        MemberChange, Now, Protocol, Time,
-        membership::table::{
-            claims::{AHEAD_MAX_MS, is_future},
-            members::Members,
-        },
-        store::{Store, ranges::Ranges},
-    },
-};
+use crate::proto::membership::table::claims::{AHEAD_MAX_MS, is_future};
+use crate::proto::{MemberChange, Members, Now, Protocol, Ranges, Store, Time};
+use crate::{NodeId, StateType};
 
 /// The largest random step of an epoch. Two processes that leave one epoch draw the same step once in this many times.
 pub(crate) const EPOCH_STEP_MAX_MS: u64 = 1_024;

@@ -4,24 +4,11 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use crate::{
-    EventKind,
-    proto::{
-        ChainTerm, CoreCrypto, Now, Protocol, ProtocolConfig,
-        io::Io,
-        membership::table::{
-            claims::signed_message,
-            members::Member,
-            stored_claim::{StoredClaim, chain_hash},
-        },
-        timers::Timer,
-    },
-    wire::{
-        codec::Packet,
-        limits,
-        message::{ClaimBody, SignedClaim, kind},
-    },
-};
+use crate::EventKind;
+use crate::proto::membership::table::claims::signed_message;
+use crate::proto::membership::table::stored_claim::{StoredClaim, chain_hash};
+use crate::proto::{ChainTerm, CoreCrypto, Io, Member, Now, Protocol, ProtocolConfig, Timer};
+use crate::wire::{ClaimBody, Packet, SignedClaim, kind, limits};
 
 /// The wait after the key failed to sign. Less burdens a failing key; more delays a refutation.
 const RETRY: Duration = Duration::from_secs(1);

@@ -1,14 +1,8 @@
 //! Refutation (SWIM §4.2): a node that is reported suspect or dead raises its incarnation and spreads a new claim.
 
-use crate::{
-    NodeId,
-    proto::{
-        Now, Protocol, ProtocolConfig, Time,
-        membership::{detection::suspicion, table::members::Member},
-        timers::Timer,
-    },
-    wire::message::Accusation,
-};
+use crate::NodeId;
+use crate::proto::{Member, Now, Protocol, ProtocolConfig, Time, Timer, membership::detection::suspicion};
+use crate::wire::Accusation;
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Refutation {

@@ -3,20 +3,11 @@
 
 use std::time::Duration;
 
-use super::{claims::AHEAD_MAX_MS, members::Members};
-use crate::{
-    EventKind, NodeId, NodeStatus,
-    proto::{
-        MemberChange, Now, Output, Protocol, ProtocolConfig, Rule,
-        io::Io,
-        membership::detection::suspicion::{self, Suspicion},
-        timers::Timer,
-    },
-    wire::{
-        codec::Packet,
-        message::{Accusation, RowStatus, kind},
-    },
-};
+use super::claims::AHEAD_MAX_MS;
+use crate::proto::membership::detection::suspicion::{self, Suspicion};
+use crate::proto::{Io, MemberChange, Members, Now, Output, Protocol, ProtocolConfig, Rule, Timer};
+use crate::wire::{Accusation, Packet, RowStatus, kind};
+use crate::{EventKind, NodeId, NodeStatus};
 
 impl Members {
     /// Builds this node's accusation of a member's current incarnation.

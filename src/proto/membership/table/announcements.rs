@@ -3,15 +3,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::members::{Members, rank};
-use crate::{
-    NodeId,
-    proto::{Now, Protocol, Time, io::Io, timers::Timer},
-    wire::{
-        codec::Packet,
-        message::{SignedClaim, kind},
-    },
-};
+use super::members::rank;
+use crate::NodeId;
+use crate::proto::{Io, Members, Now, Protocol, Time, Timer};
+use crate::wire::{Packet, SignedClaim, kind};
 
 /// The minimum delay, in which a claim that is already being relayed can arrive.
 const WAIT: Duration = Duration::from_millis(50);

@@ -5,20 +5,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 
-use super::{
-    members::{MEMBERS_MAX, Member, Members},
-    stored_claim::chain_hash,
-};
-use crate::{
-    EventKind, NodeId, NodeStatus,
-    proto::{
-        CoreCrypto, Now, Protocol, ProtocolConfig, Time, io::Io, membership::links::rejoin::plan_absent_dials,
-    },
-    wire::{
-        codec, limits,
-        message::{ClaimBody, NeedClaim, RowStatus, SignedClaim, kind},
-    },
-};
+use super::{members::MEMBERS_MAX, stored_claim::chain_hash};
+use crate::proto::membership::links::rejoin::plan_absent_dials;
+use crate::proto::{CoreCrypto, Io, Member, Members, Now, Protocol, ProtocolConfig, Time};
+use crate::wire::{ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
+use crate::{EventKind, NodeId, NodeStatus};
 
 /// How far a peer's epoch or incarnation may lie ahead of this node's wall clock. A day admits a clock that is set to
 /// the wrong time zone, and bounds how long a wrong epoch outranks correct ones.

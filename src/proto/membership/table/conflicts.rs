@@ -2,20 +2,10 @@
 
 use std::time::Duration;
 
-use super::{
-    claims::is_signed,
-    members::{Member, Members, rank},
-    rate_limit::RateLimit,
-    stored_claim::chain_hash,
-};
-use crate::{
-    EventData, EventKind, NodeId,
-    proto::{Now, Protocol, Time, io::Io},
-    wire::{
-        codec::Packet,
-        message::{ClaimBody, Conflict, SignedClaim, kind},
-    },
-};
+use super::{claims::is_signed, members::rank, rate_limit::RateLimit, stored_claim::chain_hash};
+use crate::proto::{Io, Member, Members, Now, Protocol, Time};
+use crate::wire::{ClaimBody, Conflict, Packet, SignedClaim, kind};
+use crate::{EventData, EventKind, NodeId};
 
 /// The minimum interval between conflict events for one member. A conflict lasts until an operator ends it.
 const CONFLICT_EVERY: Duration = Duration::from_secs(60);

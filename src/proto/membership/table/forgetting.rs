@@ -3,16 +3,10 @@
 
 use std::time::Duration;
 
-use super::members::{MEMBERS_MAX, Member, Members};
-use crate::{
-    Error, EventKind, NodeId, NodeStatus,
-    proto::{MemberChange, Now, Output, Protocol, timers::Timer},
-    wire::{
-        CloseCode,
-        codec::Packet,
-        message::{Forget, MemberRow, RowStatus, kind},
-    },
-};
+use super::members::MEMBERS_MAX;
+use crate::proto::{Member, MemberChange, Members, Now, Output, Protocol, Timer};
+use crate::wire::{CloseCode, Forget, MemberRow, Packet, RowStatus, kind};
+use crate::{Error, EventKind, NodeId, NodeStatus};
 
 impl Member {
     /// Dead and left members can be forgotten, and suspects in a lost zone, which are not declared dead.

@@ -3,16 +3,10 @@
 use std::{borrow::Cow, collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use super::stored_claim::StoredClaim;
-use crate::{
-    LastProbe, NodeInfo, NodeStatus, ProbeOutcome, StateType,
-    proto::{
-        Time,
-        crypto::ChainTerm,
-        membership::detection::{round_trip::Rtt, suspicion::Suspicion},
-        time::wall_time,
-    },
-    wire::message::{ClaimBody, RowStatus, Signed, SignedClaim, Solicit},
-};
+use crate::proto::membership::detection::{round_trip::Rtt, suspicion::Suspicion};
+use crate::proto::{Time, crypto::ChainTerm, time::wall_time};
+use crate::wire::{ClaimBody, RowStatus, Signed, SignedClaim, Solicit};
+use crate::{LastProbe, NodeInfo, NodeStatus, ProbeOutcome, StateType};
 
 /// A member, this node included.
 #[derive(Clone, Debug)]

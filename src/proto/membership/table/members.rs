@@ -1,22 +1,15 @@
 //! The member table, its hash, and the ring that orders members for relaying and probing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    hash::Hasher as _,
-    ops::Range,
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{hash::Hasher as _, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
 pub(crate) use super::member::{Member, PortTrust, rank};
-use crate::{
-    NodeId, NodeStatus,
-    proto::{Time, membership::detection::round_trip::Rtt},
-    wire::message::{ClaimBody, RowStatus, SignedClaim, Span},
-};
+use crate::proto::{Time, membership::detection::round_trip::Rtt};
+use crate::wire::{ClaimBody, RowStatus, SignedClaim, Span};
+use crate::{NodeId, NodeStatus};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RingPlace {

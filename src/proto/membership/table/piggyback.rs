@@ -4,12 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::members::Members;
-use crate::{
-    NodeId,
-    proto::membership::detection::schedule,
-    wire::{codec::Packet, limits},
-};
+use crate::NodeId;
+use crate::proto::{Members, membership::detection::schedule};
+use crate::wire::{Packet, limits};
 
 /// The largest piggybacked update in bytes; with more, a ping would not fit in a datagram.
 const UPDATE_LEN_MAX: usize = 1_000;

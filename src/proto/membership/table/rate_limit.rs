@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::{NodeId, proto::Time, wire::limits};
+use crate::NodeId;
+use crate::proto::Time;
+use crate::wire::limits;
 
 /// The suspicions per second that peers may report before suspects are pinged at once. Real ones are rarer.
 const SUSPICIONS_PER_SECOND: u32 = 1;

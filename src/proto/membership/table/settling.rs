@@ -3,14 +3,9 @@
 
 use std::time::Duration;
 
-use super::members::{Member, Members};
-use crate::{
-    NodeId,
-    proto::{
-        Now, ProtocolConfig, Rule, io::Io, membership::detection::round_trip::Rtt, sync_state::SyncState,
-        timers::Timer,
-    },
-};
+use crate::NodeId;
+use crate::proto::membership::detection::round_trip::Rtt;
+use crate::proto::{Io, Member, Members, Now, ProtocolConfig, Rule, SyncState, Timer};
 
 /// A node this young is not fully connected yet: 512 nodes that start together are synced after about that long. Clock
 /// skew only costs a few extra copies or dials.

@@ -5,7 +5,7 @@ use std::hash::Hasher as _;
 use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 
-use crate::wire::{message::SignedClaim, version_1};
+use crate::wire::{SignedClaim, version_1};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StoredClaim {

@@ -5,17 +5,10 @@ use std::ops::Deref;
 use bytes::Bytes;
 
 use super::{BlockSums, SourceEpoch};
-use crate::{
-    NodeId, StateType, SyncableState, Value,
-    proto::{
-        store::{
-            RECORD_OVERHEAD,
-            dots::block_of,
-            slots::{Fate, RecordHead, Stored},
-        },
-        time::wall_time,
-    },
-};
+use crate::proto::store::slots::{Fate, RecordHead, Stored};
+use crate::proto::store::{RECORD_OVERHEAD, dots::block_of};
+use crate::proto::time::wall_time;
+use crate::{NodeId, StateType, SyncableState, Value};
 
 /// A record that is copied out of its table, without its key.
 #[derive(Clone, Debug, PartialEq, Eq)]

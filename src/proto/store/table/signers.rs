@@ -1,10 +1,8 @@
 //! The proofs of a table's records, and the certificate chains that made them.
 
 use super::{Incoming, RecordRef, RecordTable};
-use crate::{
-    NodeId,
-    wire::{codec, message::Proof},
-};
+use crate::NodeId;
+use crate::wire::{Proof, codec};
 
 impl RecordTable {
     /// Replaces the proof of the record with this key and dot, if it is stored.

@@ -5,10 +5,8 @@ use std::{collections::BTreeMap, hash::Hasher as _};
 use siphasher::sip::SipHasher13;
 
 use super::{RecordTable, SourceEpoch};
-use crate::{
-    NodeId,
-    proto::store::{dots::DotIndex, ranges::Ranges},
-};
+use crate::NodeId;
+use crate::proto::store::{dots::DotIndex, ranges::Ranges};
 
 impl RecordTable {
     pub(in super::super) fn vector(&self) -> impl Iterator<Item = (&NodeId, u64, &Ranges)> {

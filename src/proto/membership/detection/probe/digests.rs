@@ -2,14 +2,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use crate::{
-    NodeId, StateType,
-    proto::{
-        Now, Protocol, ProtocolConfig,
-        membership::table::members::{Member, Members},
-    },
-    wire::message::Digests,
-};
+use crate::proto::{Member, Members, Now, Protocol, ProtocolConfig};
+use crate::wire::Digests;
+use crate::{NodeId, StateType};
 
 /// Differing digests indicate a loss only after both sides have been unchanged for this long. With less, updates
 /// that are still being spread would start exchanges.

@@ -3,19 +3,10 @@
 use std::time::Duration;
 
 use super::{PingPurpose, Pinged, Probe, Prober};
-use crate::{
-    NodeId, ProbeOutcome,
-    proto::{
-        Now, Protocol,
-        io::Io,
-        membership::{detection::closed_port::PortCue, table::members::Members, timeouts},
-        timers::Timer,
-    },
-    wire::{
-        codec::Packet,
-        message::{Nack, PingReq, Reached, kind},
-    },
-};
+use crate::proto::membership::{detection::closed_port::PortCue, timeouts};
+use crate::proto::{Io, Members, Now, Protocol, Timer};
+use crate::wire::{Nack, Packet, PingReq, Reached, kind};
+use crate::{NodeId, ProbeOutcome};
 
 /// The most indirect pings in flight on behalf of peers. It bounds the memory that they can take.
 const HELPS_MAX: usize = 1_024;

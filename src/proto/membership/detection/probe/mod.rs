@@ -10,11 +10,9 @@ pub(in crate::proto::membership) mod turns;
 use std::{collections::BTreeMap, time::Duration};
 
 use super::zones::RemoteTurn;
-use crate::{
-    NodeId, ProbeOutcome,
-    proto::{Now, Output, Protocol, Rule, Time, io::Io, membership::table::members::Members, timers::Timer},
-    wire::message::{Ping, kind},
-};
+use crate::proto::{Io, Members, Now, Output, Protocol, Rule, Time, Timer};
+use crate::wire::{Ping, kind};
+use crate::{NodeId, ProbeOutcome};
 
 /// Unanswered pings are forgotten after this long, which bounds their number. Those that decide anything end sooner.
 const PING_AGE_MAX: Duration = Duration::from_secs(60);

@@ -1,14 +1,9 @@
 //! Sends pings and takes their acks. Some pings serve to confirm a peer's suspicion.
 
 use super::{PingPurpose, Pinged};
-use crate::{
-    NodeId, NodeStatus, ProbeOutcome,
-    proto::{Now, Protocol, Rule, membership::detection::zones, timers::Timer},
-    wire::{
-        codec::Packet,
-        message::{Accusation, Ack, Ping, Reached, Solicit, kind},
-    },
-};
+use crate::proto::{Now, Protocol, Rule, Timer, membership::detection::zones};
+use crate::wire::{Accusation, Ack, Packet, Ping, Reached, Solicit, kind};
+use crate::{NodeId, NodeStatus, ProbeOutcome};
 
 impl Protocol {
     pub(in crate::proto) fn ping(

@@ -6,19 +6,10 @@
 
 use std::time::Duration;
 
-use crate::{
-    NodeId, NodeStatus,
-    proto::{
-        Now, Protocol, ProtocolConfig, Rule, Time,
-        io::Io,
-        membership::{
-            detection::schedule::{self, Schedule},
-            table::members::{Members, RingPlace},
-            timeouts::Timeouts,
-        },
-        timers::Timer,
-    },
-};
+use crate::proto::membership::detection::schedule::{self, Schedule};
+use crate::proto::membership::timeouts::Timeouts;
+use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, RingPlace, Rule, Time, Timer};
+use crate::{NodeId, NodeStatus};
 
 /// This node's turns in the schedule. Its methods take the `reach` of the overlay: the ring neighbours kept on each side.
 #[derive(Clone, Debug)]
