@@ -8,13 +8,10 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 pub(crate) use self::fields::EntryField;
 use self::fields::Stamped;
-use super::{
-    Change, ChangeStream, check,
-    drain::TARGET_LEN_MAX,
-    list::SharedList,
-    table::{AttachedTable, TableLogic},
-};
-use crate::{Cluster, Error, Options, StateType, Subscription, driver::Core, util::human};
+use super::table::{AttachedTable, TableLogic};
+use super::{Change, ChangeStream, check, drain::TARGET_LEN_MAX, list::SharedList};
+use crate::driver::Core;
+use crate::{Cluster, Error, Options, StateType, Subscription, util::human};
 
 /// The type of the list's records.
 pub(super) const TYPE: &str = "backend";

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::{Error, wire::limits};
+use crate::Error;
+use crate::wire::limits;
 
 pub(super) fn refused(what: &str, value: String, fault: &str) -> Error {
     Error::InvalidReport { what: what.into(), value, fault: fault.into() }

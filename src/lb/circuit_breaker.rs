@@ -4,13 +4,11 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Change, ChangeStream, check,
-    live_nodes::{Live, rank},
-    observations::{Observations, ViewRule},
-    registers::{NodeReports, Register},
-    table::{AttachedTable, TableLogic},
-};
+use super::live_nodes::{Live, rank};
+use super::observations::{Observations, ViewRule};
+use super::registers::{NodeReports, Register};
+use super::table::{AttachedTable, TableLogic};
+use super::{Change, ChangeStream, check};
 use crate::{Cluster, Error, NodeId, StateType, Subscription, util::sync::DeferredLogs};
 
 /// Whether requests pass. The order is that of severity.

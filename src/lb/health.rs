@@ -5,26 +5,17 @@
 mod duty;
 mod judge;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    net::SocketAddr,
-    sync::{Arc, atomic::Ordering::SeqCst},
-    time::SystemTime,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, atomic::Ordering::SeqCst};
+use std::{fmt, net::SocketAddr, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{duty::HealthLogic, judge::Judge};
-use super::{
-    Change, ChangeStream, check,
-    table::{AttachedTable, TableLogic},
-};
-use crate::{
-    Cluster, Error, NodeId, Subscription,
-    driver::{Publishable, Subscribers},
-    util::clock,
-};
+use super::table::{AttachedTable, TableLogic};
+use super::{Change, ChangeStream, check};
+use crate::driver::{Publishable, Subscribers};
+use crate::{Cluster, Error, NodeId, Subscription, util::clock};
 
 /// Whether a target is up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -1,12 +1,7 @@
 //! A tower layer that holds the requests of axum, hyper and tonic servers to a rate for the whole fleet.
 
-use std::{
-    fmt, mem,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::task::{Context, Poll};
+use std::{fmt, mem, pin::Pin, sync::Arc, time::Duration};
 
 use http::{
     HeaderMap, HeaderValue, Request, Response, StatusCode,

@@ -4,12 +4,10 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde::Serialize;
 
-use super::{
-    live_nodes::{Live, Moment},
-    registers::{TableWrite, Unreadable, shared_key},
-    table::{AttachedTable, Changes, TableLogic},
-    views::Views,
-};
+use super::live_nodes::{Live, Moment};
+use super::registers::{TableWrite, Unreadable, shared_key};
+use super::table::{AttachedTable, Changes, TableLogic};
+use super::views::Views;
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value};
 
 /// A value that a list can hold.

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
 
 use siphasher::sip::SipHasher13;
 
-use crate::{NodeId, NodeStatus, driver::Presence};
+use crate::driver::Presence;
+use crate::{NodeId, NodeStatus};
 
 /// The tag of a node that serves no traffic and has none of these tables, as `phalanx agent` sets it. Such a node is
 /// assigned no health checks, trial requests or flows, drains do not wait for it, and its reports are ignored.

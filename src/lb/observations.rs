@@ -1,19 +1,14 @@
 //! Generic logic for tables of per-node observations: each key has one register per node, and a rule computes the view.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{
-    live_nodes::{Live, LiveNode, Moment, Sight},
-    registers::{NodeReports, Register, Registers, TableWrite},
-    table::{Changes, TableLogic},
-    views::Views,
-};
+use super::live_nodes::{Live, LiveNode, Moment, Sight};
+use super::registers::{NodeReports, Register, Registers, TableWrite};
+use super::table::{Changes, TableLogic};
+use super::views::Views;
 use crate::{NodeId, StateChange, StateType, util::sync::DeferredLogs};
 
 /// Views recomputed in one call, which bounds how long a report waits for the lock.

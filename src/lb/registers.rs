@@ -1,17 +1,13 @@
 //! Per-node registers: stores every node's reports by key, and tracks which of this node's need writing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{Live, LiveNode, Liveness, Moment};
-use crate::{
-    Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine,
-    util::sync::DeferredLogs,
-};
+use crate::util::sync::DeferredLogs;
+use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine};
 
 /// A write that a table requests from the core.
 #[derive(Clone, Debug, PartialEq)]

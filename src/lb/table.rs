@@ -4,19 +4,10 @@
 //! The feeder is a thread, so that tables need no runtime; it begins with the cluster's first `start`. In tests on
 //! paused time it is a task instead, because paused time would advance without waiting for a thread.
 
-use std::{
-    fmt,
-    future::poll_fn,
-    ops::ControlFlow,
-    pin::Pin,
-    sync::{
-        Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
-    },
-    task::{Context, Poll, Wake, Waker},
-    thread::Thread,
-    time::Duration,
-};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::{fmt, future::poll_fn, ops::ControlFlow, pin::Pin, thread::Thread, time::Duration};
 
 use futures_core::Stream;
 use tokio::{
@@ -25,20 +16,13 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{
-    live_nodes::{ABSENCE, Live, Moment, has_tables},
-    registers::TableWrite,
-    views::Views,
-};
-use crate::{
-    Cluster, Error, NodeId, StateChange, StateStream, StateType, Subscription,
-    driver::{Core, Driver, Listening, Publishable, Subscribers, TableInput, Threads, core_clock},
-    types::error::OneLine,
-    util::{
-        clock,
-        sync::{DeferredLogs, lock, read, write},
-    },
-};
+use super::live_nodes::{ABSENCE, Live, Moment, has_tables};
+use super::{registers::TableWrite, views::Views};
+use crate::driver::{Core, Driver, Listening, Publishable, Subscribers, TableInput, Threads, core_clock};
+use crate::types::error::OneLine;
+use crate::util::clock;
+use crate::util::sync::{DeferredLogs, lock, read, write};
+use crate::{Cluster, Error, NodeId, StateChange, StateStream, StateType, Subscription};
 
 /// Capacity of the change queues into and out of a table. A joining node sends records faster than a table applies
 /// them, and a death may change all views at once. A queued change costs about 200 bytes.

@@ -2,16 +2,12 @@
 
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{
-    backends::{self, Backend},
-    circuit_breaker::Breaker,
-    conntrack::{Claim, FlowKey},
-    counters::CounterPart,
-    drain::{Drain, Progress, parts_of},
-    health::{Health, HealthStatus},
-    limits::{LimitRule, rules},
-    registers::decode,
-};
+use super::backends::{self, Backend};
+use super::conntrack::{Claim, FlowKey};
+use super::drain::{Drain, Progress, parts_of};
+use super::health::{Health, HealthStatus};
+use super::limits::{LimitRule, rules};
+use super::{circuit_breaker::Breaker, counters::CounterPart, registers::decode};
 use crate::{Error, StateType, Value};
 
 /// Whether `key` is a named drain order for `target`. An operator who removes orders knows only the target.

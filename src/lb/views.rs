@@ -1,11 +1,9 @@
 //! A table's views by key, for the request path. A change briefly locks one of many shards, so readers never wait for
 //! the table's other work.
 
-use std::{
-    borrow::Borrow,
-    collections::{BTreeMap, HashMap},
-    sync::{Arc, OnceLock, RwLock},
-};
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, OnceLock, RwLock};
 
 use super::sharded::Sharded;
 use crate::util::sync::{read, write};

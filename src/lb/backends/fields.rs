@@ -11,10 +11,8 @@ use std::{collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::Backend;
-use crate::{
-    Error, NodeId, Options, SyncableState, Value,
-    lb::list::{ListEntry, ReadEntry},
-};
+use crate::lb::list::{ListEntry, ReadEntry};
+use crate::{Error, NodeId, Options, SyncableState, Value};
 
 /// An entry whose last field was unset stays as a record for this long. A removal would win over concurrent edits.
 const EMPTY_STAYS: Duration = Duration::from_secs(24 * 3_600);

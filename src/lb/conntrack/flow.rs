@@ -1,11 +1,9 @@
 //! Flows and their compact encoding: a key of 18 characters over IPv4 (50 over IPv6) and a value of about 20 bytes.
 
-use std::{
-    fmt,
-    hash::{Hash, Hasher},
-    net::{IpAddr, SocketAddr},
-    time::{Duration, SystemTime},
-};
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 

@@ -16,11 +16,8 @@ pub use self::flow::{Flow, FlowKey, FlowProtocol};
 pub(crate) use self::ownership::Flows;
 use self::shards::SHARDS;
 use super::{Change, ChangeStream, check, table::AttachedTable};
-use crate::{
-    Cluster, Error, NodeId, Subscription,
-    driver::{Publishable, Subscribers},
-    util::clock,
-};
+use crate::driver::{Publishable, Subscribers};
+use crate::{Cluster, Error, NodeId, Subscription, util::clock};
 
 /// How a [`Conntrack`] shares flows.
 ///

@@ -3,26 +3,17 @@
 //!
 //! Work on many flows, as after a death, is done one page per call, so that readers get the lock in between.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashSet, hash_map::Entry as Slot},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet, HashSet, hash_map::Entry as Slot};
+use std::{sync::Arc, time::Duration};
 
-use super::{
-    ConntrackRules, ConntrackStats, FlowView, Handover,
-    flow::{Claim, Flow, FlowKey},
-    shards::{SHARDS, Shards},
-    work::{FlowTask, PAGE, WorkQueue, on_grid},
-};
-use crate::{
-    Error, NodeId, Options, StateChange, StateType, SyncableState,
-    lb::{
-        live_nodes::{Live, LiveNode, Liveness, Moment, rank},
-        registers::{TableWrite, Unreadable},
-        table::{Changes, TableLogic},
-    },
-};
+use super::flow::{Claim, Flow, FlowKey};
+use super::shards::{SHARDS, Shards};
+use super::work::{FlowTask, PAGE, WorkQueue, on_grid};
+use super::{ConntrackRules, ConntrackStats, FlowView, Handover};
+use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, rank};
+use crate::lb::registers::{TableWrite, Unreadable};
+use crate::lb::table::{Changes, TableLogic};
+use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState};
 
 /// Delay before the first successor takes over an orphan, so that a node back from a partition sees earlier takeovers.
 const FIRST: Duration = Duration::from_millis(250);

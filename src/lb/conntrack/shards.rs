@@ -1,9 +1,7 @@
 //! A map of flows split into many small shards, so that growing or scanning one blocks readers only briefly.
 
-use std::{
-    collections::{HashMap, hash_map::Entry as Slot},
-    hash::{Hash as _, Hasher as _},
-};
+use std::collections::{HashMap, hash_map::Entry as Slot};
+use std::hash::{Hash as _, Hasher as _};
 
 use siphasher::sip::SipHasher13;
 

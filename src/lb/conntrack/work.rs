@@ -1,9 +1,7 @@
 //! The queue of pending work on flows, handed out in pages so that the table's lock is never held for long.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use super::flow::FlowKey;
 use crate::lb::live_nodes::Moment;

@@ -2,24 +2,17 @@
 
 mod windows;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fmt, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
 use self::windows::Windows;
-use super::{
-    Change, ChangeStream, check,
-    live_nodes::{Live, Moment},
-    observations::{Observations, ViewRule},
-    registers::{NodeReports, Register, TableWrite},
-    table::{AttachedTable, Changes, TableLogic},
-    views::Views,
-};
+use super::live_nodes::{Live, Moment};
+use super::observations::{Observations, ViewRule};
+use super::registers::{NodeReports, Register, TableWrite};
+use super::table::{AttachedTable, Changes, TableLogic};
+use super::{Change, ChangeStream, check, views::Views};
 use crate::{Cluster, Error, NodeId, StateChange, StateType, Subscription, util::sync::DeferredLogs};
 
 /// One node's part of a counter.

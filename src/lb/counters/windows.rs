@@ -1,16 +1,12 @@
 //! This node's sliding windows. A request locks one of many shards, and never waits for the table or the store.
 
-use std::{
-    collections::{HashMap, VecDeque},
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use super::CounterPart;
-use crate::{
-    lb::{live_nodes::Moment, sharded::Sharded},
-    util::sync::lock,
-};
+use crate::lb::{live_nodes::Moment, sharded::Sharded};
+use crate::util::sync::lock;
 
 /// Buckets per window. The window slides, and changes are shared, once per bucket.
 const BUCKETS: u32 = 10;

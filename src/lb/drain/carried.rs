@@ -1,21 +1,13 @@
 //! Counts the requests and connections that this node's program and external balancers have open, for drain progress.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc, RwLock,
-        atomic::{
-            AtomicBool, AtomicU64,
-            Ordering::{Relaxed, SeqCst},
-        },
-    },
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, RwLock};
 
 use super::evidence::{BalancerCondition, BalancerView, Carried, DrainAnswer, PoolServer};
-use crate::{
-    lb::{failures::Failures, views::Views},
-    util::sync::{read, write},
-};
+use crate::lb::{failures::Failures, views::Views};
+use crate::util::sync::{read, write};
 
 /// The name under which the embedding program is listed among the balancers.
 pub(in crate::lb) const PROGRAM: &str = "program";

@@ -6,15 +6,11 @@ mod carried;
 mod evidence;
 mod orders;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::{Duration, SystemTime},
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::{Duration, SystemTime};
 
 use futures_core::Stream as _;
 use serde::{Deserialize, Serialize};
@@ -27,17 +23,10 @@ pub(super) use self::{
     carried::{Count, Locals, PROGRAM},
     orders::{TARGET_LEN_MAX, parts_of},
 };
-use super::{
-    Change, ChangeStream, check,
-    live_nodes::ABSENCE,
-    table::{AttachedTable, TableLogic},
-    views::Views,
-};
-use crate::{
-    Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value,
-    driver::{Core, Driver},
-    util::clock,
-};
+use super::table::{AttachedTable, TableLogic};
+use super::{Change, ChangeStream, check, live_nodes::ABSENCE, views::Views};
+use crate::driver::{Core, Driver};
+use crate::{Cluster, Error, NodeId, Options, StateType, Subscription, SyncableState, Value, util::clock};
 
 /// The least time that is left to a repeated order.
 const REST_MIN: Duration = Duration::from_secs(1);

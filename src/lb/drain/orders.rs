@@ -3,31 +3,21 @@
 //! Orders are an add-wins set: each has a unique name under its target, and a cancel removes only the orders that its
 //! node has seen. An order therefore survives a concurrent cancel, whatever the order of arrival.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order,
-    carried::{LocalLoad, Locals},
-};
-use crate::{
-    NodeId, StateChange, StateType, SyncableState,
-    lb::{
-        live_nodes::{Live, Liveness, Moment, Sight},
-        registers::{Registers, TableWrite, Unreadable, decode, shared_key},
-        table::{Changes, TableLogic},
-        views::Views,
-    },
-    wire::limits,
-};
+use super::carried::{LocalLoad, Locals};
+use super::{Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order};
+use crate::lb::live_nodes::{Live, Liveness, Moment, Sight};
+use crate::lb::registers::{Registers, TableWrite, Unreadable, decode, shared_key};
+use crate::lb::table::{Changes, TableLogic};
+use crate::lb::views::Views;
+use crate::wire::limits;
+use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// Separates target and order name in a key.
 const DIVIDER: char = '#';

@@ -1,16 +1,11 @@
 //! Handles through which a program reports its own open requests and those of external balancers.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::{Arc, Weak, atomic::Ordering::SeqCst},
-};
+use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
+use std::{collections::BTreeMap, fmt};
 
 use super::Inner;
-use crate::lb::{
-    BalancerView, Breaker, CircuitState, PoolMember,
-    drain::{Carried, Count},
-};
+use crate::lb::drain::{Carried, Count};
+use crate::lb::{BalancerView, Breaker, CircuitState, PoolMember};
 
 /// A guard that counts as one open request or connection until it is dropped: see
 /// [`Fleet::opened`](super::Fleet::opened).

@@ -1,20 +1,14 @@
 //! Queries other nodes for what is not replicated: the load and the servers of their balancers, and the margins of their pools.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::task::JoinSet;
 
 use super::{Fleet, Inner};
-use crate::{
-    Cluster, DirectFault, Error, NodeId, NodeStatus, Value,
-    lb::{BalancerView, PoolMargin, PoolServer, live_nodes::has_tables, steering::Taken},
-    util::sync::lock,
-};
+use crate::lb::{BalancerView, PoolMargin, PoolServer, live_nodes::has_tables, steering::Taken};
+use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus, Value, util::sync::lock};
 
 const LOAD: &str = "phalanx.backends";
 const MARGINS: &str = "phalanx.margins";

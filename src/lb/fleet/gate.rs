@@ -1,17 +1,13 @@
 //! A precomputed set of the backends that take no requests, which the request path reads without locks.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::SystemTime,
-};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
 
 use arc_swap::ArcSwap;
 use hashbrown::HashTable;
 
-use crate::{
-    lb::sharded::Sharded,
-    util::{clock, sync::lock},
-};
+use crate::lb::sharded::Sharded;
+use crate::util::{clock, sync::lock};
 
 #[derive(Clone, Copy)]
 pub(super) enum Exclusion {

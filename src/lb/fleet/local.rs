@@ -1,21 +1,15 @@
 //! The part of a fleet that no other node can change: the floor, the allowed networks, and freezing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    sync::{Arc, atomic::Ordering::SeqCst},
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, atomic::Ordering::SeqCst};
 
 use super::{Fleet, Inner};
-use crate::{
-    Error, Options, StateType, Status, Value,
-    driver::Core,
-    lb::{
-        Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember,
-        drain::PROGRAM,
-        steering::{self, Fact, Pools, SIZE_MEMORY, Steering, Taken, WAIVER},
-    },
-};
+use crate::driver::Core;
+use crate::lb::drain::PROGRAM;
+use crate::lb::steering::{self, Fact, Pools, SIZE_MEMORY, Steering, Taken, WAIVER};
+use crate::lb::{Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember};
+use crate::{Error, Options, StateType, Status, Value};
 
 impl Fleet {
     /// The shared list as this node follows it, by name. Unlike [`Backends::all`](crate::lb::Backends::all), it keeps a

@@ -1,21 +1,14 @@
 //! Saves the steering's memory to [`FleetRules::memory_file`](super::FleetRules::memory_file), and restores it.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write as _},
-    path::PathBuf,
-    sync::{Arc, Mutex},
-};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 
-use crate::{
-    Cluster, Error, Subscription,
-    lb::{
-        steering::{Memory, Steering},
-        table::{AttachedTable, Changes, TableHandle},
-    },
-    types::error::OneLine,
-    util::{durable, sync::lock},
-};
+use crate::lb::steering::{Memory, Steering};
+use crate::lb::table::{AttachedTable, Changes, TableHandle};
+use crate::util::{durable, sync::lock};
+use crate::{Cluster, Error, Subscription, types::error::OneLine};
 
 pub(super) struct MemoryFile {
     path: PathBuf,

@@ -10,31 +10,23 @@ mod local;
 mod memory_file;
 mod views;
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    path::PathBuf,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex};
+use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
 
 pub use self::{
     balancer::{Balancer, Open},
     views::{BackendState, BackendView},
 };
 use self::{gate::Exclusion, memory_file::MemoryFile, views::FleetViews};
+use super::live_nodes::has_tables;
+use super::steering::{Steering, SteeringRules};
+use super::table::AttachedTable;
 use super::{
     Backends, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, Drains, FloorRules,
     HealthRules, HealthTable, IpNetwork, check,
-    live_nodes::has_tables,
-    steering::{Steering, SteeringRules},
-    table::AttachedTable,
 };
-use crate::{
-    Cluster, ClusterView, Error, Status, Subscription,
-    driver::{Core, Threads},
-    util::sync::lock,
-};
+use crate::driver::{Core, Threads};
+use crate::{Cluster, ClusterView, Error, Status, Subscription, util::sync::lock};
 
 /// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others are local.
 ///

@@ -1,33 +1,26 @@
 //! Passes the tables' changes to the steering, combines both into one view per backend, and publishes changes. Runs
 //! under the tables' locks, so it takes none but the steering's, which comes after all others.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicU8, Ordering::SeqCst},
-    },
-    time::SystemTime,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::{fmt, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use super::gate::{Exclusion, Marks, RequestGate};
-use crate::{
-    NodeId,
-    driver::{Subscribers, Threads},
-    lb::{
-        Backend, Backends, Change, CircuitBreakers, CircuitState, CircuitView, DrainState, DrainView, Drains,
-        HealthStatus, HealthTable, HealthView, Hold,
-        drain::Locals,
-        health::{Judge, is_service},
-        steering::{Fact, Steered, Steering},
-        table::{AttachedTable, ROOM, TableHandle},
-        views::Views,
-    },
-    util::{clock, sync::lock},
+use crate::NodeId;
+use crate::driver::{Subscribers, Threads};
+use crate::lb::drain::Locals;
+use crate::lb::health::{Judge, is_service};
+use crate::lb::steering::{Fact, Steered, Steering};
+use crate::lb::table::{AttachedTable, ROOM, TableHandle};
+use crate::lb::views::Views;
+use crate::lb::{
+    Backend, Backends, Change, CircuitBreakers, CircuitState, CircuitView, DrainState, DrainView, Drains,
+    HealthStatus, HealthTable, HealthView, Hold,
 };
+use crate::util::{clock, sync::lock};
 
 /// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained, down, broken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

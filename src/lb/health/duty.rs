@@ -1,26 +1,16 @@
 //! Assigns health checks to nodes. Balancers may have different targets and do not publish their lists, so a node
 //! checks each of its targets unless enough higher-ranked nodes report on it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{sync::Arc, time::Duration};
 
-use super::{
-    Health, HealthRule, HealthRules, HealthStatus, HealthView,
-    judge::{Judge, is_present},
-};
-use crate::{
-    NodeId, StateChange, StateType,
-    lb::{
-        live_nodes::{ABSENCE, Live, Moment, Sight, chosen, rank},
-        observations::Observations,
-        registers::{Register, TableWrite},
-        table::{Changes, TableLogic},
-        views::Views,
-    },
-};
+use super::judge::{Judge, is_present};
+use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView};
+use crate::lb::live_nodes::{ABSENCE, Live, Moment, Sight, chosen, rank};
+use crate::lb::registers::{Register, TableWrite};
+use crate::lb::table::{Changes, TableLogic};
+use crate::lb::{observations::Observations, views::Views};
+use crate::{NodeId, StateChange, StateType};
 
 /// How long a node waits for reports on a target from nodes of higher rank, before it concludes that they do not have
 /// it. The lower its own rank, the longer it waits, up to twice as long: otherwise all would check the target at once.

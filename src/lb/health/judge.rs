@@ -1,24 +1,15 @@
 //! Computes the verdict on a target as a pure function of the reports and the membership.
 
-use std::{
-    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::SeqCst},
-    },
-};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use super::{Health, HealthRule, HealthRules, HealthStatus, HealthView, Opinion};
-use crate::{
-    StateType,
-    lb::{
-        live_nodes::{Live, LiveNode},
-        observations::ViewRule,
-        registers::{NodeReports, Register},
-        views::Views,
-    },
-    util::sync::{DeferredLogs, guarded},
-};
+use crate::StateType;
+use crate::lb::live_nodes::{Live, LiveNode};
+use crate::lb::registers::{NodeReports, Register};
+use crate::lb::{observations::ViewRule, views::Views};
+use crate::util::sync::{DeferredLogs, guarded};
 
 /// The health rules, with the counts needed for failing open.
 #[derive(Default)]

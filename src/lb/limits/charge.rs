@@ -4,16 +4,10 @@ use std::{borrow::Cow, time::Duration};
 
 use siphasher::sip128::SipHasher13;
 
-use super::{
-    escrow::message::KEY_LEN_MAX,
-    keeper::{
-        message::{BucketName, CHANNEL, KeeperMessage, TokenReply},
-        placement::Ranking,
-    },
-    rate::Rate,
-    registry::SeatRegistry,
-    terms::{BucketTerms, whole},
-};
+use super::keeper::message::{BucketName, CHANNEL, KeeperMessage, TokenReply};
+use super::keeper::placement::Ranking;
+use super::terms::{BucketTerms, whole};
+use super::{escrow::message::KEY_LEN_MAX, rate::Rate, registry::SeatRegistry};
 use crate::{Cluster, Error, NodeId};
 
 const INSPECT_WITHIN: Duration = Duration::from_secs(5);

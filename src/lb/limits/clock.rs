@@ -10,7 +10,8 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{lb::live_nodes::Moment, util::clock::monotonic};
+use crate::lb::live_nodes::Moment;
+use crate::util::clock::monotonic;
 
 /// The time for which a reading of the system's clock serves. A counter that is 500 ppm off errs by 5 µs within it.
 const ANCHOR_NANOS: u32 = 10_000_000;

@@ -5,7 +5,9 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use super::rate::Allowance;
-use crate::{Cluster, NodeId, Options, StateType, Value, driver::Driver, lb::registers::decode};
+use crate::driver::Driver;
+use crate::lb::registers::decode;
+use crate::{Cluster, NodeId, Options, StateType, Value};
 
 const TYPE: &str = "lb-limited";
 const KEY: &str = "keys";

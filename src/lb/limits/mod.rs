@@ -14,24 +14,15 @@ mod terms;
 #[cfg(feature = "testing")]
 mod tests;
 
-use std::{
-    fmt,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{fmt, time::Duration};
 
 use tokio::time::timeout;
 
-use self::{
-    charge::shortened,
-    keeper::{
-        message::BucketName,
-        placement,
-        store::{Pending, UNDECIDED},
-    },
-    rate::Allowance,
-    service::{LimitService, LimitState},
-};
+use self::keeper::store::{Pending, UNDECIDED};
+use self::keeper::{message::BucketName, placement};
+use self::service::{LimitService, LimitState};
+use self::{charge::shortened, rate::Allowance};
 pub use self::{
     charge::{Charge, LimitUsage},
     escrow::buckets::LimitStats,

@@ -4,13 +4,9 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::{
-    Error,
-    util::{
-        human::{UNITS, duration},
-        shown,
-    },
-};
+use crate::Error;
+use crate::util::human::{UNITS, duration};
+use crate::util::shown;
 
 const SECOND: u64 = 1_000;
 const MINUTE: u64 = 60 * SECOND;

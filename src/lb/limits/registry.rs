@@ -1,28 +1,17 @@
 //! Keeps this node's seat in the store, and reads the other nodes' seats against the membership.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    escrow::{
-        message::NodeNumber,
-        seats::{Roster, Seat},
-    },
-    keeper::placement::{Candidacy, Candidate, Candidates, RunId},
-};
-use crate::{
-    Error, NodeId, NodeStatus, Options, StateType, Value,
-    driver::{Core, Driver},
-    lb::{
-        live_nodes::{Moment, has_tables},
-        registers::decode,
-    },
-    types::error::OneLine,
-};
+use super::escrow::message::NodeNumber;
+use super::escrow::seats::{Roster, Seat};
+use super::keeper::placement::{Candidacy, Candidate, Candidates, RunId};
+use crate::driver::{Core, Driver};
+use crate::lb::live_nodes::{Moment, has_tables};
+use crate::lb::registers::decode;
+use crate::{Error, NodeId, NodeStatus, Options, StateType, Value, types::error::OneLine};
 
 const KEY: &str = "seat";
 /// The time after which an unchanged seat is written again. It expires only after its node would have been forgotten.

@@ -2,16 +2,9 @@
 //!
 //! The service has a thread, so that a busy runtime does not delay its timers. On paused time it is a task.
 
-use std::{
-    future::poll_fn,
-    pin::Pin,
-    sync::{
-        Arc, Mutex, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
-    task::Poll,
-    time::Duration,
-};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, Weak};
+use std::{future::poll_fn, pin::Pin, task::Poll, time::Duration};
 
 use futures_core::Stream as _;
 use tokio::{
@@ -21,32 +14,19 @@ use tokio::{
     time::sleep_until,
 };
 
-use super::{
-    clock::LimitClock,
-    escrow::{
-        broker::{ANSWER_TIMEOUT, Broker},
-        buckets::Buckets,
-        message::{LoanGrants, LoanRequests, NodeNumber},
-        seats::Seating,
-    },
-    keeper::{
-        bucket::BUCKETS_MAX,
-        call::{KeeperCall, PendingCall},
-        message::{self, KeeperMessage, TokenReply},
-        placement::{Candidate, RunId},
-        protocol::KeeperProtocol,
-        store::BucketStore,
-    },
-    limited,
-    registry::{self, SeatRegistry, seat_type},
-};
-use crate::{
-    DirectMessage, DirectMessages, Error, StateStream,
-    driver::{Driver, core_clock},
-    lb::live_nodes::Moment,
-    types::error::OneLine,
-    util::{clock, sync::lock},
-};
+use super::escrow::broker::{ANSWER_TIMEOUT, Broker};
+use super::escrow::message::{LoanGrants, LoanRequests, NodeNumber};
+use super::escrow::{buckets::Buckets, seats::Seating};
+use super::keeper::call::{KeeperCall, PendingCall};
+use super::keeper::message::{self, KeeperMessage, TokenReply};
+use super::keeper::placement::{Candidate, RunId};
+use super::keeper::{bucket::BUCKETS_MAX, protocol::KeeperProtocol, store::BucketStore};
+use super::registry::{self, SeatRegistry, seat_type};
+use super::{clock::LimitClock, limited};
+use crate::driver::{Driver, core_clock};
+use crate::lb::live_nodes::Moment;
+use crate::util::{clock, sync::lock};
+use crate::{DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine};
 
 /// The channel of loan requests. Their fields go by position, so another format takes another number.
 pub(super) const CHANNEL: &str = "phalanx.limits.1";

@@ -2,10 +2,8 @@
 
 use std::{net::SocketAddr, time::SystemTime};
 
-use crate::{
-    NodeId,
-    lb::{Backend, CircuitState, CircuitView, DrainView, HealthStatus, HealthView},
-};
+use crate::NodeId;
+use crate::lb::{Backend, CircuitState, CircuitView, DrainView, HealthStatus, HealthView};
 
 /// A change of what is known about one backend.
 #[derive(Clone, Debug)]

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, fmt, str::FromStr};
 
 use serde::{Deserialize, Deserializer, de};
 
-use crate::{Error, lb::check, util::shown};
+use crate::lb::check;
+use crate::{Error, util::shown};
 
 /// The least part of a pool that must keep taking requests. As text it is a number or a share: `2`, `50%`.
 ///

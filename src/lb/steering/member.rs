@@ -1,19 +1,13 @@
 //! One backend: what the fleet wants of it, what this node has obeyed, and its health.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    time::SystemTime,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{net::SocketAddr, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    fact::{DrainOrder, Results},
-    floor::Evidence,
-    network::{self, IpNetwork},
-    pool::PoolEntry,
-};
+use super::fact::{DrainOrder, Results};
+use super::network::{self, IpNetwork};
+use super::{floor::Evidence, pool::PoolEntry};
 use crate::lb::{Backend, HealthStatus, live_nodes::Moment};
 
 /// A backend in a balancer's own configuration: see [`Balancer::report_pools`](crate::lb::Balancer::report_pools).

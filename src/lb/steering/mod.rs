@@ -14,12 +14,8 @@ mod pool;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Bound,
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{ops::Bound, sync::Arc, time::Duration};
 
 pub(crate) use self::{
     fact::Fact,
@@ -34,13 +30,9 @@ pub use self::{
     outcome::{Hold, HoldCause, PoolMargin},
 };
 pub(super) use self::{network::allows, pool::SIZE_MEMORY};
-use super::{
-    Backend, HealthStatus,
-    live_nodes::{Live, Moment},
-    registers::TableWrite,
-    table::{Changes, TableLogic},
-    views::Views,
-};
+use super::live_nodes::{Live, Moment};
+use super::table::{Changes, TableLogic};
+use super::{Backend, HealthStatus, registers::TableWrite, views::Views};
 use crate::{StateChange, StateType};
 
 /// The type of the records that let a removal cross the floor. A tombstone has no room for that flag.

@@ -4,7 +4,8 @@ use std::{fmt, net::IpAddr, str::FromStr};
 
 use serde::Deserialize;
 
-use crate::{Error, lb::check, util::shown};
+use crate::lb::check;
+use crate::{Error, util::shown};
 
 /// An IP network such as `10.0.0.0/8` or `fd00::/8`, or a single address.
 ///

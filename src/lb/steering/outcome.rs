@@ -1,20 +1,13 @@
 //! The result of steering: whether this node uses a backend, why it deviates from the fleet, and what an order would
 //! leave of a pool.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    sync::Arc,
-};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Steering,
-    floor::Trusted,
-    member::{Orders, PoolBackend, PoolMember},
-    pool::PoolCounts,
-};
+use super::member::{Orders, PoolBackend, PoolMember};
+use super::{Steering, floor::Trusted, pool::PoolCounts};
 use crate::lb::Backend;
 
 /// The cause for which a node does not follow the fleet on a backend.

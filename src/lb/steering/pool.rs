@@ -1,10 +1,8 @@
 //! The counts of one pool, kept up to date with each change so that a decision costs the same in a pool of any size.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use super::floor::{Evidence, MinReady, Tally, Trusted};
 use crate::lb::live_nodes::Moment;

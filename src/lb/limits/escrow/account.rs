@@ -5,10 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    message::{LoanGrant, NodeNumber, Portion},
-    terms::BucketTerms,
-};
+use super::message::{LoanGrant, NodeNumber, Portion};
+use super::terms::BucketTerms;
 use crate::lb::live_nodes::Moment;
 
 #[derive(Clone, Copy, Debug)]

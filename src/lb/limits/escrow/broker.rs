@@ -1,17 +1,11 @@
 //! Carries the rounds of all hot keys. Each peer has one message on its way at most; loan requests that come up meanwhile
 //! form the next, so batches grow with the load.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
+use std::{sync::Arc, time::Duration};
 
-use super::{
-    buckets::Buckets,
-    message::{LoanGrant, LoanGrants, LoanRequest, LoanRequests, NodeNumber, REQUESTS_MAX},
-    seats::Division,
-};
+use super::message::{LoanGrant, LoanGrants, LoanRequest, LoanRequests, NodeNumber, REQUESTS_MAX};
+use super::{buckets::Buckets, seats::Division};
 use crate::lb::live_nodes::Moment;
 
 /// The time after which the caller reports a message as unanswered.

@@ -2,33 +2,20 @@
 //!
 //! A shard is locked before the timers, and never with another shard.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    hash::{BuildHasherDefault, Hasher},
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-};
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasherDefault, Hasher};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use serde::Serialize;
 use siphasher::sip::SipHasher13;
 
-use super::{
-    account::Account,
-    cold::ColdKeys,
-    hot::HotKey,
-    message::{LoanGrant, LoanRequest, NodeNumber},
-    seats::Division,
-    terms::{BucketTerms, TERM_MIN, allowed, covers, denied, is_low},
-};
-use crate::{
-    lb::{
-        limits::rate::{Allowance, Decision, PERIOD_MAX},
-        live_nodes::Moment,
-    },
-    util::sync::lock,
-};
+use super::message::{LoanGrant, LoanRequest, NodeNumber};
+use super::terms::{BucketTerms, TERM_MIN, allowed, covers, denied, is_low};
+use super::{account::Account, cold::ColdKeys, hot::HotKey, seats::Division};
+use crate::lb::limits::rate::{Allowance, Decision, PERIOD_MAX};
+use crate::lb::live_nodes::Moment;
+use crate::util::sync::lock;
 
 /// The most hot keys on up to 8 nodes. A larger fleet has fewer, since each key stores every peer's position.
 pub(super) const HOT_MAX: usize = 16_384;

@@ -1,9 +1,7 @@
 //! The messages of a round: a batch of loan requests, and an answer to each.
 
-use std::{
-    ops::{Add, Sub},
-    sync::Arc,
-};
+use std::ops::{Add, Sub};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 

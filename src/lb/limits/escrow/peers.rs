@@ -2,12 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{
-    account::RequestStub,
-    message::{Draw, NodeNumber, Portion, Position, Urgency},
-    seats::Division,
-    terms::{BucketTerms, TERM_MIN},
-};
+use super::message::{Draw, NodeNumber, Portion, Position, Urgency};
+use super::terms::{BucketTerms, TERM_MIN};
+use super::{account::RequestStub, seats::Division};
 use crate::lb::live_nodes::Moment;
 
 /// The shortest pause between rounds, unless a request depends on the next.

@@ -2,10 +2,8 @@
 
 use std::cmp::Reverse;
 
-use super::{
-    message::{NodeNumber, Portion, Position, Urgency},
-    terms::{BucketTerms, SLACK, covers},
-};
+use super::message::{NodeNumber, Portion, Position, Urgency};
+use super::terms::{BucketTerms, SLACK, covers};
 
 /// The rate that a node gets for each unit of its demand, while there is enough for all.
 const HEADROOM: f64 = 1.5;

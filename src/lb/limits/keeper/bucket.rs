@@ -1,23 +1,15 @@
 //! One node's copy of one bucket, and the bounded tables of such copies.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc, RwLock,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, RwLock};
 
 use hashbrown::HashTable;
 
 use super::message::{AMOUNT_MAX, BucketName};
-use crate::{
-    lb::limits::{
-        rate::{Allowance, LimitMode},
-        terms::BucketTerms,
-    },
-    util::sync::{read, write},
-};
+use crate::lb::limits::rate::{Allowance, LimitMode};
+use crate::lb::limits::terms::BucketTerms;
+use crate::util::sync::{read, write};
 
 /// The most buckets of a node. A limit stops growing at as many as are still free, so one alone gets half, and a limit with
 /// few keys always finds room (Choudhury and Hahne, *Dynamic Queue Length Thresholds*, 1998).

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use super::{
-    message::{BucketSnapshot, ITEMS_MAX, KeeperMessage, StrictShare},
-    peer::{KeeperPeer, OpenTokenRequest, SNAPSHOTS_TIMEOUT},
-    placement::RunId,
-    store::BucketStore,
-};
+use super::message::{BucketSnapshot, ITEMS_MAX, KeeperMessage, StrictShare};
+use super::peer::{KeeperPeer, OpenTokenRequest, SNAPSHOTS_TIMEOUT};
+use super::{placement::RunId, store::BucketStore};
 use crate::lb::live_nodes::Moment;
 
 /// A message to send. Its answer, or the lack of one, goes to `KeeperProtocol::handle_reply` with `pending`.

@@ -1,14 +1,10 @@
 //! The traffic with one peer: what waits to be sent, what is on its way, and how long answers take.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
-use super::{
-    message::{BucketName, TokenRequest},
-    store::WaitingRequest,
-};
+use super::message::{BucketName, TokenRequest};
+use super::store::WaitingRequest;
 use crate::lb::live_nodes::Moment;
 
 /// The messages with token requests that may be on their way at once. With one, a request would wait for two round trips.

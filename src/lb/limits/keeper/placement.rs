@@ -11,10 +11,8 @@ use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    hash::hash,
-    message::{SLOTS, StrictShare, slot_of},
-};
+use super::hash::hash;
+use super::message::{SLOTS, StrictShare, slot_of};
 use crate::NodeId;
 
 /// A number that names one run of a node with `Limits`.

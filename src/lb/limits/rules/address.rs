@@ -1,9 +1,7 @@
 //! Clients' addresses as keys have them, and the networks that patterns name.
 
-use std::{
-    fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The name under which a key has the client's address. It is Envoy's.
 pub(super) const CLIENT: &str = "remote_address";

@@ -7,30 +7,20 @@ mod tests;
 #[cfg(any(test, all(feature = "control", unix)))]
 pub(crate) mod typed;
 
-use std::{
-    cmp::Reverse,
-    collections::BTreeMap,
-    fmt,
-    sync::{Arc, RwLock},
-};
+use std::sync::{Arc, RwLock};
+use std::{cmp::Reverse, collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
 pub use self::address::client_key;
 use self::pattern::{KeyPattern, Specificity, SplitKey, is_same_pattern};
 use super::{Charge, rate::Rate};
-use crate::{
-    Cluster, Error, Subscription, SyncableState,
-    lb::{
-        Change, ChangeStream,
-        list::{ListEntry, ReadEntry, SharedList},
-        table::{AttachedTable, TableLogic},
-    },
-    util::{
-        shown,
-        sync::{read, write},
-    },
-};
+use crate::lb::list::{ListEntry, ReadEntry, SharedList};
+use crate::lb::table::{AttachedTable, TableLogic};
+use crate::lb::{Change, ChangeStream};
+use crate::util::shown;
+use crate::util::sync::{read, write};
+use crate::{Cluster, Error, Subscription, SyncableState};
 
 /// The type of the rules' records.
 pub(crate) const TYPE: &str = "lb-limit-rule";

@@ -1,9 +1,7 @@
 //! Turns the patterns and keys that operators type into the form that agents give their keys.
 
-use super::{
-    address::{AddressBlock, CLIENT},
-    pattern::{joined, segments},
-};
+use super::address::{AddressBlock, CLIENT};
+use super::pattern::{joined, segments};
 use crate::util::shown;
 
 const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";

@@ -6,17 +6,11 @@ mod rounds;
 
 use std::{sync::Arc, time::Duration};
 
-use super::{
-    account::Account,
-    demand::Demand,
-    peers::{KeyPeers, PAUSE_MIN},
-    seats::Division,
-    terms::{SLACK, allowed, covers, denied, is_low},
-};
-use crate::lb::{
-    limits::rate::{Decision, PERIOD_MAX},
-    live_nodes::Moment,
-};
+use super::peers::{KeyPeers, PAUSE_MIN};
+use super::terms::{SLACK, allowed, covers, denied, is_low};
+use super::{account::Account, demand::Demand, seats::Division};
+use crate::lb::limits::rate::{Decision, PERIOD_MAX};
+use crate::lb::live_nodes::Moment;
 
 /// The time after its last denial for which a key counts as limited.
 const LIMITED_FOR: Duration = Duration::from_secs(5);

@@ -3,16 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use super::HotKey;
-use crate::lb::{
-    limits::escrow::{
-        message::{Draw, LoanGrant, LoanRequest, NodeNumber, Portion, Position, Urgency},
-        peers::{OpenRequest, PAUSE_MIN},
-        plan::LoanPlan,
-        seats::Division,
-        terms::{SLACK, TERM_MIN, covers},
-    },
-    live_nodes::Moment,
+use crate::lb::limits::escrow::message::{
+    Draw, LoanGrant, LoanRequest, NodeNumber, Portion, Position, Urgency,
 };
+use crate::lb::limits::escrow::peers::{OpenRequest, PAUSE_MIN};
+use crate::lb::limits::escrow::terms::{SLACK, TERM_MIN, covers};
+use crate::lb::limits::escrow::{plan::LoanPlan, seats::Division};
+use crate::lb::live_nodes::Moment;
 
 /// The time after a denial for which a node keeps its fraction of a token from requests that wait elsewhere.
 const SAVING_FOR: Duration = Duration::from_millis(100);

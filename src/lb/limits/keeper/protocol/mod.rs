@@ -7,15 +7,13 @@ mod routes;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::{
-    call::{CallContents, KeeperCall, PendingCall, pack_requests, pack_snapshots},
-    message::{
-        BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, StrictShare, TokenReply, TokenRequest,
-    },
-    peer::KeeperPeer,
-    placement::{Candidates, RunId, SlotReplicas},
-    store::{BucketStore, KeeperTask, SlotRoute},
+use super::call::{CallContents, KeeperCall, PendingCall, pack_requests, pack_snapshots};
+use super::message::{
+    BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, StrictShare, TokenReply, TokenRequest,
 };
+use super::peer::KeeperPeer;
+use super::placement::{Candidates, RunId, SlotReplicas};
+use super::store::{BucketStore, KeeperTask, SlotRoute};
 use crate::lb::live_nodes::Moment;
 
 /// The time without a seed after which a new node stops waiting for peers that it may be unable to reach.

@@ -6,18 +6,11 @@
 use std::time::Duration;
 
 use super::{KeeperProtocol, SlotState};
-use crate::lb::{
-    limits::{
-        keeper::{
-            message::{Grant, StrictShare, TokenReply, TokenRequest},
-            peer::{OpenTokenRequest, PeerLag},
-            store::{KeeperTask, UNDECIDED, WaitingRequest, decision_of},
-        },
-        rate::LimitMode,
-        terms::BucketTerms,
-    },
-    live_nodes::Moment,
-};
+use crate::lb::limits::keeper::message::{Grant, StrictShare, TokenReply, TokenRequest};
+use crate::lb::limits::keeper::peer::{OpenTokenRequest, PeerLag};
+use crate::lb::limits::keeper::store::{KeeperTask, UNDECIDED, WaitingRequest, decision_of};
+use crate::lb::limits::{rate::LimitMode, terms::BucketTerms};
+use crate::lb::live_nodes::Moment;
 
 /// The pause before a request that could not be decided is tried again.
 const ASK_AGAIN: Duration = Duration::from_millis(5);

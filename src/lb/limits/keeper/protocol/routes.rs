@@ -3,14 +3,9 @@
 use std::time::Duration;
 
 use super::KeeperProtocol;
-use crate::lb::{
-    limits::keeper::{
-        peer::KeeperPeer,
-        placement::{Candidates, Ranking, RunId},
-        store::SlotRoute,
-    },
-    live_nodes::Moment,
-};
+use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId};
+use crate::lb::limits::keeper::{peer::KeeperPeer, store::SlotRoute};
+use crate::lb::live_nodes::Moment;
 
 impl KeeperProtocol {
     /// Follows the membership, and seeds the nodes that get new roles.

@@ -4,14 +4,9 @@ use std::{cmp::Reverse, sync::Arc};
 
 use hashbrown::HashTable;
 
-use crate::lb::limits::{
-    charge::shortened,
-    keeper::{
-        bucket::{BucketBudget, BucketTable, LocalBucket},
-        message::BucketName,
-    },
-    rate::Allowance,
-};
+use crate::lb::limits::keeper::bucket::{BucketBudget, BucketTable, LocalBucket};
+use crate::lb::limits::keeper::message::BucketName;
+use crate::lb::limits::{charge::shortened, rate::Allowance};
 
 /// The time after its last denial for which a key counts as limited, in seconds.
 const LIMITED_FOR: f64 = 5.0;

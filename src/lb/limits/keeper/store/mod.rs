@@ -6,29 +6,19 @@
 mod denials;
 mod replication;
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
-};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use self::denials::DeniedKeys;
-use super::{
-    bucket::{BucketBudget, BucketTable, BucketWatchers, LocalBucket, Queued},
-    message::{BucketName, SLOTS},
-};
-use crate::{
-    lb::{
-        limits::{
-            escrow::buckets::LimitStats,
-            rate::{Allowance, Decision, LimitMode, PERIOD_MAX},
-            terms::{BucketTerms, allowed, covers, denied},
-        },
-        live_nodes::Moment,
-    },
-    util::sync::lock,
-};
+use super::bucket::{BucketBudget, BucketTable, BucketWatchers, LocalBucket, Queued};
+use super::message::{BucketName, SLOTS};
+use crate::lb::limits::escrow::buckets::LimitStats;
+use crate::lb::limits::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
+use crate::lb::limits::terms::{BucketTerms, allowed, covers, denied};
+use crate::lb::live_nodes::Moment;
+use crate::util::sync::lock;
 
 /// The time for which requests far from their limit are collected for one report.
 const BATCH: Duration = Duration::from_millis(100);

@@ -3,20 +3,13 @@
 use std::time::Duration;
 
 use super::{BucketStore, KeeperTask, SlotRoute};
-use crate::{
-    lb::{
-        limits::{
-            keeper::{
-                bucket::{BucketWatchers, LocalBucket, Queued},
-                message::{AMOUNT_MAX, BucketName, BucketSnapshot, Grant, TokenReply, TokenRequest},
-            },
-            rate::LimitMode,
-            terms::covers,
-        },
-        live_nodes::Moment,
-    },
-    util::sync::lock,
+use crate::lb::limits::keeper::bucket::{BucketWatchers, LocalBucket, Queued};
+use crate::lb::limits::keeper::message::{
+    AMOUNT_MAX, BucketName, BucketSnapshot, Grant, TokenReply, TokenRequest,
 };
+use crate::lb::limits::{rate::LimitMode, terms::covers};
+use crate::lb::live_nodes::Moment;
+use crate::util::sync::lock;
 
 /// The time for which a node keeps tokens that came after their strict request gave up: a client retries after a second.
 const SPARE_FOR: Duration = Duration::from_millis(1_500);
