@@ -26,7 +26,7 @@ impl Protocol {
     pub(super) fn on_member(&mut self, id: &NodeId, change: MemberChange, now: Now) {
         match change {
             MemberChange::Connected => {
-                self.spreader.expect_acks_from(self.retry_wait(), &mut self.io, &self.members, id, now);
+                self.spreader.expect_acks_from(self.retry_wait(), &mut self.io.peer(&self.members, id), now);
             }
             MemberChange::Introduced { is_new } => {
                 self.sync_state.purge_withdrawn(&mut self.io, &self.members, &self.store, id, now);

@@ -209,23 +209,27 @@ impl Protocol {
             Part::NeedsHelp => self.spreader.help_requests.note(&mut self.members, from, now),
             Part::Gone => self.sync_early(from, now),
             Part::NeedChain(need) => {
-                self.signatures.chains.on_need_chain(&mut self.io, &self.members, from, need);
+                self.signatures.chains.on_need_chain(&mut self.io.peer(&self.members, from), need);
             }
             Part::Chain(chain) => self.on_chain(from, &chain, false, now),
             Part::SeenAt(seen) => {
                 self.members.on_seen_at(&mut self.io, &mut self.swim.report_limit, from, seen, now);
             }
             Part::Synced(synced) => self.on_synced(from, synced),
-            Part::HandingOver => {
-                self.swim.ports.distrust(&mut self.io, &mut self.members, &mut self.swim.prober, from);
-            }
+            Part::HandingOver => self.swim.distrust_port(&mut self.io, &mut self.members, from),
             Part::Lists(heads) => {
-                self.lists.on_heads(&mut self.io, &self.members, &*self.crypto, from, &heads, now)?;
+                self.lists.on_heads(&mut self.io.peer(&self.members, from), &*self.crypto, &heads, now)?;
             }
-            Part::NeedList(need) => self.lists.on_need_list(&mut self.io, &self.members, from, need, now),
-            Part::NeedPiece(need) => self.lists.on_need_piece(&mut self.io, &self.members, from, need, now),
-            Part::ListPiece(piece) => self.lists.on_piece(&mut self.io, &self.members, from, &piece, now),
-            Part::List(list) => self.lists.on_list(&mut self.io, &self.members, from, list, now),
+            Part::NeedList(need) => {
+                self.lists.on_need_list(&mut self.io.peer(&self.members, from), need, now);
+            }
+            Part::NeedPiece(need) => {
+                self.lists.on_need_piece(&mut self.io.peer(&self.members, from), need, now);
+            }
+            Part::ListPiece(piece) => {
+                self.lists.on_piece(&mut self.io.peer(&self.members, from), &piece, now);
+            }
+            Part::List(list) => self.lists.on_list(&mut self.io.peer(&self.members, from), list, now),
             part => self.deliver(from, part, now),
         }
         Ok(())

@@ -72,9 +72,10 @@ use self::{
 use crate::{EventData, EventKind, NodeId, NodeInfo, NodeStatus};
 
 // The vocabulary of all parts, which import it from here.
+use self::io::{Io, PeerIo};
 use self::membership::table::members::{Member, Members, RingPlace};
 use self::store::{Effect, EntryKey, Store, Vector, ranges::Ranges};
-use self::{io::Io, sync_state::SyncState, timers::Timer};
+use self::{sync_state::SyncState, timers::Timer};
 
 /// The longest interval between sweeps for old members, tombstones and unanswered pings.
 const SWEEP_MAX: Duration = Duration::from_secs(10);
@@ -202,13 +203,10 @@ impl Protocol {
             Timer::EarlyCheck(id) => self.check_early(&id, now),
             Timer::CheckEnd(id) => self.end_check(&id, now),
             Timer::PortCheck(id) => self.continue_port_check(&id, now),
-            Timer::PortTest => self.swim.port_tests.test_next(
-                &mut self.io,
-                &self.members,
-                &self.config,
-                &mut self.swim.ports,
-                now,
-            ),
+            Timer::PortTest => {
+                let Self { swim, io, members, config, .. } = self;
+                swim.port_tests.test_next(io, members, config, &mut swim.ports, now);
+            }
             Timer::Settled(id) => self.members.forget_slow_start(&self.config, &id),
             Timer::ReportDeath(id) => self.report_death(&id, now),
             Timer::Refute => self.refute_now(now),

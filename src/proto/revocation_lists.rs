@@ -12,7 +12,7 @@ use bytes::Bytes;
 pub(crate) use super::crypto::List;
 use crate::NodeId;
 use crate::proto::membership::detection::schedule::log10_ceil;
-use crate::proto::{CoreCrypto, Io, Members, Now, Output, Protocol, Time};
+use crate::proto::{CoreCrypto, Io, Members, Now, Output, PeerIo, Protocol, Time};
 use crate::wire::{
     ListHead, ListHeads, ListPiece, Malformed, NeedList, NeedPiece, Packet, TheList, kind, limits,
 };
@@ -111,7 +111,7 @@ impl Protocol {
         match judged {
             ListVerdict::News => self.io.counters.lists_taken += 1,
             ListVerdict::Known => self.io.counters.lists_known += 1,
-            ListVerdict::Bad => self.lists.distrust(&mut self.io, &self.members, from, now),
+            ListVerdict::Bad => self.lists.distrust(&mut self.io.peer(&self.members, from), now),
         }
     }
 
@@ -174,48 +174,30 @@ impl Lists {
         (!heads.is_empty()).then_some(ListHeads { heads })
     }
 
-    pub(super) fn on_need_list(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        from: &NodeId,
-        need: NeedList,
-        now: Now,
-    ) {
-        self.on_need_piece(io, members, from, NeedPiece { issuer: need.issuer, index: 0 }, now);
+    pub(super) fn on_need_list(&mut self, peer: &mut PeerIo<'_>, need: NeedList, now: Now) {
+        self.on_need_piece(peer, NeedPiece { issuer: need.issuer, index: 0 }, now);
     }
 
     /// Sends a piece of a long list, or all of a short one.
-    pub(super) fn on_need_piece(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        from: &NodeId,
-        NeedPiece { issuer, index }: NeedPiece,
-        now: Now,
-    ) {
+    pub(super) fn on_need_piece(&mut self, peer: &mut PeerIo<'_>, need: NeedPiece, now: Now) {
+        let NeedPiece { issuer, index } = need;
         let Some(List { age, bytes: list, .. }) = self.held.get(&issuer).cloned() else { return };
-        let (key, is_long) = ((issuer, from.clone()), list.len() > limits::LIST_LEN_MAX);
+        let (key, is_long) = ((issuer, peer.id.clone()), list.len() > limits::LIST_LEN_MAX);
         let is_repeated = self.served.get(&key).is_some_and(|(sent, piece, at)| {
             *sent == age && (index <= *piece || !is_long) && now.time.since(*at) < SERVE_EVERY
         });
         if is_repeated {
-            io.counters.lists_withheld += 1;
+            peer.io.counters.lists_withheld += 1;
             return;
         }
         self.served.insert(key, (age.clone(), index, now.time));
-        io.counters.lists_served += u64::from(index == 0);
+        peer.io.counters.lists_served += u64::from(index == 0);
         let mut pieces = list.chunks(PIECE_LEN);
         if !is_long {
-            io.send_part(members, from, kind::LIST, &TheList { issuer, list });
+            peer.send_part(kind::LIST, &TheList { issuer, list });
         } else if let Some(piece) = pieces.nth(index as usize) {
-            let (is_last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
-            io.send_part(
-                members,
-                from,
-                kind::LIST_PIECE,
-                &ListPiece { issuer, age, index, last: is_last, bytes },
-            );
+            let (last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
+            peer.send_part(kind::LIST_PIECE, &ListPiece { issuer, age, index, last, bytes });
         }
     }
 }
@@ -225,10 +207,8 @@ impl Lists {
     /// Requests the advertised lists that are newer than ours.
     pub(super) fn on_heads(
         &mut self,
-        io: &mut Io,
-        members: &Members,
+        peer: &mut PeerIo<'_>,
         crypto: &dyn CoreCrypto,
-        from: &NodeId,
         offer: &ListHeads,
         now: Now,
     ) -> Result<(), Malformed> {
@@ -239,26 +219,26 @@ impl Lists {
         }
         for head in &offer.heads {
             if self.is_newer(head.issuer, &head.age) && crypto.trusts_issuer(head.issuer) {
-                self.request(io, members, from, head, now);
+                self.request(peer, head, now);
             }
         }
         Ok(())
     }
 
-    fn request(&mut self, io: &mut Io, members: &Members, from: &NodeId, head: &ListHead, now: Now) {
+    fn request(&mut self, peer: &mut PeerIo<'_>, head: &ListHead, now: Now) {
         self.asked.retain(|_, asked| asked.is_open(now));
         // Retries run on a timer. If each advertisement renewed the request, one peer could shut out all others.
-        let is_asked = self.asked.contains_key(&(head.issuer, from.clone()));
+        let is_asked = self.asked.contains_key(&(head.issuer, peer.id.clone()));
         let is_awaited = |((issuer, _), asked): (&(u64, NodeId), &Asked)| {
             *issuer == head.issuer && now.time.since(asked.first) < WAIT
         };
-        let is_distrusted = self.distrusted.get(from).is_some_and(|at| now.time.since(*at) < DISTRUST);
+        let is_distrusted = self.distrusted.get(peer.id).is_some_and(|at| now.time.since(*at) < DISTRUST);
         if is_distrusted || is_asked || self.asked.iter().any(is_awaited) || self.asked.len() >= ISSUERS_MAX {
             return;
         }
         let asked = Asked::new(head.age.clone(), now);
-        self.asked.insert((head.issuer, from.clone()), asked);
-        io.send_part(members, from, kind::NEED_LIST, &NeedList { issuer: head.issuer });
+        self.asked.insert((head.issuer, peer.id.clone()), asked);
+        peer.send_part(kind::NEED_LIST, &NeedList { issuer: head.issuer });
     }
 
     fn ask_again(&mut self, io: &mut Io, members: &Members, now: Now) {
@@ -286,26 +266,19 @@ impl Lists {
     }
 
     /// Collects a requested piece, and requests the next.
-    pub(super) fn on_piece(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        from: &NodeId,
-        piece: &ListPiece,
-        now: Now,
-    ) {
-        let (issuer, key) = (piece.issuer, (piece.issuer, from.clone()));
+    pub(super) fn on_piece(&mut self, peer: &mut PeerIo<'_>, piece: &ListPiece, now: Now) {
+        let (issuer, key) = (piece.issuer, (piece.issuer, peer.id.clone()));
         let is_next = self.asked.get(&key).is_some_and(|of| of.is_open(now) && of.pieces == piece.index);
         let Some(mut asked) = is_next.then(|| self.asked.remove(&key)).flatten() else {
-            io.counters.lists_unasked += 1;
+            peer.io.counters.lists_unasked += 1;
             return;
         };
         if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
-            return self.distrust(io, members, from, now);
+            return self.distrust(peer, now);
         }
         let mut downloads = self.asked.iter().filter(|(_, other)| other.pieces > 0);
         let is_busy =
-            downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, peer), _)| peer == from);
+            downloads.clone().count() >= DOWNLOADS_MAX || downloads.any(|((_, of), _)| of == peer.id);
         let is_replaced = piece.age != asked.promised;
         if is_busy || is_replaced {
             // A busy node asks again. Otherwise the request lapses, so that the peer cannot start over at will.
@@ -315,41 +288,34 @@ impl Lists {
         }
         asked.bytes.extend_from_slice(&piece.bytes);
         if piece.last || !self.is_newer(issuer, &asked.promised) {
-            return self.pass_to_host(io, from, issuer, asked.promised, asked.bytes.into());
+            return self.pass_to_host(peer, issuer, asked.promised, asked.bytes.into());
         }
         let index = piece.index + 1;
         self.asked
             .insert(key, Asked { pieces: index, bytes: asked.bytes, ..Asked::new(asked.promised, now) });
-        io.send_part(members, from, kind::NEED_PIECE, &NeedPiece { issuer, index });
+        peer.send_part(kind::NEED_PIECE, &NeedPiece { issuer, index });
     }
 
     /// Passes a list to the host, but only if it was requested from this peer.
-    pub(super) fn on_list(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        from: &NodeId,
-        offer: TheList,
-        now: Now,
-    ) {
-        let asked = self.asked.remove(&(offer.issuer, from.clone()));
+    pub(super) fn on_list(&mut self, peer: &mut PeerIo<'_>, offer: TheList, now: Now) {
+        let asked = self.asked.remove(&(offer.issuer, peer.id.clone()));
         let Some(Asked { promised, .. }) = asked.filter(|asked| asked.is_open(now)) else {
-            io.counters.lists_unasked += 1;
+            peer.io.counters.lists_unasked += 1;
             return;
         };
         if offer.list.len() > limits::LIST_LEN_MAX {
-            return self.distrust(io, members, from, now);
+            return self.distrust(peer, now);
         }
-        self.pass_to_host(io, from, offer.issuer, promised, offer.list);
+        self.pass_to_host(peer, offer.issuer, promised, offer.list);
     }
 
-    fn pass_to_host(&self, io: &mut Io, from: &NodeId, issuer: u64, age: Bytes, bytes: Bytes) {
+    fn pass_to_host(&self, peer: &mut PeerIo<'_>, issuer: u64, age: Bytes, bytes: Bytes) {
         // Another peer may have sent it meanwhile.
         if self.is_newer(issuer, &age) {
             let list = List { issuer, age, bytes, is_alias: false };
-            io.outputs.push_back(Output::List { from: from.clone(), list });
+            peer.io.outputs.push_back(Output::List { from: peer.id.clone(), list });
         } else {
-            io.counters.lists_known += 1;
+            peer.io.counters.lists_known += 1;
         }
     }
 
@@ -358,10 +324,10 @@ impl Lists {
     }
 
     /// Counts an invalid list, and stops asking its sender.
-    fn distrust(&mut self, io: &mut Io, members: &Members, sender: &NodeId, now: Now) {
-        io.counters.lists_bad += 1;
-        if members.get(sender).is_some() {
-            self.distrusted.insert(sender.clone(), now.time);
+    fn distrust(&mut self, peer: &mut PeerIo<'_>, now: Now) {
+        peer.io.counters.lists_bad += 1;
+        if peer.members.get(peer.id).is_some() {
+            self.distrusted.insert(peer.id.clone(), now.time);
         }
     }
 

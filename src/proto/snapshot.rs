@@ -141,13 +141,8 @@ impl Protocol {
             let last = batch.records.last().map_or(1, |record| record.seq);
             let known = self.store.ranges(of, &batch.source, batch.epoch).within(1, last);
             written.dots.entry((batch.source.clone(), batch.epoch)).or_default().union(&known);
-            self.signatures.chains.add_all(
-                &self.config,
-                &self.members,
-                batch,
-                &mut written.chains,
-                &mut packet,
-            );
+            let chains = &self.signatures.chains;
+            chains.add_all(&self.config, &self.members, batch, &mut written.chains, &mut packet);
             packet.push(kind::RECORDS, batch);
         }
         if more {

@@ -3,12 +3,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use bytes::Bytes;
-
 use crate::NodeId;
-use crate::proto::membership::table::{claims::signed_message, stored_claim::chain_hash};
-use crate::proto::{CoreCrypto, EntryKey, Io, Now, Protocol, ProtocolConfig, Ranges, Time};
-use crate::wire::{ClaimBody, SignedClaim, Wants};
+use crate::proto::membership::table::claims::ClaimCheck;
+use crate::proto::{CoreCrypto, EntryKey, Io, Now, Protocol, Ranges, Time};
+use crate::wire::Wants;
 
 /// The most entries in each map. Data beyond that is counted each time it arrives.
 const REMEMBERED_MAX: usize = 4_096;
@@ -35,24 +33,21 @@ struct Refused {
 }
 
 impl UnknownRoots {
-    /// Remembers and counts a claim if it is correctly signed under an untrusted root. Returns whether it is.
-    pub(super) fn note_claim(
+    /// Counts a refused claim as forged, unless it is correctly signed under an untrusted root. Such a claim is
+    /// remembered, and counted once.
+    pub(super) fn count_refused_claim(
         &mut self,
         io: &mut Io,
         crypto: &dyn CoreCrypto,
-        config: &ProtocolConfig,
-        (body, signed): (&ClaimBody, &SignedClaim),
-        chain: &Bytes,
+        claim: &ClaimCheck<'_>,
         now: Now,
-    ) -> bool {
-        let message = signed_message(&config.cluster, &signed.body);
-        let is_unknown = chain_hash(chain) == signed.chain_hash
-            && crypto.is_of_unknown_root(&body.node_id, chain)
-            && crypto.is_by(chain, &message, &signed.signature);
-        if is_unknown && self.note_chain((body.node_id.clone(), signed.chain_hash), now.time) {
+    ) {
+        let id = &claim.body.node_id;
+        if !(claim.names_chain() && crypto.is_of_unknown_root(id, claim.chain) && claim.is_by_key(crypto)) {
+            io.counters.claims_forged += 1;
+        } else if self.note_chain((id.clone(), claim.signed.chain_hash), now.time) {
             io.counters.claims_unknown += 1;
         }
-        is_unknown
     }
 
     /// Notes a chain and returns whether it is new.

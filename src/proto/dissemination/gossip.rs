@@ -83,12 +83,8 @@ impl Protocol {
         let own = self.members.part_of(&self.members.my_zone().clone());
         let cross = own.is_empty() || self.io.rng.u8(..100) < CROSS_ZONE_PERCENT;
         let part = if cross { 0..self.members.ring().len() } else { own };
-        let peers = self.members.some_alive_within(
-            &mut self.io.rng,
-            part,
-            self.config.gossip_fanout,
-            &BTreeSet::new(),
-        );
+        let fanout = self.config.gossip_fanout;
+        let peers = self.members.some_alive_within(&mut self.io.rng, part, fanout, &BTreeSet::new());
         if peers.is_empty() {
             return;
         }

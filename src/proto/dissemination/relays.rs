@@ -137,7 +137,7 @@ impl Protocol {
         to: &mut NodeId,
         may_detour: bool,
     ) {
-        if can_relay(&self.members, to) {
+        if self.members.can_relay(to) {
             return;
         }
         if !self.members.is_meshed(&self.config) {
@@ -164,7 +164,7 @@ impl Routing<'_> {
         if self.is_meshed {
             return size.min(stretch.len());
         }
-        let mut relays = (0..stretch.len()).filter(|at| can_relay(members, &stretch[*at].node_id));
+        let mut relays = (0..stretch.len()).filter(|at| members.can_relay(&stretch[*at].node_id));
         let Some(mut last) = relays.next() else { return stretch.len() };
         for next in relays {
             if next >= size {
@@ -185,7 +185,7 @@ impl Routing<'_> {
                 if self.batch.urgent
                     && let Some(second) =
                         choose_relay(io, members, nodes, std::slice::from_ref(&relay), self.now)
-                    && (self.is_meshed || can_relay(members, &second))
+                    && (self.is_meshed || members.can_relay(&second))
                 {
                     self.add(second, span.clone());
                 }
@@ -272,7 +272,7 @@ fn approach(
     let around =
         Span { zone: span.zone.clone(), lo: span.lo.saturating_sub(mine), hi: span.hi.saturating_add(mine) };
     let untried = |span| members::within(ring, span).iter().filter(|at| !except.contains(&at.node_id));
-    let nearer = untried(&around).filter(|at| distance(at.hash) < mine && can_relay(members, &at.node_id));
+    let nearer = untried(&around).filter(|at| distance(at.hash) < mine && members.can_relay(&at.node_id));
     let is_alive = |at: &&RingPlace| members.get(&at.node_id).is_some_and(|m| m.status == NodeStatus::Alive);
     if let Some(nearest) = nearer.min_by_key(|at| distance(at.hash)) {
         *to = nearest.node_id.clone();
@@ -293,8 +293,4 @@ fn relays_outside<'a>(
     let outside = ring[..part.start].iter().chain(&ring[part.end..]);
     let untried = outside.filter(|at| at.zone == span.zone && !except.contains(&at.node_id));
     untried.filter_map(|at| members.get(&at.node_id)).filter(|member| member.can_relay()).collect()
-}
-
-fn can_relay(members: &Members, id: &NodeId) -> bool {
-    members.get(id).is_some_and(Member::can_relay)
 }

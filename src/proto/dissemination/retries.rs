@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::{Batch, Handoff, SPANS_RETRIED, Spreader, relays::choose_relay};
 use crate::proto::membership::{detection::closed_port::PortCue, table::members, timeouts::RetryWait};
-use crate::proto::{Io, Members, Now, Protocol, Time, Timer};
+use crate::proto::{Io, Members, Now, PeerIo, Protocol, Time, Timer};
 use crate::wire::{Span, Took};
 use crate::{NodeId, NodeStatus};
 
@@ -92,18 +92,11 @@ impl Spreader {
     }
 
     /// Restarts the ack timeouts of hand-offs that were queued for a connection that is now established.
-    pub(in crate::proto) fn expect_acks_from(
-        &mut self,
-        timeouts: RetryWait,
-        io: &mut Io,
-        members: &Members,
-        peer: &NodeId,
-        now: Now,
-    ) {
-        for (number, handoff) in self.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer) {
+    pub(in crate::proto) fn expect_acks_from(&mut self, retry: RetryWait, peer: &mut PeerIo<'_>, now: Now) {
+        for (number, handoff) in self.handoffs.iter_mut().filter(|(_, handoff)| handoff.to == *peer.id) {
             handoff.sent = now.time;
-            let wait = timeouts.of(members, peer, handoff.batch.payload.len());
-            io.timers.set_by(Timer::Handoff(*number), now.time + wait);
+            let wait = retry.of(peer.members, peer.id, handoff.batch.payload.len());
+            peer.io.timers.set_by(Timer::Handoff(*number), now.time + wait);
         }
     }
 

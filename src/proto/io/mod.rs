@@ -6,6 +6,8 @@ pub(super) mod samples;
 
 use std::{collections::VecDeque, time::Duration};
 
+use serde::Serialize;
+
 use crate::proto::{Members, Now, Output, ProtoCounters, Time, timers::Timers};
 use crate::wire::Packet;
 use crate::{ClusterEvent, EventData, EventKind, NodeId};
@@ -22,10 +24,27 @@ pub(super) struct Io {
     versions: (u16, u16),
 }
 
+/// The core's side of the host while a part deals with one peer.
+pub(super) struct PeerIo<'a> {
+    pub(super) io: &'a mut Io,
+    pub(super) members: &'a Members,
+    pub(super) id: &'a NodeId,
+}
+
+impl PeerIo<'_> {
+    pub(super) fn send_part(&mut self, kind: u8, body: &impl Serialize) {
+        self.io.send_part(self.members, self.id, kind, body);
+    }
+}
+
 impl Io {
     pub(super) fn new(rng: fastrand::Rng, versions: (u16, u16), now: Time) -> Self {
         let (outputs, timers, counters) = Default::default();
         Self { outputs, timers, rng, counters, entered: now, versions }
+    }
+
+    pub(super) fn peer<'a>(&'a mut self, members: &'a Members, id: &'a NodeId) -> PeerIo<'a> {
+        PeerIo { io: self, members, id }
     }
 
     /// A random part of `span`.
@@ -41,13 +60,7 @@ impl Io {
         self.outputs.push_back(Output::Send { to: to.clone(), bytes: packet.into_bytes() });
     }
 
-    pub(super) fn send_part<T: serde::Serialize>(
-        &mut self,
-        members: &Members,
-        to: &NodeId,
-        kind: u8,
-        body: &T,
-    ) {
+    pub(super) fn send_part(&mut self, members: &Members, to: &NodeId, kind: u8, body: &impl Serialize) {
         self.send(members, to, Packet::of(kind, body));
     }
 

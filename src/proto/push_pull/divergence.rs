@@ -285,12 +285,8 @@ impl Protocol {
                 self.raise_epoch_for_records(peer, batch.epoch, now);
             } else if batch.source != self.me && self.config.signed.covers(&batch.state_type.name) {
                 // Without signatures a relay could be the culprit.
-                self.members.report_equivocation(
-                    &mut self.io,
-                    &batch.source,
-                    "two different records under one sequence number",
-                    now,
-                );
+                let what = "two different records under one sequence number";
+                self.members.report_equivocation(&mut self.io, &batch.source, what, now);
             }
         }
         let mut effects = Vec::new();

@@ -146,14 +146,15 @@ impl Protocol {
                     self.on_covers(peer, stream, codec::decode(&body)?, std::mem::take(&mut spent), now)?;
                 }
                 kind::ABSENCE => self.retirement.on_absence(&mut self.store, codec::decode(&body)?, now),
-                kind::LISTS => self.lists.on_heads(
-                    &mut self.io,
-                    &self.members,
-                    &*self.crypto,
-                    peer,
-                    &codec::decode(&body)?,
-                    now,
-                )?,
+                kind::LISTS => {
+                    let heads = codec::decode(&body)?;
+                    self.lists.on_heads(
+                        &mut self.io.peer(&self.members, peer),
+                        &*self.crypto,
+                        &heads,
+                        now,
+                    )?;
+                }
                 kind::COLLECTED => self.restored.writes.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => {
                     let retired = codec::decode(&body)?;

@@ -176,7 +176,7 @@ impl Protocol {
             if self.unknown.has_met(&place.0, place.1, now.time) {
                 return Err(Fault::Unknown);
             }
-            self.signatures.chains.request(&mut self.io, &self.members, from, place, now);
+            self.signatures.chains.request(&mut self.io.peer(&self.members, from), place, now);
             return Err(Fault::Unproved);
         };
         let message = signed_message(&self.config.cluster, batch, record, &proof, &value);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::NodeId;
-use crate::proto::{CoreCrypto, Io, Members, Now, ProtocolConfig, Store, Time, store::signer_of};
+use crate::proto::{CoreCrypto, Members, Now, PeerIo, ProtocolConfig, Store, Time, store::signer_of};
 use crate::wire::{Chain, NeedChain, Packet, RecordBatch, kind};
 
 /// The minimum interval between requests for one chain, or each of its records would cause one.
@@ -81,23 +81,11 @@ impl WriterChains {
 
 /// Requests for missing chains.
 impl WriterChains {
-    pub(super) fn request(
-        &mut self,
-        io: &mut Io,
-        members: &Members,
-        peer: &NodeId,
-        place: ChainKey,
-        now: Now,
-    ) {
+    pub(super) fn request(&mut self, peer: &mut PeerIo<'_>, place: ChainKey, now: Now) {
         let waits = self.requested.get(&place).is_some_and(|asked| now.time.since(*asked) < REQUEST_EVERY);
         if !waits && self.requested.len() < REQUESTS_MAX {
             self.requested.insert(place.clone(), now.time);
-            io.send_part(
-                members,
-                peer,
-                kind::NEED_CHAIN,
-                &NeedChain { node_id: place.0, chain_hash: place.1 },
-            );
+            peer.send_part(kind::NEED_CHAIN, &NeedChain { node_id: place.0, chain_hash: place.1 });
         }
     }
 
@@ -118,16 +106,10 @@ impl WriterChains {
 
 /// Chains for peers and for the state file.
 impl WriterChains {
-    pub(in crate::proto) fn on_need_chain(
-        &self,
-        io: &mut Io,
-        members: &Members,
-        from: &NodeId,
-        need: NeedChain,
-    ) {
+    pub(in crate::proto) fn on_need_chain(&self, peer: &mut PeerIo<'_>, need: NeedChain) {
         let place = (need.node_id, need.chain_hash);
-        if let Some(chain) = self.get(members, &place) {
-            io.send_part(members, from, kind::CHAIN, &Chain { node_id: place.0, chain });
+        if let Some(chain) = self.get(peer.members, &place) {
+            peer.send_part(kind::CHAIN, &Chain { node_id: place.0, chain });
         }
     }
 

@@ -234,13 +234,7 @@ mod slow {
                 let target = core
                     .swim
                     .turns
-                    .target(
-                        core.members.reach(&core.config),
-                        &core.io,
-                        &mut core.members,
-                        &core.config,
-                        at(period * 1_000),
-                    )
+                    .target(&core.io, &mut core.members, &core.config, at(period * 1_000))
                     .unwrap();
                 assert!(core.choose_overlay().contains(&target));
                 assert_eq!(core.members.some_alive_near(&mut core.io.rng, &core.config, &target, 3).len(), 3);

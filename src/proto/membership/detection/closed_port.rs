@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{lost_zones::LostZones, probe::Prober, suspicion};
+use crate::proto::membership::Swim;
 use crate::proto::membership::table::{members::PortTrust, rate_limit::RateLimit};
 use crate::proto::{Io, Member, Members, Now, Output, Protocol, ProtocolConfig, Time, Timer};
 use crate::wire::{Packet, Solicit, kind};
@@ -86,31 +87,6 @@ impl PortChecks {
         self.running.get(id).is_some_and(|check| check.stage == Stage::Pings(seq))
     }
 
-    /// Notes a sign of life, which shows a refusal before it to be false.
-    pub(in crate::proto) fn disprove_refusal(
-        &mut self,
-        io: &mut Io,
-        members: &mut Members,
-        prober: &mut Prober,
-        id: &NodeId,
-    ) {
-        if self.running.get(id).is_some_and(|check| check.refused.is_some()) {
-            self.distrust(io, members, prober, id);
-        }
-    }
-
-    /// Ignores refusals at a member's address until it restarts or moves.
-    pub(in crate::proto) fn distrust(
-        &mut self,
-        io: &mut Io,
-        members: &mut Members,
-        prober: &mut Prober,
-        id: &NodeId,
-    ) {
-        members.note(id, |member| member.port = PortTrust::Misleads);
-        self.end(io, prober, id);
-    }
-
     pub(in crate::proto) fn end(&mut self, io: &mut Io, prober: &mut Prober, id: &NodeId) {
         io.timers.clear(&Timer::PortCheck(id.clone()));
         if let Some(PortCheck { stage: Stage::Pings(seq), .. }) = self.running.remove(id) {
@@ -133,6 +109,21 @@ impl PortChecks {
     fn continue_at(&mut self, io: &mut Io, id: &NodeId, check: PortCheck, at: Time) {
         self.running.insert(id.clone(), check);
         io.timers.set(Timer::PortCheck(id.clone()), at);
+    }
+}
+
+impl Swim {
+    /// Notes a sign of life, which shows a refusal before it to be false.
+    pub(in crate::proto) fn disprove_refusal(&mut self, io: &mut Io, members: &mut Members, id: &NodeId) {
+        if self.ports.running.get(id).is_some_and(|check| check.refused.is_some()) {
+            self.distrust_port(io, members, id);
+        }
+    }
+
+    /// Ignores refusals at a member's address until it restarts or moves.
+    pub(in crate::proto) fn distrust_port(&mut self, io: &mut Io, members: &mut Members, id: &NodeId) {
+        members.note(id, |member| member.port = PortTrust::Misleads);
+        self.ports.end(io, &mut self.prober, id);
     }
 }
 

@@ -85,12 +85,8 @@ impl Protocol {
             self.suspect_for_zone(id, now);
             self.members.note(id, |member| member.since = member.since.min(since));
         }
-        self.io.event_data(
-            EventKind::ZoneUnreachable,
-            None,
-            EventData::Zone { zone, nodes: nodes.len() },
-            now,
-        );
+        let data = EventData::Zone { zone, nodes: nodes.len() };
+        self.io.event_data(EventKind::ZoneUnreachable, None, data, now);
         let (live, lost) = (self.members.live(), self.swim.lost.live(&self.members));
         if !self.is_isolated() && lost * 2 > live && (lost - nodes.len()) * 2 <= live {
             self.swim.isolation.report(&mut self.io, live - lost, live, now);

@@ -3,11 +3,9 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use bytes::Bytes;
-
 use crate::NodeId;
 use crate::proto::membership::detection::round_trip::Rtt;
-use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome, is_signed};
+use crate::proto::membership::table::claims::{ClaimCheck, ClaimOrigin, ClaimOutcome};
 use crate::proto::membership::table::{rate_limit::RateLimit, stored_claim::StoredClaim};
 use crate::proto::{Io, MemberChange, Members, Now, Output, Protocol};
 use crate::wire::{CloseCode, CoreHello, Judgement, SeenAt, codec, hello::Introduction, kind};
@@ -72,8 +70,10 @@ impl Protocol {
             .members
             .get(&peer.node_id)
             .is_some_and(|known| known.signed == StoredClaim::of(&hello.claim));
-        let verifies = |chain: Bytes| is_signed(&*self.crypto, &self.config, &body, &hello.claim, &chain);
-        if !is_known && !self.members.chain_for(&hello.claim).is_some_and(verifies) {
+        let (signed, cluster) = (&hello.claim, &self.config.cluster);
+        let verifies =
+            |chain| ClaimCheck { body: &body, signed, chain: &chain, cluster }.is_signed(&*self.crypto);
+        if !is_known && !self.members.chain_for(signed).is_some_and(verifies) {
             return refuse(CloseCode::IDENTITY_MISMATCH, "its claim is not signed by its certificate");
         }
         match self.members.get(&peer.node_id) {

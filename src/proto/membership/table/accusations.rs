@@ -61,7 +61,7 @@ impl Protocol {
                 self.declare_dead(&accusation.node_id, now);
             } else if status == NodeStatus::Alive && heard && verify {
                 // Direct contact outweighs a report, but the member should still refute it.
-                warn_accused(&mut self.io, &mut self.members, &self.config, accusation, now);
+                warn_accused(&mut self.io, &mut self.members, self.config.gossip_interval, accusation, now);
             } else {
                 self.suspect(accusation, "a peer suspects it", now);
                 // All senders share one budget, because one accuser's reports arrive through many relays.
@@ -167,7 +167,7 @@ impl Protocol {
     /// Notes a message directly from a member, which proves it alive whatever peers report.
     pub(in crate::proto) fn hear(&mut self, id: &NodeId, now: Now) {
         self.swim.isolation.note_heard(now.time);
-        self.swim.ports.disprove_refusal(&mut self.io, &mut self.members, &mut self.swim.prober, id);
+        self.swim.disprove_refusal(&mut self.io, &mut self.members, id);
         let (mut was, mut standing, mut was_indirect) = (NodeStatus::Alive, RowStatus::Alive, false);
         self.members.note(id, |member| {
             member.heard = Some(now.time);
@@ -277,14 +277,8 @@ impl Protocol {
 }
 
 /// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it refutes.
-fn warn_accused(
-    io: &mut Io,
-    members: &mut Members,
-    config: &ProtocolConfig,
-    accusation: &Accusation,
-    now: Now,
-) {
-    if take_warning(members, &accusation.node_id, config.gossip_interval, now) {
+fn warn_accused(io: &mut Io, members: &mut Members, tick: Duration, accusation: &Accusation, now: Now) {
+    if take_warning(members, &accusation.node_id, tick, now) {
         io.send_part(members, &accusation.node_id, kind::ACCUSATION, accusation);
     }
 }

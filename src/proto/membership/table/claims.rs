@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{members::MEMBERS_MAX, stored_claim::chain_hash};
 use crate::proto::membership::links::rejoin::plan_absent_dials;
-use crate::proto::{CoreCrypto, Io, Member, Members, Now, Protocol, ProtocolConfig, Time};
+use crate::proto::{CoreCrypto, Io, Member, Members, Now, Protocol, Time};
 use crate::wire::{ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
 use crate::{EventKind, NodeId, NodeStatus};
 
@@ -112,30 +112,36 @@ impl SignedClaim {
     }
 }
 
-/// Whether the chain is trusted for the claim's node and zone, and its key signed the claim.
-pub(in crate::proto) fn is_signed(
-    crypto: &dyn CoreCrypto,
-    config: &ProtocolConfig,
-    body: &ClaimBody,
-    signed: &SignedClaim,
-    chain: &[u8],
-) -> bool {
-    let message = signed_message(&config.cluster, &signed.body);
-    crypto.verify((&body.node_id, body.zone.as_deref()), chain, &message, &signed.signature)
+/// A claim with all that the check of its signature needs.
+pub(in crate::proto) struct ClaimCheck<'a> {
+    pub(in crate::proto) body: &'a ClaimBody,
+    pub(in crate::proto) signed: &'a SignedClaim,
+    pub(in crate::proto) chain: &'a Bytes,
+    pub(in crate::proto) cluster: &'a str,
 }
 
-/// Whether the signature is valid if expiry, revocation and zone are ignored.
-fn was_signed(
-    crypto: &dyn CoreCrypto,
-    config: &ProtocolConfig,
-    body: &ClaimBody,
-    signed: &SignedClaim,
-    chain: &[u8],
-) -> bool {
-    let message = signed_message(&config.cluster, &signed.body);
-    chain_hash(chain) == signed.chain_hash
-        && crypto.has_issued(&body.node_id, chain)
-        && crypto.is_by(chain, &message, &signed.signature)
+impl ClaimCheck<'_> {
+    /// Whether the claim names this chain.
+    pub(in crate::proto) fn names_chain(&self) -> bool {
+        chain_hash(self.chain) == self.signed.chain_hash
+    }
+
+    /// Whether the chain is trusted for the claim's node and zone, and its key signed the claim.
+    pub(in crate::proto) fn is_signed(&self, crypto: &dyn CoreCrypto) -> bool {
+        let signer = (&self.body.node_id, self.body.zone.as_deref());
+        let message = signed_message(self.cluster, &self.signed.body);
+        crypto.verify(signer, self.chain, &message, &self.signed.signature)
+    }
+
+    /// Whether the chain's key signed the claim, whoever issued the chain.
+    pub(in crate::proto) fn is_by_key(&self, crypto: &dyn CoreCrypto) -> bool {
+        crypto.is_by(self.chain, &signed_message(self.cluster, &self.signed.body), &self.signed.signature)
+    }
+
+    /// Whether the signature is valid if expiry, revocation and zone are ignored.
+    fn was_signed(&self, crypto: &dyn CoreCrypto) -> bool {
+        self.names_chain() && crypto.has_issued(&self.body.node_id, self.chain) && self.is_by_key(crypto)
+    }
 }
 
 impl Io {
@@ -187,37 +193,23 @@ impl Protocol {
             self.io.counters.claims_over_budget += 1;
             return ClaimOutcome::Nothing;
         }
-        if chain_hash(&chain) != signed.chain_hash
-            || !is_signed(&*self.crypto, &self.config, &body, signed, &chain)
-        {
+        let check = ClaimCheck { body: &body, signed, chain: &chain, cluster: &self.config.cluster };
+        if !check.names_chain() || !check.is_signed(&*self.crypto) {
             if let ClaimOrigin::Row(standing, age) = origin
-                && was_signed(&*self.crypto, &self.config, &body, signed, &chain)
+                && check.was_signed(&*self.crypto)
             {
                 if !news {
                     return ClaimOutcome::Nothing;
                 }
                 return self.on_revoked_claim(body, signed, &chain, standing, age, now);
             }
-            if !self.unknown.note_claim(
-                &mut self.io,
-                &*self.crypto,
-                &self.config,
-                (&body, signed),
-                &chain,
-                now,
-            ) {
-                self.io.counters.claims_forged += 1;
-            }
+            self.unknown.count_refused_claim(&mut self.io, &*self.crypto, &check, now);
             self.swim.report_limit.take(sender, now.time);
             return ClaimOutcome::Refused;
         }
         if doubled {
-            self.members.report_equivocation(
-                &mut self.io,
-                &body.node_id,
-                "two different claims under one incarnation",
-                now,
-            );
+            let what = "two different claims under one incarnation";
+            self.members.report_equivocation(&mut self.io, &body.node_id, what, now);
         }
         if !news {
             return ClaimOutcome::Nothing;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{claims::is_signed, members::rank, rate_limit::RateLimit, stored_claim::chain_hash};
+use super::{claims::ClaimCheck, members::rank, rate_limit::RateLimit};
 use crate::proto::{Io, Member, Members, Now, Protocol, Time};
 use crate::wire::{ClaimBody, Conflict, Packet, SignedClaim, kind};
 use crate::{EventData, EventKind, NodeId};
@@ -81,20 +81,9 @@ impl Protocol {
             return;
         }
         let mine = &self.members.me().body;
-        if chain_hash(&chain) != signed.chain_hash
-            || !is_signed(&*self.crypto, &self.config, body, signed, &chain)
-        {
-            if !self.unknown.note_claim(
-                &mut self.io,
-                &*self.crypto,
-                &self.config,
-                (body, signed),
-                &chain,
-                now,
-            ) {
-                self.io.counters.claims_forged += 1;
-            }
-            return;
+        let check = ClaimCheck { body, signed, chain: &chain, cluster: &self.config.cluster };
+        if !check.names_chain() || !check.is_signed(&*self.crypto) {
+            return self.unknown.count_refused_claim(&mut self.io, &*self.crypto, &check, now);
         }
         if body.left && body.epoch == mine.epoch && !mine.left {
             // An earlier run had the same epoch and left, which is final for that epoch.

@@ -83,7 +83,7 @@ impl Protocol {
         }
         if let Some(probe) = self.swim.prober.take(&mut self.io, reached.seq) {
             let Self { swim, io, members, .. } = self;
-            swim.ports.disprove_refusal(io, members, &mut swim.prober, &probe.target);
+            swim.disprove_refusal(io, members, &probe.target);
             probe.report(io, members, ProbeOutcome::Reached, now);
             swim.timeouts.awareness.improve();
             self.swim.plan_dial(&mut self.io, &self.members, &self.config, &probe.target, now);

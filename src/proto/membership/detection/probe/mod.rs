@@ -142,18 +142,11 @@ impl Probe {
 
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self, now: Now) {
-        let reach = self.members.reach(&self.config);
         let Self { swim, io, members, config, .. } = self;
-        swim.turns.plan_next_period(reach, io, members, config, &swim.timeouts, now);
+        swim.turns.plan_next_period(io, members, config, &swim.timeouts, now);
         self.correct_epoch_if_alone(now);
         self.raise_deferred_epoch(now);
-        let local = self.swim.turns.target(
-            self.members.reach(&self.config),
-            &self.io,
-            &mut self.members,
-            &self.config,
-            now,
-        );
+        let local = self.swim.turns.target(&self.io, &mut self.members, &self.config, now);
         let period = turns::period(&self.io, &self.config, now);
         let remote = RemoteTurn::of(&mut self.members, period).and_then(|turn| {
             if self.members.is_meshed(&self.config) {
@@ -185,10 +178,8 @@ impl Protocol {
         let (direct, whole) = self.swim.timeouts.for_probe(&self.members, &self.config, target);
         let seq = self.ping(target, PingPurpose::Probe, None, now);
         let (helpers, further) = Default::default();
-        self.swim
-            .prober
-            .probes
-            .insert(seq, Probe { seq, target: target.clone(), since: now.time, helpers, further });
+        let probe = Probe { seq, target: target.clone(), since: now.time, helpers, further };
+        self.swim.prober.probes.insert(seq, probe);
         self.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
         self.io.timers.set(Timer::ProbeEnd(seq), now.time + whole);
         seq
@@ -224,12 +215,8 @@ impl Protocol {
         }
         probe.report(&mut self.io, &mut self.members, ProbeOutcome::Failed, now);
         self.swim.indirect.end(&mut self.members, target);
-        if self
-            .swim
-            .lost
-            .excused_until(&self.members, &self.config, target)
-            .is_some_and(|until| now.time < until)
-        {
+        let excused = self.swim.lost.excused_until(&self.members, &self.config, target);
+        if excused.is_some_and(|until| now.time < until) {
             return self.suspect_for_zone(target, now);
         }
         let signs = if probe.helpers.is_empty() { 1 } else { probe.missed_nacks() };

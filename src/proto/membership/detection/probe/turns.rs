@@ -11,7 +11,7 @@ use crate::proto::membership::timeouts::Timeouts;
 use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, RingPlace, Rule, Time, Timer};
 use crate::{NodeId, NodeStatus};
 
-/// This node's turns in the schedule. Its methods take the `reach` of the overlay: the ring neighbours kept on each side.
+/// This node's turns in the schedule.
 #[derive(Clone, Debug)]
 pub(in crate::proto) struct Turns {
     schedule: Schedule,
@@ -40,7 +40,6 @@ impl Turns {
     /// Sets the timer of the next period, which local health may postpone by whole periods.
     pub(super) fn plan_next_period(
         &mut self,
-        reach: usize,
         io: &mut Io,
         members: &mut Members,
         config: &ProtocolConfig,
@@ -54,13 +53,13 @@ impl Turns {
         });
         let periods = timeouts.awareness.period_factor();
         let period = period(io, config, now) + u64::from(periods);
-        let next = match self.timed_turn(reach, members, config, period) {
+        let next = match self.timed_turn(members, config, period) {
             Some(turn) => start_of(config, period, now) + turn.probes_at,
             None => now.time + config.ping_interval * periods,
         };
         io.timers.set(Timer::Period, next);
         if self.expected.is_none() {
-            self.expect_next_ping(reach, io, members, config, timeouts, now);
+            self.expect_next_ping(io, members, config, timeouts, now);
         }
     }
 
@@ -68,13 +67,12 @@ impl Turns {
     /// neighbour, since a probe that needs a handshake costs more and takes longer to fail.
     pub(in crate::proto) fn target(
         &mut self,
-        reach: usize,
         io: &Io,
         members: &mut Members,
         config: &ProtocolConfig,
         now: Now,
     ) -> Option<NodeId> {
-        Some(self.turn(reach, members, config, period(io, config, now))?.target)
+        Some(self.turn(members, config, period(io, config, now))?.target)
     }
 
     /// The scheduled prober, if its ping has not come.
@@ -91,7 +89,6 @@ impl Turns {
     /// Replaces the expected ping with the one that follows it.
     fn expect_next_ping(
         &mut self,
-        reach: usize,
         io: &mut Io,
         members: &mut Members,
         config: &ProtocolConfig,
@@ -101,7 +98,7 @@ impl Turns {
         let current = period(io, config, now);
         let last = self.expected.take().map_or(current, |(period, ..)| period);
         let period = (last + 1).clamp(current, current + 1);
-        let Some(turn) = self.timed_turn(reach, members, config, period) else { return };
+        let Some(turn) = self.timed_turn(members, config, period) else { return };
         let due = start_of(config, period, now) + turn.probed_at;
         // One timeout is for the path, and one for the difference between the clocks.
         let overdue = due + timeouts.for_ack(members, config, &turn.prober) * 2;
@@ -112,25 +109,13 @@ impl Turns {
     }
 
     /// This node's turn, if the wall clock can time it.
-    fn timed_turn(
-        &mut self,
-        reach: usize,
-        members: &mut Members,
-        config: &ProtocolConfig,
-        period: u64,
-    ) -> Option<Turn> {
+    fn timed_turn(&mut self, members: &mut Members, config: &ProtocolConfig, period: u64) -> Option<Turn> {
         let is_timed = config.has(Rule::SharedSchedule) && config.has(Rule::Turns) && self.is_in_step;
-        is_timed.then(|| self.turn(reach, members, config, period))?
+        is_timed.then(|| self.turn(members, config, period))?
     }
 
-    fn turn(
-        &mut self,
-        reach: usize,
-        members: &mut Members,
-        config: &ProtocolConfig,
-        period: u64,
-    ) -> Option<Turn> {
-        let (me, home) = (RingPlace::of(members.me()), members.local_part());
+    fn turn(&mut self, members: &mut Members, config: &ProtocolConfig, period: u64) -> Option<Turn> {
+        let (me, home, reach) = (RingPlace::of(members.me()), members.local_part(), members.reach(config));
         let others = &members.ring()[home];
         let (rank, nodes) = (others.partition_point(|other| *other < me), others.len() + 1);
         let step = self.schedule.step(period, nodes, reach)?;
@@ -155,9 +140,8 @@ impl Protocol {
             self.io.counters.pings_missed += 1;
             self.probe_now(&prober, now);
         }
-        let reach = self.members.reach(&self.config);
         let Self { swim, io, members, config, .. } = self;
-        swim.turns.expect_next_ping(reach, io, members, config, &swim.timeouts, now);
+        swim.turns.expect_next_ping(io, members, config, &swim.timeouts, now);
     }
 }
 
