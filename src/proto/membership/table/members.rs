@@ -30,13 +30,6 @@ pub(crate) fn within<'a>(ring: &'a [RingPlace], span: &Span) -> &'a [RingPlace] 
     &ring[part_within(ring, span)]
 }
 
-/// The member in a range that has exactly one.
-pub(crate) fn only_within<'a>(ring: &'a [RingPlace], span: &Span) -> Option<&'a NodeId> {
-    let from = ring.partition_point(|at| (&at.zone, at.hash) < (&span.zone, span.lo));
-    let inside = |at: usize| ring.get(at).filter(|at| at.hash <= span.hi && at.zone == span.zone);
-    inside(from).filter(|_| inside(from + 1).is_none()).map(|at| &at.node_id)
-}
-
 pub(crate) fn part_within(ring: &[RingPlace], span: &Span) -> Range<usize> {
     let from = ring.partition_point(|at| (&at.zone, at.hash) < (&span.zone, span.lo));
     let to = ring.partition_point(|at| (&at.zone, at.hash) <= (&span.zone, span.hi));
