@@ -63,7 +63,14 @@ fn helper(world: &World, observer: &NodeId, member: &NodeId) -> Option<NodeId> {
 fn time_to_all(world: &mut World, writer: &NodeId, options: Options) -> Duration {
     let (of, key) = (StateType::shared("routes"), world.now.to_string());
     world.broadcast_with(writer, &of, &key, Value::encode("on").unwrap(), options);
-    world.run_until(secs(20), |world| world.all_read(&of, &key, Some("on")))
+    // In fixed steps: `run_until` may look only at the next event, which on a quiet network comes much later.
+    let mut took = Duration::ZERO;
+    while !world.all_read(&of, &key, Some("on")) {
+        assert!(took < secs(20), "the write does not reach all");
+        world.run(ms(1));
+        took += ms(1);
+    }
+    took
 }
 
 fn confirmed_write(world: &mut World, writer: &NodeId) -> Holders {
