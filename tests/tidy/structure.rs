@@ -3,7 +3,10 @@
 //! `cargo test --test tidy structure -- --nocapture` prints the table. To measure another checkout, run the test
 //! binary with `CARGO_MANIFEST_DIR` set to it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use super::{Source, none, paths_from, sources};
 
@@ -29,7 +32,7 @@ const MEASURES: [(&str, Measure, usize); 9] = [
     ("methods of `Protocol`", methods_of_protocol, 300),
     ("direct calls upwards among the core's rooms", upward_calls, 0),
     ("hooks", hooks, 10),
-    ("kinds of timer", kinds_of_timer, 41),
+    ("kinds of timer", kinds_of_timer, 38),
     ("visible type names that are defined twice", duplicate_types, 0),
     ("doc comments that begin with a back-reference", back_references, 0),
 ];
@@ -57,9 +60,16 @@ fn each_measure_is_within_its_limit() {
 fn import_circles(sources: &[&Source]) -> Vec<String> {
     let product = || sources.iter().filter(|source| !source.path.contains("/tests/"));
     let modules: BTreeSet<_> = product().map(|source| module_of(source)).collect();
-    let lib = sources.iter().filter(|source| source.path == "src/lib.rs");
-    let exports =
-        lib.flat_map(|lib| paths_from(&lib.code, "self::")).map(|(_, path)| path).collect::<Vec<_>>();
+    // The roots that offer names of their parts, each with the paths of those names.
+    let roots = [("src", "src/lib.rs"), ("src/proto", "src/proto/mod.rs"), ("src/wire", "src/wire/mod.rs")];
+    let mut exports = BTreeMap::new();
+    for (root, file) in roots {
+        let paths =
+            sources.iter().filter(|source| source.path == file).flat_map(|it| paths_from(&it.code, "self::"));
+        for (_, path) in paths.filter(|(_, path)| path.len() > 1) {
+            exports.insert(format!("{root}/{}", path[path.len() - 1]), format!("{root}/{}", path.join("/")));
+        }
+    }
     let imports: BTreeMap<_, _> =
         product().map(|source| (module_of(source), imports_of(source, &modules, &exports))).collect();
     let reach: BTreeMap<_, _> = modules.iter().map(|module| (*module, reachable(module, &imports))).collect();
@@ -79,12 +89,12 @@ fn module_of(source: &Source) -> &str {
     endings.iter().find_map(|ending| source.path.strip_suffix(ending)).unwrap()
 }
 
-/// The modules that a file names, also through the `exports` of `lib.rs`. Its ancestors do not count: a file is a part of
+/// The modules that a file names, also through the `exports` of a root. Its ancestors do not count: a file is a part of
 /// them.
 fn imports_of<'a>(
     source: &Source,
     modules: &BTreeSet<&'a str>,
-    exports: &[Vec<String>],
+    exports: &BTreeMap<String, String>,
 ) -> BTreeSet<&'a str> {
     let own = module_of(source);
     let root = if own.starts_with("src/bin/") { "src/bin/phalanx" } else { "src" };
@@ -92,10 +102,21 @@ fn imports_of<'a>(
     let mut imports = BTreeSet::new();
     for (keyword, base) in [("crate::", root), ("super::", parent), ("self::", own)] {
         for (_, path) in paths_from(&source.product, keyword) {
-            let exported = exports.iter().find(|export| base == "src" && export.last() == path.first());
-            let path = exported.unwrap_or(&path);
-            let mut prefixes = (1..=path.len()).rev().map(|len| format!("{base}/{}", path[..len].join("/")));
-            imports.extend(prefixes.find_map(|prefix| modules.get(prefix.as_str()).copied()));
+            let prefixes = |path: &[String]| {
+                (1..=path.len())
+                    .rev()
+                    .map(|len| format!("{base}/{}", path[..len].join("/")))
+                    .collect::<Vec<_>>()
+            };
+            let mut prefixes = prefixes(&path);
+            if let Some(exported) = prefixes
+                .iter()
+                .filter(|prefix| !modules.contains(prefix.as_str()))
+                .find_map(|prefix| exports.get(prefix))
+            {
+                prefixes = Path::new(exported).ancestors().map(|path| path.display().to_string()).collect();
+            }
+            imports.extend(prefixes.iter().find_map(|prefix| modules.get(prefix.as_str()).copied()));
         }
     }
     imports.retain(|module| !format!("{own}/").starts_with(&format!("{module}/")));
