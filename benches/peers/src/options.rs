@@ -8,6 +8,7 @@ pub const HELP: &str = "\
 Runs the same work on phalanx and on what its users would pick instead, in turn.
 
   --quick             one round of what matters most, in about ten minutes
+  --table             only the cases of the published table, as with --quick, in about nine minutes a round
   --systems A,B       of: phalanx, chitchat, memberlist, memberlist-quic, serf, foca; all but phalanx and serf also
                       with -aligned: with the settings of phalanx, not their own. Default: all
   --work A,B          of: start, update, idle, crash, freeze, overload, join, repair, rate. Default: all
@@ -28,6 +29,7 @@ pub struct Options {
     pub keys: Vec<usize>,
     pub rounds: usize,
     pub quick: bool,
+    pub only_table: bool,
     pub out: PathBuf,
     pub only_lists: bool,
     /// As it was typed.
@@ -36,7 +38,8 @@ pub struct Options {
 
 impl Options {
     pub fn parse(words: &[String]) -> Result<Self, Failure> {
-        let quick = words.iter().any(|word| word == "--quick");
+        let only_table = words.iter().any(|word| word == "--table");
+        let quick = only_table || words.iter().any(|word| word == "--quick");
         let mut options = Self {
             systems: System::ALL.into_iter().filter(|system| !quick || is_quick(*system)).collect(),
             works: Work::ALL.into_iter().filter(|work| !quick || *work != Work::Overload).collect(),
@@ -44,6 +47,7 @@ impl Options {
             keys: if quick { vec![1_000_000] } else { vec![100_000, 1_000_000] },
             rounds: if quick { 1 } else { 2 },
             quick,
+            only_table,
             out: concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs").into(),
             only_lists: false,
             words: words.to_vec(),
@@ -52,7 +56,7 @@ impl Options {
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or(format!("{word} wants a value"));
             match word.as_str() {
-                "--quick" => {}
+                "--quick" | "--table" => {}
                 "--list" => options.only_lists = true,
                 "--systems" => options.systems = list(value()?, System::parse)?,
                 "--work" => options.works = list(value()?, Work::parse)?,

@@ -2,7 +2,7 @@
 //! take turns at each work, so that a machine which is slower for a while is so for all.
 
 use std::{
-    process::{Command, Stdio},
+    process::{Child, Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -23,7 +23,15 @@ fn cases(options: &Options, has_network: bool) -> Vec<Case> {
     let mut jobs: Vec<(Vec<Work>, usize)> = Vec::new();
     let smallest = options.nodes.iter().copied().min().unwrap_or(STEADY_AT);
     let steady = if options.nodes.contains(&STEADY_AT) { STEADY_AT } else { smallest };
-    for &nodes in &options.nodes {
+    if options.only_table {
+        jobs = vec![
+            (vec![Work::Start], 128),
+            (vec![Work::Update], 64),
+            (vec![Work::Idle], 64),
+            (vec![Work::Crash, Work::Freeze], STEADY_AT),
+        ];
+    }
+    for &nodes in options.nodes.iter().filter(|_| !options.only_table) {
         jobs.push((vec![Work::Start], nodes));
         let at_this_size = |work: &Work| nodes == steady || !matches!(work, Work::Freeze | Work::Overload);
         jobs.push((
@@ -84,12 +92,17 @@ pub fn run(options: &mut Options) -> Result<(), Failure> {
     }
     let mut results = Results::new(options, serf.as_deref(), apart.is_some());
     for round in 1..=options.rounds {
-        for (place, case) in (1..).zip(&cases) {
-            let begun = Instant::now();
-            let fault = carry_out(case, round, apart.as_deref().unwrap_or_default(), &mut results)?;
-            let said = fault.as_ref().map_or(String::new(), |fault| format!(": {fault}"));
-            eprintln!("{round}.{place}/{} {}, {:.0?}{said}", cases.len(), named(case), begun.elapsed());
-            results.faults.extend(fault.map(|fault| format!("{}: {fault}", named(case))));
+        let are_together =
+            |one: &Case, next: &Case| options.only_table && mostly_waits(one) && one.works == next.works;
+        for together in cases.chunk_by(are_together) {
+            let (begun, apart) = (Instant::now(), apart.as_deref().unwrap_or_default());
+            let running: Vec<_> = together.iter().map(|case| begin(case, apart)).collect::<Result<_, _>>()?;
+            for (case, child) in together.iter().zip(running) {
+                let fault = finish(case, child, round, &mut results)?;
+                let said = fault.as_ref().map_or(String::new(), |fault| format!(": {fault}"));
+                eprintln!("{round}. {}, {:.0?}{said}", named(case), begun.elapsed());
+                results.faults.extend(fault.map(|fault| format!("{}: {fault}", named(case))));
+            }
         }
         results.write(&options.out)?;
     }
@@ -101,19 +114,24 @@ fn named(case: &Case) -> String {
     format!("{} {} {}", case.system.name(), case.size, works.join(" "))
 }
 
-/// Runs one case to its end, or its limit; why it did not come to its end.
-fn carry_out(
-    case: &Case,
-    round: usize,
-    apart: &[&str],
-    results: &mut Results,
-) -> Result<Option<String>, Failure> {
+/// Whether a case counts bytes or waits for timeouts, so that the systems can do it side by side.
+fn mostly_waits(case: &Case) -> bool {
+    case.works.iter().all(|work| matches!(work, Work::Idle | Work::Crash | Work::Freeze | Work::Repair))
+}
+
+/// Starts a case, which is killed at its limit.
+fn begin(case: &Case, apart: &[&str]) -> Result<Child, Failure> {
     let patience = if case.works[0].is_of_life() { fleet::patience(case.size) } else { 1 };
     let limit = Duration::from_secs(spans(case).1) * patience;
     let mut command = Command::new("timeout");
     command.args(["--signal=KILL", &limit.as_secs().to_string()]).args(apart);
     command.arg(std::env::current_exe()?).arg("case").args(case.words()).stdin(Stdio::null());
-    let output = command.output()?;
+    Ok(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
+}
+
+/// Waits for a case and takes its figures. Returns why it did not come to its end.
+fn finish(case: &Case, child: Child, round: usize, results: &mut Results) -> Result<Option<String>, Failure> {
+    let output = child.wait_with_output()?;
     for line in String::from_utf8_lossy(&output.stdout).lines() {
         if let [measure, size, value] = line.split(' ').collect::<Vec<_>>()[..] {
             results.add(round, case.system, measure, size.parse()?, Figure::parse(value)?);
