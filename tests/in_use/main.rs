@@ -30,3 +30,4 @@ mod restarts;
 mod rolling;
 mod skipping;
 mod trust;
+mod vault;

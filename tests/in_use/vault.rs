@@ -1,0 +1,184 @@
+//! Runs the code blocks of `docs/vault.md` against a real Vault on 127.0.0.1. Skipped where Vault is not installed.
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use std::{
+        env, fs, mem,
+        net::SocketAddr,
+        path::Path,
+        process::{Child, Command},
+    };
+
+    use phalanx::Identity;
+    use tokio::net::TcpSocket;
+
+    use crate::{
+        agents::{Agent, Desk, Outcome, outcome, reserved_port},
+        common::{
+            skip::{require, skip},
+            until,
+        },
+    };
+
+    const PAGE: &str = include_str!("../../docs/vault.md");
+    const ROOT_TOKEN: &str = "root";
+    const NODES: [&str; 2] = ["lb-1", "lb-2"];
+
+    #[tokio::test]
+    async fn nodes_with_certificates_from_vault_form_a_cluster_and_shut_out_a_revoked_node() {
+        if !require("openssl", "version") {
+            return;
+        }
+        let desk = Desk::new();
+        let Some(mut vault) = Vault::start(&desk).await else { return skip("vault is not installed") };
+        vault.follow("The authorities", "lb-1", ROOT_TOKEN);
+        for node in NODES {
+            vault.follow("A role and a policy for each node", node, ROOT_TOKEN);
+            vault.start_agent(node);
+        }
+        let one = vault.start_node("lb-1", &[]).await;
+        let two = vault.start_node("lb-2", &[&one.address]).await;
+        for agent in [&one, &two] {
+            until("all see all", || desk.status(agent, &NODES) == ["alive"; 2]).await;
+        }
+
+        let login = "vault write -field=token auth/approle/login role_id=@role-id secret_id=@secret-id";
+        let token = vault.shell(login, "lb-2", "").out;
+        let is_refused = |role: &str, node: &str, reason: &str| {
+            let issue = format!("vault write edge-nodes/issue/{role} uri_sans=spiffe://edge/node/{node}");
+            let Outcome { code, err, .. } = vault.shell(&issue, "lb-2", &token);
+            assert!(code == Some(2) && err.contains(reason), "{issue}\n{err}");
+        };
+        is_refused("lb-1", "lb-1", "permission denied");
+        is_refused("lb-2", "lb-1", "URI Subject Alternative Names");
+
+        // This gives lb-2 a second valid certificate, which the revocation must find too.
+        vault.follow("Issuing by hand", "lb-2", &token);
+        let [ca, issued] = ["lb-2/ca.pem", "lb-2/issued.pem"].map(|file| fs::read(desk.path(file)).unwrap());
+        Identity::from_pem(&ca, &issued, &issued).unwrap();
+
+        vault.follow("Revoking a node", "lb-2", ROOT_TOKEN);
+        is_refused("lb-2", "lb-2", "unknown role");
+        until("lb-1 loses lb-2", || desk.status(&one, &["lb-2"]) != ["alive"]).await;
+        desk.fails(&two, &["join", &one.address], 1);
+        desk.fails(&one, &["join", &two.address], 1);
+        let stats = &desk.json(&one, &["stats"])["stats"];
+        assert!(stats["net"]["refused"]["certificate_revoked"].as_u64() > Some(0), "{stats}");
+        let lists = stats["identity"]["revocation_lists"].as_array().unwrap();
+        assert_eq!(lists.iter().map(|list| list["entries"].as_u64().unwrap()).sum::<u64>(), 2, "{stats}");
+    }
+
+    /// A Vault server in development mode, and the nodes' Vault Agents. All are killed when dropped.
+    struct Vault<'a> {
+        desk: &'a Desk,
+        address: SocketAddr,
+        children: Vec<Child>,
+    }
+
+    impl Drop for Vault<'_> {
+        fn drop(&mut self) {
+            for child in &mut self.children {
+                let _ = child.kill();
+                let _ = child.wait();
+            }
+        }
+    }
+
+    impl<'a> Vault<'a> {
+        /// Starts the server. Returns `None` where Vault is not installed.
+        async fn start(desk: &'a Desk) -> Option<Self> {
+            for node in NODES {
+                fs::create_dir(desk.path(node)).unwrap();
+            }
+            let mut vault = Self { desk, address: reserved_port_pair(), children: Vec::new() };
+            vault.command("vault", desk.dir.path()).arg("version").output().ok()?;
+            let listen = format!("-dev-listen-address={}", vault.address);
+            vault.spawn("vault", &["server", "-dev", &listen, &format!("-dev-root-token-id={ROOT_TOKEN}")]);
+            until("Vault serves", || {
+                let log = desk.log("vault");
+                assert!(vault.children[0].try_wait().unwrap().is_none(), "Vault ended:\n{log}");
+                log.contains("Root Token:")
+            })
+            .await;
+            Some(vault)
+        }
+
+        fn start_agent(&mut self, node: &str) {
+            let file = format!("{node}/agent.hcl");
+            fs::write(self.desk.path(&file), self.block("Vault Agent", node).replace("\"10s\"", "\"1s\""))
+                .unwrap();
+            self.spawn(&format!("{node}.vault"), &["agent", "-config", &file]);
+        }
+
+        /// Starts phalanx once Vault Agent has rendered the node's files.
+        async fn start_node(&self, node: &str, seeds: &[&str]) -> Agent {
+            for file in ["ca.pem", "node.pem", "crl.pem"].map(|file| format!("{node}/{file}")) {
+                until(&format!("Vault Agent renders {file}"), || self.desk.path(&file).exists()).await;
+                // phalanx accepts an indented PEM block, but `openssl` skips it.
+                assert!(fs::read(self.desk.path(&file)).unwrap().starts_with(b"-----BEGIN"), "{file}");
+            }
+            let settings = format!(
+                "{}tls.watch-interval-ms = 100\nenabled = true\nbind-address = \"127.0.0.1\"\nbind-port = 0\n\
+                 seeds = {seeds:?}\nping-interval-ms = 200\nping-timeout-ms = 100\n\
+                 [agent]\nsocket = \"{node}.sock\"\nready-file = \"{node}.ready\"\n",
+                self.block("The node", node)
+            );
+            fs::write(self.desk.path(&format!("{node}.toml")), settings).unwrap();
+            self.desk.start_configured(node).await
+        }
+
+        /// Runs the commands under a heading of the page, and asserts that they succeed.
+        #[track_caller]
+        fn follow(&self, heading: &str, node: &str, token: &str) {
+            let Outcome { code, err, .. } = self.shell(&self.block(heading, node), node, token);
+            assert_eq!(code, Some(0), "{heading}\n{err}");
+        }
+
+        /// Returns the code block under a heading of the page, with this node's id and directory.
+        fn block(&self, heading: &str, node: &str) -> String {
+            let (_, section) = PAGE.split_once(&format!("\n## {heading}\n")).unwrap();
+            let (_language, code) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
+            code.replace("lb-1", node).replace("/etc/phalanx/vault", self.desk.path(node).to_str().unwrap())
+        }
+
+        fn shell(&self, script: &str, node: &str, token: &str) -> Outcome {
+            let mut shell = self.command("sh", &self.desk.path(node));
+            outcome(&shell.args(["-ec", script]).env("VAULT_TOKEN", token).output().unwrap())
+        }
+
+        fn spawn(&mut self, name: &str, arguments: &[&str]) {
+            let log = fs::File::create(self.desk.path(&format!("{name}.log"))).unwrap();
+            let mut vault = self.command("vault", self.desk.dir.path());
+            vault.args(arguments).stdout(log.try_clone().unwrap()).stderr(log);
+            self.children.push(vault.spawn().unwrap());
+        }
+
+        /// Builds a command that cannot see the developer's own Vault address, token or proxy.
+        fn command(&self, program: &str, directory: &Path) -> Command {
+            let mut command = Command::new(program);
+            command.current_dir(directory).env_clear().env("PATH", env::var_os("PATH").unwrap());
+            command.env("HOME", directory).env("VAULT_ADDR", format!("http://{}", self.address));
+            // Vault links Snowflake's driver, which otherwise may probe the clouds' metadata addresses at each start.
+            command.env("SNOWFLAKE_DISABLE_PLATFORM_DETECTION", "true");
+            command
+        }
+    }
+
+    /// Reserves a port as `reserved_port` does, and also the next one, which Vault binds for its cluster listener.
+    fn reserved_port_pair() -> SocketAddr {
+        loop {
+            let (address, next) = (reserved_port(), TcpSocket::new_v4().unwrap());
+            next.set_reuseaddr(true).unwrap();
+            if address
+                .port()
+                .checked_add(1)
+                .is_some_and(|port| next.bind((address.ip(), port).into()).is_ok())
+            {
+                if cfg!(target_os = "linux") {
+                    mem::forget(next);
+                }
+                return address;
+            }
+        }
+    }
+}
