@@ -196,8 +196,8 @@ impl Lists {
         if !is_long {
             peer.send_part(kind::LIST, &TheList { issuer, list });
         } else if let Some(piece) = pieces.nth(index as usize) {
-            let (last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
-            peer.send_part(kind::LIST_PIECE, &ListPiece { issuer, age, index, last, bytes });
+            let (is_last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
+            peer.send_part(kind::LIST_PIECE, &ListPiece { issuer, age, index, last: is_last, bytes });
         }
     }
 }

@@ -389,21 +389,21 @@ impl Drained {
         }
     }
 
-    /// Drops the orders that are over, and follows that up for their targets and for those that have `changed`.
+    /// Drops the orders that are over, and follows that up for their targets and for those that are `touched`.
     fn end_orders(
         &mut self,
         is_over: impl Fn(&Stored) -> bool,
-        mut changed: BTreeSet<Arc<str>>,
+        mut touched: BTreeSet<Arc<str>>,
         changes: &mut Changes<DrainView>,
     ) {
         for (target, orders) in &mut self.orders {
             let before = orders.len();
             orders.retain(|_, stored| !is_over(stored));
             if orders.len() != before {
-                changed.insert(Arc::clone(target));
+                touched.insert(Arc::clone(target));
             }
         }
-        for target in changed {
+        for target in touched {
             self.follow(&target);
             self.look(&target, changes);
         }
@@ -513,8 +513,8 @@ impl TableLogic for Drained {
     }
 
     fn end_reading(&mut self, _: Moment, changes: &mut Changes<DrainView>) {
-        let (changed, reading) = (self.progress.end_reading().into_iter().collect(), self.reading);
-        self.end_orders(|stored| stored.reading != reading, changed, changes);
+        let (touched, reading) = (self.progress.end_reading().into_iter().collect(), self.reading);
+        self.end_orders(|stored| stored.reading != reading, touched, changes);
     }
 
     fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<DrainView>) {

@@ -226,8 +226,8 @@ impl RecordTable {
     /// Turns the next expired record into a tombstone that lasts for `kept`, and returns the key and record.
     pub(super) fn expire_next(&mut self, now: Time, kept: Duration) -> Option<(String, OwnedRecord)> {
         let (_, number) = self.expiries.first().copied().filter(|(at, _)| *at <= now)?;
-        let held = self.at_number(number)?;
-        let (key, record) = (held.key().to_owned(), held.to_record());
+        let stored = self.at_number(number)?;
+        let (key, record) = (stored.key().to_owned(), stored.to_record());
         let head = RecordHead { fate: Fate::Ended(now + kept), ..record.head };
         // The proof stays, since it attests the expiry time.
         self.rewrite(number, &Incoming { head, value: &[], ..record.under(&key) });

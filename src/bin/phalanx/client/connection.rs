@@ -129,7 +129,7 @@ impl Agent {
         };
         loop {
             let line = timeout(patience, self.next()).await;
-            let late = || self.failed(&format!("no answer within {} s", patience.as_secs()));
+            let late = || failed(&format!("no answer within {} s", patience.as_secs()));
             match line.map_err(|_| late())?? {
                 AnswerLine::Item(item) => take(item),
                 AnswerLine::End(end) => return Ok(end),
@@ -138,7 +138,7 @@ impl Agent {
     }
 
     pub(super) async fn send(&mut self, request: &Request) -> Result<(), Failure> {
-        let mut fields = serde_json::to_value(request).map_err(|error| self.failed(&error))?;
+        let mut fields = serde_json::to_value(request).map_err(|error| failed(&error))?;
         if self.is_older && !matches!(request, Request::Drain { .. } | Request::Disable { .. }) {
             fields.as_object_mut().map(|fields| fields.remove("who"));
         }
@@ -146,7 +146,7 @@ impl Agent {
         line.push(b'\n');
         match self.stream.write_all(&line).await {
             // A refusing agent closes early, and its reason can still be read.
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(self.failed(&error)),
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(failed(&error)),
             _ => Ok(()),
         }
     }
@@ -154,12 +154,12 @@ impl Agent {
     /// Reads the next line of the answer. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<AnswerLine, Failure> {
         let read = self.stream.read_until(b'\n', &mut self.line).await;
-        read.map_err(|error| self.failed(&error))?;
+        read.map_err(|error| failed(&error))?;
         let line = std::mem::take(&mut self.line);
         if line.last() != Some(&b'\n') {
-            return Err(self.failed(&"it hung up"));
+            return Err(failed(&"it hung up"));
         }
-        let mut answer: Value = serde_json::from_slice(&line).map_err(|error| self.failed(&error))?;
+        let mut answer: Value = serde_json::from_slice(&line).map_err(|error| failed(&error))?;
         if let Some(item) = answer.get_mut("item") {
             return Ok(AnswerLine::Item(item.take()));
         }
@@ -179,10 +179,10 @@ impl Agent {
             None => Ok(AnswerLine::End(answer)),
         }
     }
+}
 
-    fn failed(&self, error: &impl std::fmt::Display) -> Failure {
-        Failure::unheard(format!("the connection to the agent failed ({error}); see its log"))
-    }
+fn failed(error: &impl std::fmt::Display) -> Failure {
+    Failure::unheard(format!("the connection to the agent failed ({error}); see its log"))
 }
 
 /// Whether the path exists but is not a socket. `connect` gives the same error as for a stale socket.

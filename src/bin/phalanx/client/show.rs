@@ -319,8 +319,8 @@ mod tests {
     #[test]
     fn a_long_value_is_cut_and_marked() {
         let shown = |c: &str, count| shortened(&json!(c.repeat(count)));
-        assert_eq!(shown(VALUE_COLUMNS_MAX), "x".repeat(VALUE_COLUMNS_MAX));
-        assert_eq!(shown(70_000), "x".repeat(VALUE_COLUMNS_MAX - 1) + "…");
+        assert_eq!(shown("x", VALUE_COLUMNS_MAX), "x".repeat(VALUE_COLUMNS_MAX));
+        assert_eq!(shown("x", 70_000), "x".repeat(VALUE_COLUMNS_MAX - 1) + "…");
         assert_eq!(shown("字", 70_000), "字".repeat(VALUE_COLUMNS_MAX / 2 - 1) + "…");
     }
 
