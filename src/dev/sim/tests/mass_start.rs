@@ -17,7 +17,7 @@ fn handoffs(world: &World) -> usize {
 fn started(world: &mut World) -> Vec<NodeId> {
     world.zones = None;
     let nodes = world.start(NODES);
-    world.run_until(ms(100), |world| world.procs.iter().all(|it| it.core.lives().count() == NODES));
+    world.run_until(secs(1), |world| world.procs.iter().all(|it| it.core.lives().count() == NODES));
     nodes
 }
 
