@@ -48,7 +48,12 @@ impl FromStr for IpNetwork {
             let address: IpAddr = parts.next()?.parse().ok()?;
             let len = bits(address).1;
             let prefix = parts.next().map_or(Some(len), |prefix| prefix.parse().ok())?;
-            (prefix <= len).then_some(Self { address, prefix })
+            // A network of IPv4-mapped addresses is that IPv4 network.
+            let (address, short) = match address.to_canonical() {
+                IpAddr::V4(mapped) if len == 128 && prefix >= 96 => (mapped.into(), prefix - 96),
+                _ => (address, prefix),
+            };
+            (prefix <= len).then_some(Self { address, prefix: short })
         };
         let fault = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
         parse().ok_or_else(|| check::refused("the network", shown::quoted(text), fault))
@@ -84,6 +89,8 @@ mod tests {
             ("10.0.0.0/8", "10.255.0.1", true),
             ("10.0.0.0/8", "11.0.0.0", false),
             ("10.0.0.0/8", "::ffff:10.0.0.1", true),
+            ("::ffff:10.0.0.0/104", "10.0.0.1", true),
+            ("::ffff:10.0.0.0/104", "::ffff:11.0.0.1", false),
             ("10.9.9.9/8", "10.0.0.1", true),
             ("10.0.0.7", "10.0.0.7", true),
             ("10.0.0.7", "10.0.0.6", false),
