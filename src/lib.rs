@@ -60,6 +60,7 @@
 //! |---|---|
 //! | configure a node | [`Config`], in code or from a file |
 //! | manage certificates | [`Identity`], [`Authority`], [`Cluster::reload_identity`] |
+//! | let hosts join with a token | [`Config::token_file`], [`Token`], [`Cluster::serve_issuer`] |
 //! | inspect membership | [`Cluster::alive_nodes`], [`Cluster::subscribe`], [`Cluster::explain`] |
 //! | write and read | [`Cluster::broadcast`], [`Cluster::get`], [`Cluster::states`], [`StateType`] |
 //! | follow changes | [`Cluster::watch`], [`Cluster::events`] |
@@ -77,7 +78,7 @@
 //! |---|---|---|
 //! | `aws-lc-rs` | yes | the cryptography, with the post-quantum key exchange X25519MLKEM768 |
 //! | `ring` | | cryptography by `ring`, without that key exchange; use with `default-features = false` |
-//! | `authority` | yes | [`Authority`]: a private CA that issues, renews and revokes |
+//! | `authority` | yes | [`Authority`]: a private CA that issues, renews and revokes; tokens, enrolment and self-renewal |
 //! | `cli` | | the command line `phalanx` for certificates |
 //! | `agent` | | adds a standalone node to the command line, and the commands that control it |
 //! | `control` | | `phalanx::control`: the agent's socket in your program, for the commands that talk to it |
@@ -127,7 +128,8 @@ pub use self::dev::sim;
 #[cfg(feature = "authority")]
 pub use self::identity::{
     Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest,
-    Issued, RequestPaths, Rotation, Shown, SigningRequest, Standing, Validity, Waiting,
+    Issued, Issuer, IssuerInfo, RequestPaths, Rotation, Shown, SigningRequest, Standing, Token, TokenInfo,
+    TokenTerms, Validity, Waiting,
 };
 pub use self::{
     cluster::{Cluster, doctor::Diagnosis},
@@ -155,7 +157,7 @@ pub use self::{
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod for_command {
-    pub use crate::util::{shown, utc};
+    pub use crate::util::{human::duration, shown, utc};
 }
 
 /// Runs the manual's code as doc tests.

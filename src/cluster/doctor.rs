@@ -10,8 +10,8 @@ use std::{
 };
 
 use crate::{
-    Config, ConfigFault, Error, Identity, NodeId, TlsConfig,
-    config::{SEEDS_FILE_LEN_MAX, add_unreported, read_bounded, seeds_in},
+    Config, ConfigFault, Error, Identity, NodeId,
+    config::{Checked, SEEDS_FILE_LEN_MAX, add_unreported, read_bounded, seeds_in},
     identity::{Phase, examine},
     net::reach::{self, Obstacle},
     util::{clock, shown},
@@ -64,7 +64,8 @@ impl Diagnosis {
             Err(error) => return Self::unreadable(path, &error),
         };
         let is_readable = faults.is_empty();
-        let (mut more, identity, mut warnings) = config.examine();
+        let config = config.with_default_files();
+        let (mut more, Checked { identity, enrolment, mut warnings, .. }) = config.examine();
         if !is_readable {
             more.retain(|fault| fault.value != "none"); // a missing key may be the misspelt one
         }
@@ -74,14 +75,26 @@ impl Diagnosis {
         if !config.enabled && is_readable {
             warnings.push("enabled = false: a start does nothing, and returns None".into());
         }
-        if identity.is_none() && config.enabled {
-            add_faults_in_files(&config.tls, &mut faults);
+        if enrolment.is_some() {
+            warnings.push(
+                "the node has no valid certificate yet, and enrols with its token when it starts".into(),
+            );
+        } else if identity.is_none() && config.enabled && faults.iter().all(|fault| !is_of_token(fault)) {
+            add_faults_in_files(&config, &mut faults);
         }
         if let Some(identity) = &identity {
             let cert = config.tls.cert.as_deref().unwrap_or(Path::new("none")).display().to_string();
-            let refusal = identity.check_usable(config.tls.policy(), clock::wall_now()).err();
+            // An enrolled node renews an expired certificate when it starts.
+            let now = if identity.is_enrolled() {
+                clock::wall_now().min(identity.not_after())
+            } else {
+                clock::wall_now()
+            };
+            let refusal = identity.check_usable(config.tls.policy(), now).err();
             faults.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
             warnings.extend(expiry_warnings(identity));
+            warnings
+                .extend(config.tls.cert.as_deref().filter(|_| identity.is_enrolled()).and_then(unrenewable));
         }
         if config.enabled {
             faults.extend(unbindable(SocketAddr::new(config.bind_address, config.bind_port)));
@@ -100,13 +113,14 @@ impl Diagnosis {
 }
 
 /// Checks each file that has no reported fault yet.
-fn add_faults_in_files(tls: &TlsConfig, faults: &mut Vec<ConfigFault>) {
-    type Look = fn(&Path) -> Option<Error>;
-    let files: [(&str, &Option<PathBuf>, Look); 4] = [
-        ("tls.ca", &tls.ca, examine::fault_in_ca),
-        ("tls.cert", &tls.cert, examine::fault_in_certificate),
-        ("tls.key", &tls.key, examine::fault_in_key),
-        ("tls.crl", &tls.crl, examine::fault_in_lists),
+fn add_faults_in_files(config: &Config, faults: &mut Vec<ConfigFault>) {
+    type Look<'a> = &'a dyn Fn(&Path) -> Option<Error>;
+    let (tls, rule) = (&config.tls, config.name_rule());
+    let files: [(&str, &Option<PathBuf>, Look<'_>); 4] = [
+        ("tls.ca", &tls.ca, &examine::fault_in_ca),
+        ("tls.cert", &tls.cert, &|path| examine::fault_in_certificate(path, rule.as_ref())),
+        ("tls.key", &tls.key, &examine::fault_in_key),
+        ("tls.crl", &tls.crl, &examine::fault_in_lists),
     ];
     for (key, path, look) in files {
         let Some(path) = path.as_deref().filter(|_| faults.iter().all(|fault| fault.key != key)) else {
@@ -121,6 +135,18 @@ fn expiry_warnings(identity: &Identity) -> Vec<String> {
     let now = clock::wall_now();
     let due = identity.endings().iter().filter(|ending| ending.term.phase(now).0 != Phase::Good);
     due.map(|ending| ending.explain(now)).collect()
+}
+
+/// Whether a fault is that of a token, so that the node's files are not expected to exist.
+fn is_of_token(fault: &ConfigFault) -> bool {
+    matches!(fault.key.as_str(), "tls.token-file" | "PHALANX_TOKEN")
+}
+
+/// Warns if an enrolled node could not replace its certificate's file.
+fn unrenewable(cert: &Path) -> Option<String> {
+    let probe = cert.with_file_name("doctor.new");
+    let error = fs::write(&probe, "").and_then(|()| fs::remove_file(&probe)).err()?;
+    Some(format!("tls.cert = {}: the node cannot save its renewals there ({error})", shown::path(cert)))
 }
 
 /// Warns if the state directory exists but is not writable.

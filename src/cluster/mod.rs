@@ -51,7 +51,7 @@ impl fmt::Debug for Cluster {
 
 /// Lifecycle.
 impl Cluster {
-    /// Creates a stopped node. Reads the certificate files if `tls` names them, and does no other I/O.
+    /// Creates a stopped node. Reads the certificate files if `tls` names them, or else the token, and does no other I/O.
     ///
     /// # Errors
     /// [`Error::Config`] with every fault of the configuration and of the certificate files.
@@ -74,6 +74,9 @@ impl Cluster {
 
     /// Binds the socket and joins through the seeds. Returns once a peer is connected, all seeds have failed, or 2 s
     /// have passed. Seeds that do not answer are retried in the background indefinitely.
+    ///
+    /// A node with a [token](Config::token_file) and no certificate enrols first, and an enrolled node renews a certificate
+    /// that has expired. That takes ten seconds longer if no issuer answers.
     ///
     /// No thread for a callback, provider, handler or table exists before the first call, so a program that forks must
     /// do so earlier. Callbacks and tables get their threads even if `enabled` is false.
@@ -203,6 +206,56 @@ impl Cluster {
     /// ```
     pub async fn wait_synced(&self, limit: Duration) -> Result<Synced, Error> {
         self.driver().wait_synced(limit).await
+    }
+
+    /// Makes this running node an issuer until it stops: it enrols hosts that show a [`Token`](crate::Token), and renews
+    /// their certificates. `socket` is the UDP port of the issuer's address. Add [`Issuer::tag`](crate::Issuer::tag) to the
+    /// node's tags, and run two issuers, away from the edge.
+    ///
+    /// The node needs a revocation list, and a [`Config::state_dir`], where it records the keys that each token has yielded.
+    ///
+    /// # Errors
+    /// [`Error::NotRunning`]; [`Error::Identity`] if the node lacks one of these, or peers would refuse the issuer's
+    /// certificates; [`Error::File`] if the directory cannot be written.
+    ///
+    /// # Examples
+    /// ```
+    /// use phalanx::{Authority, Cluster, Config, NodeId, TokenTerms, Validity};
+    ///
+    /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let (dir, mut plain) = (tempfile::tempdir()?, Config::default());
+    /// # (plain.enabled, plain.bind_address, plain.bind_port) = (true, [127, 0, 0, 1].into(), 0);
+    /// let (authority, socket) = (Authority::generate("edge")?, std::net::UdpSocket::bind("127.0.0.1:0")?);
+    /// let issuer = authority.create_issuer("fra", &socket.local_addr()?.to_string(), Validity::days(400))?;
+    /// let mut config = plain.clone();
+    /// config.identity = Some(authority.issue(&NodeId::new("issuer-fra")?)?.with_crl_pem(&authority.crl_pem())?);
+    /// config.state_dir = Some(dir.path().join("issuer"));
+    /// config.tags.extend([issuer.tag()]);
+    /// let node = Cluster::new(config)?;
+    /// node.start().await?;
+    /// node.serve_issuer(issuer, socket)?;
+    ///
+    /// // A new host needs a token, and a place for its files.
+    /// let token = authority.create_token(&TokenTerms::for_node(NodeId::new("lb-4")?))?;
+    /// token.write_to(dir.path().join("token"))?;
+    /// let mut config = plain.clone();
+    /// config.token_file = Some(dir.path().join("token"));
+    /// config.state_dir = Some(dir.path().join("lb-4"));
+    /// let new = Cluster::new(config)?;
+    /// new.start().await?;
+    /// new.wait_synced(std::time::Duration::from_secs(30)).await?;
+    /// assert!(new.is_alive(&node.node_id()));
+    ///
+    /// let refusal = token.enrol(dir.path().join("thief")).await.unwrap_err();
+    /// assert!(refusal.to_string().contains("it was used already"));
+    /// # Ok(())
+    /// # }
+    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run())?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[cfg(feature = "authority")]
+    pub fn serve_issuer(&self, issuer: crate::Issuer, socket: std::net::UdpSocket) -> Result<(), Error> {
+        self.driver().serve_issuer(issuer, socket)
     }
 
     /// Replaces the certificate, trust roots and revocation lists without a restart.

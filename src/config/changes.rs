@@ -5,7 +5,7 @@ use crate::ConfigChange;
 use super::{Config, keys};
 
 /// Keys that need a restart: they determine the socket, the stored state, or settings that peers compare.
-const FIXED: [&str; 8] = [
+const FIXED: [&str; 9] = [
     "enabled",
     "bind-address",
     "bind-port",
@@ -14,6 +14,7 @@ const FIXED: [&str; 8] = [
     "sign",
     "sign-types",
     "tls.shared-certificate",
+    "tls.names",
 ];
 
 /// The result of [`Cluster::update_config`](crate::Cluster::update_config).

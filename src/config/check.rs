@@ -10,7 +10,7 @@ use std::{
 
 use crate::{
     ConfigFault, Error, Identity, NodeId, StateType,
-    identity::{FilePaths, examine::left_out},
+    identity::{FilePaths, Files, NameRule, examine::left_out},
     util::shown,
     wire::limits,
 };
@@ -18,6 +18,7 @@ use crate::{
 use super::{
     AUTO, Config, Profile, Sign, TlsConfig,
     address::{Advertise, Host, Seed, is_loopback},
+    enrolment::PendingEnrolment,
     keys, nearest,
 };
 
@@ -31,8 +32,11 @@ const WATCH_MIN: Duration = Duration::from_millis(100);
 pub(crate) struct Checked {
     /// The id: as configured, as certified, or a new UUID under a shared certificate.
     pub(crate) node_id: NodeId,
-    /// `None` only if the config is not enabled.
+    /// `None` only if the config is not enabled, or the node has yet to enrol.
     pub(crate) identity: Option<Identity>,
+    pub(crate) enrolment: Option<PendingEnrolment>,
+    /// The zone: as configured, or else as the node's token pins it.
+    pub(crate) zone: Option<String>,
     pub(crate) seeds: Vec<Seed>,
     pub(crate) advertise: Option<Advertise>,
     /// Warnings to log about settings that are valid but probably unintended.
@@ -45,34 +49,31 @@ impl Config {
     /// # Errors
     /// [`Error::Config`] with every fault, those of the certificate files included.
     pub(crate) fn check(&self) -> Result<Checked, Error> {
-        let mut faults = FaultList::default();
-        self.find_faults(&mut faults);
-        let identity = if self.enabled || self.identity.is_some() {
-            self.find_identity(&mut faults)
-        } else {
-            None // a program that is not configured needs no certificate files
-        };
-        let node_id = self.find_node_id(identity.as_ref(), &mut faults);
-        self.find_zone_mismatch(identity.as_ref(), &mut faults);
-        let (seeds, advertise) = (self.parsed_seeds(), self.parsed_advertise());
-        match (node_id, faults.0.is_empty()) {
-            (Some(node_id), true) => {
-                let warnings = self.warnings(identity.as_ref());
-                Ok(Checked { node_id, identity, seeds, advertise, warnings })
-            }
-            _ => Err(Error::Config { faults: faults.0 }),
+        match self.examine() {
+            (faults, checked) if faults.is_empty() => Ok(checked),
+            (faults, _) => Err(Error::Config { faults }),
         }
     }
 
-    /// Like `check`, for diagnosis: returns the faults, the identity if it loads, and the warnings.
-    pub(crate) fn examine(&self) -> (Vec<ConfigFault>, Option<Identity>, Vec<String>) {
+    /// Like `check`, for diagnosis: returns the faults, and all that could be derived despite them.
+    pub(crate) fn examine(&self) -> (Vec<ConfigFault>, Checked) {
         let mut faults = FaultList::default();
         self.find_faults(&mut faults);
-        let identity = if self.enabled { self.find_identity(&mut faults) } else { None };
-        self.find_node_id(identity.as_ref(), &mut faults);
-        self.find_zone_mismatch(identity.as_ref(), &mut faults);
-        let warnings = self.warnings(identity.as_ref());
-        (faults.0, identity, warnings)
+        let (identity, enrolment) = match self.pending_enrolment() {
+            // A program that is not configured needs no certificate files.
+            Ok(None) if self.enabled || self.identity.is_some() => (self.find_identity(&mut faults), None),
+            Ok(enrolment) => (None, enrolment),
+            Err(error) => {
+                let (key, value) = self.token_setting();
+                faults.add_error(key, value, &error);
+                (None, None)
+            }
+        };
+        let node_id = self.find_node_id(identity.as_ref(), enrolment.as_ref(), &mut faults);
+        let zone = self.find_zone(identity.as_ref(), enrolment.as_ref(), &mut faults);
+        let (seeds, advertise, warnings) =
+            (self.parsed_seeds(), self.parsed_advertise(), self.warnings(identity.as_ref()));
+        (faults.0, Checked { node_id, identity, enrolment, zone, seeds, advertise, warnings })
     }
 
     /// The faults that can be found without reading a file.
@@ -107,8 +108,31 @@ impl Config {
         self.find_contradictions(faults);
         self.find_faulty_signing(faults);
         if self.identity.is_none() {
-            self.tls.find_faults(self.enabled, faults);
+            self.tls.find_faults(self.enabled, self.has_token(), faults);
         }
+        self.find_faulty_names(faults);
+    }
+
+    fn find_faulty_names(&self, faults: &mut FaultList) {
+        let Some(names) = &self.names else { return };
+        let (fault, remedy) = match NameRule::parse(names) {
+            Err(fault) => fault,
+            Ok(_) if self.token_file.is_some() => {
+                ("tokens yield phalanx's own names".into(), "leave it or tls.token-file out")
+            }
+            Ok(rule)
+                if self.identity.as_ref().is_some_and(|identity| identity.name_rule() != Some(&rule)) =>
+            {
+                ("the program's identity was not read by this rule".into(), "use Identity::from_pem_named")
+            }
+            Ok(_) => return,
+        };
+        faults.add("tls.names", shown::quoted(names), fault, remedy);
+    }
+
+    /// The parsed `tls.names`, unless it is faulty.
+    pub(crate) fn name_rule(&self) -> Option<NameRule> {
+        NameRule::parse(self.names.as_deref()?).ok()
     }
 
     fn find_faulty_intervals(&self, faults: &mut FaultList) {
@@ -157,7 +181,11 @@ impl Config {
             ("kept-connections", self.kept_connections, 4, 65_536),
         ] {
             if !(min..=max).contains(&number) {
-                let fault = if number == 0 { "it is zero" } else { "it is too large" };
+                let fault = match number {
+                    0 => "it is zero",
+                    _ if number < min => "it is too small",
+                    _ => "it is too large",
+                };
                 faults.add(key, number, fault, format!("use {min} to {max}"));
             }
         }
@@ -289,17 +317,31 @@ impl Config {
     }
 
     fn find_identity(&self, faults: &mut FaultList) -> Option<Identity> {
-        // `TlsConfig::find_faults` reports files that are not set.
-        self.identity.clone().or_else(|| load(&self.tls.files()?, faults))
+        // `find_faults` reports files that are not set, and a faulty rule.
+        let files = self.tls.files().filter(|_| self.names.is_none() || self.name_rule().is_some());
+        self.identity.clone().or_else(|| load(&files?, self.name_rule().as_ref(), faults))
     }
 
-    fn find_node_id(&self, identity: Option<&Identity>, faults: &mut FaultList) -> Option<NodeId> {
+    fn find_node_id(
+        &self,
+        identity: Option<&Identity>,
+        enrolment: Option<&PendingEnrolment>,
+        faults: &mut FaultList,
+    ) -> NodeId {
         let configured = (self.node_id != AUTO).then_some(self.node_id.as_str());
-        if let Some(certified) = identity.and_then(Identity::node_id) {
-            let Some(id) = configured.filter(|id| *id != certified.as_str()) else { return Some(certified) };
-            let remedy = "use \"auto\", or give the node its own certificate";
-            faults.add("node-id", shown::quoted(id), format!("the certificate names {certified}"), remedy);
-            return None;
+        if let Some(certified) =
+            identity.and_then(Identity::node_id).or(enrolment.map(|it| it.node_id.clone()))
+        {
+            if let Some(id) = configured.filter(|id| *id != certified.as_str()) {
+                let remedy = "use \"auto\", or give the node its own certificate";
+                faults.add(
+                    "node-id",
+                    shown::quoted(id),
+                    format!("the certificate names {certified}"),
+                    remedy,
+                );
+            }
+            return certified;
         }
         // Without an identity the node is not enabled, or the fault is already reported.
         if identity.is_some() && configured.is_none() && self.state_dir.is_some() {
@@ -310,14 +352,32 @@ impl Config {
             let remedy = "give the node a certificate of its own, or set it to true on every node";
             faults.add("tls.shared-certificate", false, "the certificate names no node", remedy);
         }
-        configured.map_or_else(|| Some(NodeId::random()), |id| NodeId::new(id).ok())
+        configured.and_then(|id| NodeId::new(id).ok()).unwrap_or_else(NodeId::random) // an invalid one is reported
     }
 
-    fn find_zone_mismatch(&self, identity: Option<&Identity>, faults: &mut FaultList) {
-        let zone = self.zone.as_deref();
-        if let Some(Err(error)) = identity.map(|identity| identity.check_zone(zone)) {
-            faults.add_error("zone", zone.map_or_else(|| "none".into(), shown::quoted), &error);
+    fn find_zone(
+        &self,
+        identity: Option<&Identity>,
+        enrolment: Option<&PendingEnrolment>,
+        faults: &mut FaultList,
+    ) -> Option<String> {
+        let of_token = match (identity, enrolment) {
+            (Some(identity), _) => identity.zone().filter(|_| identity.is_enrolled()),
+            (None, enrolment) => enrolment.and_then(|enrolment| enrolment.zone.as_deref()),
+        };
+        let zone = self.zone.as_deref().or(of_token);
+        let value = zone.map_or_else(|| "none".into(), shown::quoted);
+        if let Some(pinned) = of_token.filter(|pinned| Some(*pinned) != zone) {
+            faults.add(
+                "zone",
+                value,
+                format!("the node's token pins the zone {pinned:?}"),
+                "leave the key out",
+            );
+        } else if let Some(Err(error)) = identity.map(|identity| identity.check_zone(zone)) {
+            faults.add_error("zone", value, &error);
         }
+        zone.map(Into::into)
     }
 
     fn parsed_seeds(&self) -> Vec<Seed> {
@@ -357,7 +417,15 @@ impl Config {
             warnings
                 .push("tls.watch = true: nothing is watched, the program gave an identity of its own".into());
         }
-        if self.identity.is_some() && [ca, cert, key, crl].into_iter().any(Option::is_some) {
+        let is_enrolled = identity.is_some_and(Identity::is_enrolled);
+        if is_enrolled && cfg!(not(feature = "authority")) {
+            warnings
+                .push("tls.cert: this program cannot renew it; build it with the feature `authority`".into());
+        }
+        if is_enrolled && cert.is_none() {
+            warnings.push("tls.cert: without it, the node cannot save its renewed certificates".into());
+        }
+        if self.identity.is_some() && !is_enrolled && [ca, cert, key, crl].into_iter().any(Option::is_some) {
             warnings.push("tls: its files are not read, the program gave an identity of its own".into());
         }
         warnings
@@ -411,13 +479,19 @@ impl Config {
 }
 
 impl TlsConfig {
-    fn find_faults(&self, enabled: bool, faults: &mut FaultList) {
+    fn find_faults(&self, enabled: bool, has_token: bool, faults: &mut FaultList) {
         let files = [("tls.ca", &self.ca), ("tls.cert", &self.cert), ("tls.key", &self.key)];
         let given = |wanted: bool| {
             let keys = files.iter().filter(move |(_, path)| path.is_some() == wanted);
             keys.map(|(key, _)| *key).collect::<Vec<_>>()
         };
         match (given(true).as_slice(), self.crl.is_some()) {
+            ([], _) if enabled && has_token => faults.add(
+                "tls",
+                "none",
+                "the node has a token, but no place for its certificate",
+                "set state-dir, or tls.ca, tls.cert and tls.key",
+            ),
             ([], false) if self.watch => faults.add(
                 "tls.watch",
                 true,
@@ -443,7 +517,7 @@ impl TlsConfig {
 }
 
 /// Loads the identity, reporting each error under the key that names its file.
-fn load(paths: &FilePaths, faults: &mut FaultList) -> Option<Identity> {
+fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> Option<Identity> {
     let FilePaths { ca, cert, key, crl } = paths;
     let files = [("tls.ca", ca.as_path()), ("tls.cert", cert), ("tls.key", key)];
     let before = faults.0.len();
@@ -456,7 +530,9 @@ fn load(paths: &FilePaths, faults: &mut FaultList) -> Option<Identity> {
     if faults.0.len() > before {
         return None;
     }
-    let identity = Identity::from_pem_files(ca, cert, key)
+    let without_lists = FilePaths { crl: None, ..paths.clone() };
+    let identity = Files::read(&without_lists)
+        .and_then(|files| files.load(rule))
         .map_err(|error| {
             let (name, path) = blamed(&error, &files);
             faults.add_error(name, path.display(), &error);

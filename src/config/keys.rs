@@ -17,7 +17,7 @@ use crate::util::{human::duration, shown};
 pub(super) type FaultAndRemedy = (String, &'static str);
 
 /// Every key, and the field it sets. The only list of keys; the environment's names are made from it.
-const KEYS: [(&str, ConfigField); 41] = [
+const KEYS: [(&str, ConfigField); 43] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),
     ("bind-address", ConfigField::Address(|config| &mut config.bind_address)),
@@ -54,6 +54,8 @@ const KEYS: [(&str, ConfigField); 41] = [
     ("tls.shared-certificate", ConfigField::Flag(|config| &mut config.tls.shared_certificate)),
     ("tls.watch", ConfigField::Flag(|config| &mut config.tls.watch)),
     ("tls.watch-interval-ms", ConfigField::Millis(|config| &mut config.tls.watch_interval)),
+    ("tls.token-file", ConfigField::File(|config| &mut config.token_file)),
+    ("tls.names", ConfigField::Optional(|config| &mut config.names)),
     ("dead-node-reclaim-ms", ConfigField::Millis(|config| &mut config.dead_node_reclaim)),
     ("tombstone-ttl-ms", ConfigField::Millis(|config| &mut config.tombstone_ttl)),
     ("max-connections", ConfigField::Size(|config| &mut config.max_connections)),
@@ -128,6 +130,10 @@ impl ConfigField {
         given: Given,
         directory: Option<&Path>,
     ) -> Result<(), FaultAndRemedy> {
+        if matches!(&given, Given::Text(text) if shown::is_token(text)) {
+            let remedy = "write it to a file and name that as tls.token-file, or set PHALANX_TOKEN";
+            return Err(("it is a token".into(), remedy));
+        }
         if given.holds_key() {
             return Err(self.refusal_of_key());
         }

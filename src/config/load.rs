@@ -10,6 +10,7 @@ use toml::de::{DeTable, DeValue};
 use super::{
     Config,
     check::{FaultList, add_unreported, read_bounded},
+    enrolment,
     keys::{ConfigField, Given, PROFILE, file_keys, slot, unquoted, variable},
     misplaced,
     nearest::{distance, nearest},
@@ -255,6 +256,10 @@ fn read_variables(
     for (name, value) in variables {
         let name = name.to_string_lossy();
         let text = value.to_string_lossy();
+        if name == enrolment::VARIABLE {
+            config.token = Some(value.as_encoded_bytes().to_vec().into()).filter(|_| !text.is_empty());
+            continue;
+        }
         let Some(key) = file_keys().find(|key| variable(key) == name) else {
             // The value is never shown: it may be a secret.
             let near = nearest(name.trim_start_matches("PHALANX_"), &all_keys()).map(variable);

@@ -3,6 +3,7 @@
 mod address;
 mod changes;
 mod check;
+mod enrolment;
 mod keys;
 mod load;
 mod misplaced;
@@ -248,6 +249,23 @@ pub struct Config {
     /// The node's certificate files. Default: none; required unless [`identity`](Self::identity) is set.
     pub tls: TlsConfig,
 
+    /// `tls.token-file`: a file with a token, with which a node that has no certificate enrols when it starts. The variable
+    /// `PHALANX_TOKEN` may hold the token instead. Default: none.
+    ///
+    /// The node writes its files to `tls.ca`, `tls.cert` and `tls.key`, or else to `tls` in [`state_dir`](Self::state_dir).
+    /// From then on it renews its certificate by itself, and does not read the token. Without a `zone` or `seeds`, it takes
+    /// those that its issuer names. With serde, the key is `"tls.token-file"` beside `tls`, whose fields are final.
+    #[serde(rename = "tls.token-file", skip_serializing_if = "Option::is_none")]
+    pub token_file: Option<PathBuf>,
+
+    /// `tls.names`: a rule that takes node ids from other names than phalanx's own URIs. Default: none.
+    ///
+    /// With a DNS pattern such as `*.lb.example.com`, the id is the first label. With a SPIFFE prefix such as
+    /// `spiffe://example.com/ns/edge/sa`, it is the one segment that follows. Every other name is refused, and no
+    /// certificate pins a zone. Use the same rule on all nodes. With serde, the key is `"tls.names"` beside `tls`.
+    #[serde(rename = "tls.names", skip_serializing_if = "Option::is_none")]
+    pub names: Option<String>,
+
     /// How long a dead or left node is remembered. Unit: whole milliseconds, 1 to a year. Default: 86,400,000
     /// ms, a day.
     ///
@@ -282,6 +300,10 @@ pub struct Config {
     /// Takes precedence over [`tls`](Self::tls). serde skips it, and `Debug` shows no secret.
     #[serde(skip)]
     pub identity: Option<Identity>,
+
+    /// The value of `PHALANX_TOKEN`.
+    #[serde(skip)]
+    pub(crate) token: Option<zeroize::Zeroizing<Vec<u8>>>,
 
     /// Warnings about ignored input, logged with those of `check`.
     #[serde(skip)]
@@ -521,11 +543,14 @@ impl Default for Config {
             sign: Sign::Claims,
             sign_types: Vec::new(),
             tls: TlsConfig::default(),
+            token_file: None,
+            names: None,
             dead_node_reclaim: day,
             tombstone_ttl: day,
             max_connections: 512,
             kept_connections: 16,
             identity: None,
+            token: None,
             remarks: Vec::new(),
         }
     }

@@ -21,6 +21,8 @@ use super::{Config, TlsConfig};
 #[must_use]
 pub struct TlsOptions {
     base: TlsConfig,
+    token_file: Option<PathBuf>,
+    names: Option<String>,
 }
 
 impl TlsOptions {
@@ -33,6 +35,18 @@ impl TlsOptions {
     /// Names the file of revocation lists: see [`TlsConfig::crl`].
     pub fn with_crl(mut self, crl: impl Into<PathBuf>) -> Self {
         self.base.crl = Some(crl.into());
+        self
+    }
+
+    /// Names a token, with which the node enrols if it has no certificate: see [`Config::token_file`].
+    pub fn with_token_file(mut self, token: impl Into<PathBuf>) -> Self {
+        self.token_file = Some(token.into());
+        self
+    }
+
+    /// Takes node ids from DNS names or other SPIFFE ids: see [`Config::names`].
+    pub fn with_names(mut self, rule: impl Into<String>) -> Self {
+        self.names = Some(rule.into());
         self
     }
 
@@ -57,7 +71,7 @@ impl TlsOptions {
 
 impl From<TlsConfig> for TlsOptions {
     fn from(base: TlsConfig) -> Self {
-        Self { base }
+        Self { base, token_file: None, names: None }
     }
 }
 
@@ -67,8 +81,8 @@ impl Config {
     /// # Examples
     /// See [`TlsOptions`].
     pub fn set_tls(&mut self, options: TlsOptions) {
-        let TlsOptions { base } = options;
-        self.tls = base;
+        let TlsOptions { base, token_file, names } = options;
+        (self.tls, self.token_file, self.names) = (base, token_file, names);
     }
 }
 
@@ -79,9 +93,13 @@ mod tests {
     #[test]
     fn the_builder_reaches_every_setting() {
         let (mut config, watch_interval) = (Config::default(), Duration::from_secs(1));
-        let files = TlsOptions::from_files("ca", "cert", "key").with_crl("crl");
+        let files = TlsOptions::from_files("ca", "cert", "key")
+            .with_crl("crl")
+            .with_token_file("token")
+            .with_names("*.lb");
         config.set_tls(files.require_crl().allow_shared_certificate().watch_every(watch_interval));
         let [ca, cert, key, crl] = ["ca", "cert", "key", "crl"].map(|name| Some(name.into()));
+        assert_eq!((&config.token_file, &config.names), (&Some("token".into()), &Some("*.lb".into())));
         let (crl_required, shared_certificate, watch) = (true, true, true);
         assert_eq!(
             config.tls,

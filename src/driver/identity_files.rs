@@ -3,14 +3,17 @@
 //! File notifications miss changes on network file systems and where a symlinked directory is swapped (Kubernetes,
 //! Vault), so polling would be needed anyway. It reads a few kilobytes per interval.
 
-use std::{sync::Weak, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
     Error, Identity,
     driver::Driver,
-    identity::{FilePaths, Files},
+    identity::{FilePaths, Files, NameRule},
     util::{clock, sync::lock},
 };
 
@@ -48,10 +51,10 @@ type Reading = Result<(u128, Option<Result<Identity, Error>>), Error>;
 
 pub(super) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Duration) {
     loop {
-        let Some(known) = driver.upgrade().map(|driver| lock(&driver.settings).watched.clone()) else {
-            return;
-        };
-        let Some(reading) = steady(&paths, &known).await else { return };
+        let state =
+            |driver: Arc<Driver>| (driver.setup().config.name_rule(), lock(&driver.settings).watched.clone());
+        let Some((rule, known)) = driver.upgrade().map(state) else { return };
+        let Some(reading) = steady(&paths, rule, &known).await else { return };
         let Some(driver) = driver.upgrade() else { return };
         driver.apply_files(reading);
         drop(driver); // do not keep it alive while waiting
@@ -60,16 +63,16 @@ pub(super) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Dura
 }
 
 /// Reads until two readings in a row are the same. `None` once the runtime ends.
-async fn steady(paths: &FilePaths, known: &PolledFiles) -> Option<Reading> {
+async fn steady(paths: &FilePaths, rule: Option<NameRule>, known: &PolledFiles) -> Option<Reading> {
     let (secret, settled) = (known.secret, known.settled);
     let mut last = None;
     for _ in 0..READINGS_MAX {
-        let (paths, before) = (paths.clone(), last.clone());
+        let (paths, rule, before) = (paths.clone(), rule.clone(), last.clone());
         let reading = spawn_blocking(move || {
             let files = Files::read(&paths)?;
             let contents = files.fingerprint(secret);
             let is_steady = before == Some(Ok(contents)) && settled != Some(contents);
-            Ok((contents, is_steady.then(|| files.load())))
+            Ok((contents, is_steady.then(|| files.load(rule.as_ref()))))
         });
         let reading: Reading = reading.await.ok()?;
         let seen = reading.as_ref().map(|(contents, _)| *contents).map_err(ToString::to_string);

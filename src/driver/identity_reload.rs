@@ -26,7 +26,7 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct Renewals {
     taken: u64,
-    failed: u64,
+    pub(super) failed: u64,
     last: Option<SystemTime>,
     /// Cached, because finding the issuer of a long list is slow.
     lists: Vec<ListStats>,
@@ -47,7 +47,7 @@ impl Renewals {
 }
 
 impl Settings {
-    fn set_identity(&mut self, identity: Identity) {
+    pub(super) fn set_identity(&mut self, identity: Identity) {
         self.renewals.lists = list_stats(&identity);
         self.identity = Some(identity);
     }
@@ -163,7 +163,7 @@ impl Driver {
         self.publish_own(EventKind::IdentityReloadFailed, EventData::Reason(error.to_string()));
     }
 
-    fn learn(&self, shown: Vec<CertificateDer<'static>>) {
+    pub(super) fn learn(&self, shown: Vec<CertificateDer<'static>>) {
         let Some(run) = self.run() else { return };
         let mut settings = lock(&self.settings);
         let Some(identity) = settings.identity.as_ref().map(|identity| identity.with_authorities(shown))

@@ -11,7 +11,7 @@
 //! 4. `settings`
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
-//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers` and the other fields of `Running`
+//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `contacts` and the other fields of `Running`
 
 mod advertise;
 mod background;
@@ -20,6 +20,8 @@ mod certificate_expiry;
 pub(crate) mod core_clock;
 mod crypto;
 mod direct;
+#[cfg(feature = "authority")]
+mod enrolment;
 mod events;
 mod explain;
 mod host;
@@ -144,6 +146,9 @@ pub(crate) struct Driver {
     /// The version clock, which also ticks while the node is stopped.
     versions: Lamport,
     made: SystemTime,
+    /// The issuers and seeds that an enrolled node has learnt.
+    #[cfg(feature = "authority")]
+    contacts: Mutex<crate::identity::enrolment::contacts::Contacts>,
     #[cfg(feature = "metrics")]
     reported: Mutex<report::Reported>,
 }
@@ -185,6 +190,7 @@ impl Drop for Attempt<'_> {
 
 impl Driver {
     pub(crate) fn new(config: Config) -> Result<Arc<Self>, Error> {
+        let config = config.with_default_files();
         let checked = config.check()?;
         for warning in &checked.warnings {
             tracing::warn!("{}", OneLine(warning));
@@ -219,6 +225,8 @@ impl Driver {
             lifecycle: Lifecycle::default(),
             versions: Lamport::default(),
             made: clock::wall_now(),
+            #[cfg(feature = "authority")]
+            contacts: Mutex::default(),
             #[cfg(feature = "metrics")]
             reported: Mutex::default(),
         }))
@@ -248,17 +256,19 @@ impl Driver {
             }
         };
         let mut attempt = Attempt { driver: self, run_id, through: false };
-        // A disk or a name server that does not answer must not hold up a stop.
+        // A disk, a name server or an issuer that does not answer must not hold up a stop.
         let initial = async {
+            #[cfg(feature = "authority")]
+            self.get_certificate().await?;
             self.restore_lists().await;
-            match initial {
+            Ok::<_, Error>(match initial {
                 Some(initial) => initial,
                 None => self.initial_state().await,
-            }
+            })
         };
         let InitialState { saved, fault, advertised, port, .. } = tokio::select! {
             () = self.lifecycle.stopping(run_id) => return Err(Error::StoppedWhileStarting),
-            initial = initial => initial,
+            initial = initial => initial?,
         };
         let (run, epoch) = {
             let _no_update = lock(&self.updating);
@@ -282,6 +292,8 @@ impl Driver {
         tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
         self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
         run.spawn(certificate_expiry::watch(Arc::downgrade(&run)));
+        #[cfg(feature = "authority")]
+        run.spawn(enrolment::renew_in_time(Arc::downgrade(self)));
         #[cfg(feature = "metrics")]
         run.spawn(report::report_periodically(Arc::downgrade(self)));
         self.providers.offer_if(|_| true);
@@ -430,6 +442,8 @@ impl Driver {
         };
         let known: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
         others.extend((!known.is_empty()).then_some(SeedOrigin::Known(known)));
+        #[cfg(feature = "authority")]
+        others.extend(self.seeds_of_issuer());
         let mut outcomes = self.start_background(run, others);
         run.step(Protocol::look_for_others);
         let round = async {

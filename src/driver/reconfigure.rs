@@ -61,6 +61,7 @@ pub(super) struct Setup {
 impl Setup {
     /// Makes paths absolute, since a daemonising program may change its directory.
     pub(super) fn new(mut config: Config, checked: Checked) -> Self {
+        config.zone.clone_from(&checked.zone);
         let Config { seeds_file, state_dir, tls, .. } = &mut config;
         let paths = [seeds_file, state_dir, &mut tls.ca, &mut tls.cert, &mut tls.key, &mut tls.crl];
         for path in paths.into_iter().flatten() {
@@ -82,6 +83,7 @@ impl Driver {
     }
 
     pub(crate) fn update_config(self: &Arc<Self>, config: Config) -> Result<Updated, Error> {
+        let config = config.with_default_files();
         let checked = config.check()?; // reads files: before any lock
         self.check_name(&config, &checked)?;
         let setup = Setup::new(config, checked);
@@ -119,7 +121,8 @@ impl Driver {
 
     /// Refuses a change of node id: providers and tables depend on it.
     fn check_name(&self, config: &Config, checked: &Checked) -> Result<(), Error> {
-        let names_none = checked.identity.as_ref().is_none_or(|identity| identity.node_id().is_none());
+        let names_none = checked.enrolment.is_none()
+            && checked.identity.as_ref().is_none_or(|identity| identity.node_id().is_none());
         if checked.node_id == self.node_id || config.has_no_name() && names_none {
             return Ok(());
         }

@@ -98,6 +98,12 @@ impl Authorities {
         &self.anchors
     }
 
+    /// Whether a root itself signed a certificate.
+    #[cfg(feature = "authority")]
+    pub(super) fn has_root_of(&self, certificate: &Facts) -> bool {
+        self.roots.iter().any(|root| has_issued(root, certificate))
+    }
+
     pub(super) fn limits(&self) -> &[UriLimits] {
         &self.limits
     }
@@ -142,6 +148,11 @@ impl Authorities {
             if rules.now.is_none() && issuer.not_after < certificate.not_before {
                 return Err(webpki::Error::UnknownIssuer);
             }
+        }
+        if let Some(enrolled) = on_path[0].marks.enrolled()
+            && rules.lists.iter().any(|list| list.revokes_enrolled(enrolled) && list.is_by(root))
+        {
+            return Err(webpki::Error::CertRevoked);
         }
         // Self-issued certificates do not count (RFC 5280 §6.1.4 (l)).
         let steps = on_path[1..].iter().filter(|issuer| issuer.subject != issuer.issuer).count();

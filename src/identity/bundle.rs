@@ -9,7 +9,7 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use zeroize::Zeroizing;
 
 use super::{
-    Identity, Labels,
+    Identity, Labels, NameRule,
     file::{self, CRL_LEN_MAX, PEM_LEN_MAX, named},
 };
 use crate::Error;
@@ -20,6 +20,15 @@ pub(crate) struct FilePaths {
     pub(crate) cert: PathBuf,
     pub(crate) key: PathBuf,
     pub(crate) crl: Option<PathBuf>,
+}
+
+impl FilePaths {
+    /// Whether each can be replaced without harm to another.
+    #[cfg(feature = "authority")]
+    pub(crate) fn are_distinct(&self) -> bool {
+        let all: Vec<_> = [&self.ca, &self.cert, &self.key].into_iter().chain(&self.crl).collect();
+        (1..all.len()).all(|at| !all[..at].contains(&all[at]))
+    }
 }
 
 pub(crate) struct Files<'a> {
@@ -52,14 +61,14 @@ impl<'a> Files<'a> {
         hasher.finish128().as_u128()
     }
 
-    pub(crate) fn load(&self) -> Result<Identity, Error> {
+    pub(crate) fn load(&self, rule: Option<&NameRule>) -> Result<Identity, Error> {
         let FilePaths { ca, cert, key, crl } = self.paths;
         let labels = Labels {
             ca: named("CA file", ca),
             cert: named("certificate", cert),
             key: named("private key", key),
         };
-        let identity = Identity::assemble(&self.ca, &self.cert, &self.key, &labels)?;
+        let identity = Identity::assemble(&self.ca, &self.cert, &self.key, rule, &labels)?;
         match (&self.crl, crl) {
             (Some(list), Some(path)) => identity.with_crl(list, &named("revocation list", path)),
             _ => Ok(identity),

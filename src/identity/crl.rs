@@ -1,7 +1,7 @@
 //! Parses revocation lists, matches them to their issuers, and keeps the newest of each scope.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     hash::Hasher as _,
     sync::{Arc, Mutex, PoisonError},
     time::SystemTime,
@@ -13,8 +13,9 @@ use siphasher::sip::SipHasher13;
 use webpki::BorrowedCertRevocationList;
 
 use super::{
-    crypto::{algorithm, is_accepted, is_signed_by},
+    crypto::{algorithm, digest, is_accepted, is_signed_by},
     file::fault,
+    marks::Enrolled,
     x509::{self, Facts, ListFacts, Scope},
 };
 use crate::Error;
@@ -37,7 +38,8 @@ pub(crate) struct RevocationList {
     /// The CRL number, for messages.
     number: String,
     next_update: Option<SystemTime>,
-    revoked: BTreeSet<Vec<u8>>,
+    /// Serial numbers, with the time of revocation in seconds since 1970.
+    revoked: BTreeMap<Vec<u8>, i64>,
     /// Signature checks by issuer id, cached because checking a long list takes milliseconds.
     verdicts: Mutex<BTreeMap<u64, bool>>,
 }
@@ -83,7 +85,11 @@ impl RevocationList {
             age: age_in_bytes(facts).into(),
             number: facts.number(),
             next_update: facts.next_update,
-            revoked: facts.revoked.iter().map(|(serial, _)| x509::significant(serial).to_vec()).collect(),
+            revoked: facts
+                .revoked
+                .iter()
+                .map(|(serial, at)| (x509::significant(serial).to_vec(), *at))
+                .collect(),
             verdicts: Mutex::default(),
         }
     }
@@ -94,6 +100,11 @@ impl RevocationList {
 
     pub(super) fn issuer_name(&self) -> String {
         x509::name(&self.issuer)
+    }
+
+    /// Whether it claims to come from an issuer of enrolled nodes.
+    pub(super) fn is_of_issuer(&self) -> bool {
+        self.issuer_name().starts_with("CN=phalanx issuer ")
     }
 
     /// Whether `authority` issued the list, by name and signature. `cRLSign` is not required: the holder of that key
@@ -116,7 +127,13 @@ impl RevocationList {
     }
 
     pub(super) fn revokes(&self, certificate: &Facts) -> bool {
-        self.revoked.contains(&certificate.serial_number)
+        self.revoked.contains_key(&certificate.serial_number)
+    }
+
+    /// Whether the list revokes a node by its id, or with all nodes of its token.
+    pub(super) fn revokes_enrolled(&self, enrolled: Enrolled<'_>) -> bool {
+        self.revoked.get(&entry_of_node(enrolled.node)).is_some_and(|at| enrolled.since <= *at)
+            || self.revoked.contains_key(&entry_of_nodes_of(enrolled.token))
     }
 
     /// The index of the list's issuer in `signers`.
@@ -132,6 +149,23 @@ impl RevocationList {
         };
         is_of_one && self.scope == other.scope
     }
+}
+
+/// The serial number that revokes a node's certificates, if their token is no younger than the entry.
+pub(super) fn entry_of_node(node: &str) -> Vec<u8> {
+    entry(&format!("phalanx node {node}"))
+}
+
+/// The serial number that revokes all nodes of a token.
+pub(super) fn entry_of_nodes_of(token: &str) -> Vec<u8> {
+    entry(&format!("phalanx nodes of token {token}"))
+}
+
+/// The root does not know the serial numbers of enrolled nodes, so its list names them by a hash.
+///
+/// Seventeen bytes, positive and without a leading zero. The authority's real serial numbers have sixteen.
+fn entry(text: &str) -> Vec<u8> {
+    [&[1], &digest(text.as_bytes())[..16]].concat()
 }
 
 /// Merges lists, keeping the newest of each issuer and scope. Refuses one that is older than the list in force.

@@ -6,7 +6,7 @@ use rustls::pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
 use super::{
-    FilePaths, SpiffeName,
+    FilePaths, NameRule, SpiffeName,
     file::{self, CRL_LEN_MAX, PEM_LEN_MAX, fault, named},
     pem, provider, roots, x509,
 };
@@ -38,14 +38,14 @@ pub(crate) fn fault_in_ca(path: &Path) -> Option<Error> {
     file::read(path, "CA file", PEM_LEN_MAX).and_then(|text| roots(&text, &named("CA file", path))).err()
 }
 
-pub(crate) fn fault_in_certificate(path: &Path) -> Option<Error> {
+pub(crate) fn fault_in_certificate(path: &Path, rule: Option<&NameRule>) -> Option<Error> {
     let what = named("certificate", path);
     let chain = file::read(path, "certificate", PEM_LEN_MAX).and_then(|text| pem::certificates(&text, &what));
     let chain = match chain {
         Ok(chain) => chain,
         Err(error) => return Some(error),
     };
-    if let Err(error) = name_in(&chain, &what) {
+    if let Err(error) = name_in(&chain, rule, &what) {
         return Some(error);
     }
     let text = match x509::facts(&chain[0]) {
@@ -56,13 +56,18 @@ pub(crate) fn fault_in_certificate(path: &Path) -> Option<Error> {
 }
 
 /// The node that a chain names, in its first certificate.
-pub(super) fn name_in(chain: &[CertificateDer<'_>], what: &str) -> Result<SpiffeName, Error> {
-    SpiffeName::from_certificate(&chain[0]).map_err(|text| {
+pub(super) fn name_in(
+    chain: &[CertificateDer<'_>],
+    rule: Option<&NameRule>,
+    what: &str,
+) -> Result<SpiffeName, Error> {
+    NameRule::name_in(rule, &chain[0]).map_err(|text| {
         let is_authority =
             |certificate: &CertificateDer<'_>| x509::facts(certificate).is_ok_and(|facts| facts.is_ca);
         let own = chain.iter().position(|certificate| !is_authority(certificate));
         match own {
-            Some(0) => fault(what, text, "issue it with one URI name: spiffe://<cluster>/node/<node-id>"),
+            Some(0) if rule.is_some() => fault(what, text, "issue it with one name that has the node's id in place of the *, or correct tls.names"),
+            Some(0) => fault(what, text, "issue it with one URI name: spiffe://<cluster>/node/<node-id>; or set tls.names, to take the id from a DNS name or another SPIFFE id"),
             Some(at) => {
                 let text = format!(
                     "an authority's certificate comes first in it, and the node's own is number {}",

@@ -155,6 +155,16 @@ pub(super) fn write_all(dir: &Path, drafts: &[Draft<'_>]) -> Result<Vec<PathBuf>
     Ok(paths)
 }
 
+/// Writes one file, like `write_all`.
+#[cfg(feature = "authority")]
+pub(super) fn write(path: &Path, what: &str, bytes: Vec<u8>, secret: bool) -> Result<(), Error> {
+    let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
+        return Err(fault(named(what, path), "it is not a file name", "name a file"));
+    };
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    write_all(dir, &[Draft { name, bytes, secret }]).map(drop)
+}
+
 fn prepare(dir: &Path) -> Result<(), Error> {
     durable::create_dir(dir).map_err(|source| unwritable(dir, source))?;
     #[cfg(unix)]

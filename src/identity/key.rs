@@ -67,8 +67,9 @@ pub trait SigningKey: Send + Sync + 'static {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>>;
 }
 
+#[derive(Clone)]
 pub(super) struct Key {
-    secret: Option<Secret>,
+    secret: Option<Arc<Secret>>,
     signing: Arc<dyn TlsKey>,
     device: Option<Device>,
 }
@@ -93,7 +94,7 @@ impl Key {
             remedy: "use a key for ECDSA (P-256, P-384), Ed25519 or RSA of at least 2048 bits".into(),
             source: Some(source.into()),
         })?;
-        Ok(Self { secret: Some(secret), signing, device: None })
+        Ok(Self { secret: Some(Arc::new(secret)), signing, device: None })
     }
 
     pub(super) fn of_device(key: Arc<dyn SigningKey>) -> Result<Self, Error> {

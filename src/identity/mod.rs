@@ -1,5 +1,6 @@
 //! Node identities and peer authentication: certificates, keys, trust roots and revocation lists. `trust` validates
-//! peers' chains, `signer` signs and verifies claims, `authority` issues certificates. Opens no socket.
+//! peers' chains, `signer` signs and verifies claims, `authority` issues certificates, and `enrolment` has tokens
+//! and issuers. Opens no socket.
 
 mod authorities;
 #[cfg(feature = "authority")]
@@ -9,12 +10,16 @@ mod constraints;
 mod crl;
 mod crypto;
 mod device;
+#[cfg(feature = "authority")]
+pub(crate) mod enrolment;
 pub(crate) mod examine;
 mod file;
 mod in_force;
 mod key;
+mod marks;
 #[cfg(unix)]
 mod mode;
+mod name_rule;
 mod pem;
 mod signer;
 pub(crate) mod spiffe;
@@ -40,6 +45,11 @@ pub use self::authority::{
     Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest,
     Issued, RequestPaths, Rotation, Shown, SigningRequest, Standing, Validity, Waiting,
 };
+#[cfg(feature = "authority")]
+pub use self::enrolment::{
+    issuer::{Issuer, IssuerInfo},
+    token::{Token, TokenInfo, TokenTerms},
+};
 pub use self::key::{SignatureScheme, SigningKey};
 pub(crate) use self::{
     authorities::NewAuthorities,
@@ -48,20 +58,22 @@ pub(crate) use self::{
     crypto::{digest, provider},
     device::{Device, KeyUse},
     in_force::{Credentials, InForce},
+    name_rule::NameRule,
     signer::{Signer, is_by},
     spiffe::SpiffeName,
     term::{Ending, Phase},
     trust::{Peer, Policy, Rejection, RejectionKind, Role, Trust},
     x509::written,
 };
+#[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
+pub(crate) use self::{
+    authority::request::key_of as requested_key,
+    pem::{encode as armour, encode_key as armour_key},
+    x509::unix_time,
+};
 use self::{
     file::{CRL_LEN_MAX, Draft, fault, named},
     key::Key,
-};
-#[cfg(any(all(test, feature = "authority"), feature = "fuzzing"))]
-pub(crate) use self::{
-    pem::{encode as armour, encode_key as armour_key},
-    x509::unix_time,
 };
 use crate::{Error, NodeId};
 
@@ -69,6 +81,7 @@ use crate::{Error, NodeId};
 const CHAIN_MAX: usize = 7;
 /// The longest chain in bytes: it must fit into a claim.
 const CHAIN_LEN_MAX: usize = 16 * 1024;
+const ALLOW_ISSUERS: &str = "run phalanx ca allow-issuers, and give its ca.pem to every node";
 
 /// A node's certificate chain and private key, with the trust roots and revocation lists for checking peers.
 ///
@@ -104,6 +117,8 @@ struct Own {
     chain: Vec<CertificateDer<'static>>,
     key: Key,
     name: SpiffeName,
+    /// The rule that `name` comes from, by which peers are named too.
+    rule: Option<NameRule>,
     serial: String,
     not_before: SystemTime,
     not_after: SystemTime,
@@ -143,7 +158,7 @@ impl Identity {
         key: impl AsRef<Path>,
     ) -> Result<Self, Error> {
         let [ca, cert, key] = [ca.as_ref(), cert.as_ref(), key.as_ref()].map(Path::to_path_buf);
-        Files::read(&FilePaths { ca, cert, key, crl: None })?.load()
+        Files::read(&FilePaths { ca, cert, key, crl: None })?.load(None)
     }
 
     /// Like [`Identity::from_pem_files`], from three PEM texts.
@@ -157,8 +172,24 @@ impl Identity {
     /// assert_eq!(error.to_string(), "CA file: it is empty; name the right file");
     /// ```
     pub fn from_pem(ca: &[u8], cert: &[u8], key: &[u8]) -> Result<Self, Error> {
-        let labels = Labels { ca: "CA file".into(), cert: "certificate".into(), key: "private key".into() };
-        Self::assemble(ca, cert, key, &labels)
+        Self::assemble(ca, cert, key, None, &Labels::of_texts())
+    }
+
+    /// Like [`Identity::from_pem`], for certificates that name their nodes as [`Config::names`] says.
+    ///
+    /// # Errors
+    /// [`Error::Identity`], also if `names` is no rule or the certificate is outside it.
+    ///
+    /// [`Config::names`]: crate::Config::names
+    ///
+    /// # Examples
+    /// ```
+    /// let error = phalanx::Identity::from_pem_named(b"", b"", b"", "lb.example.com").unwrap_err();
+    /// assert!(error.to_string().contains("its first label has no *"));
+    /// ```
+    pub fn from_pem_named(ca: &[u8], cert: &[u8], key: &[u8], names: &str) -> Result<Self, Error> {
+        let rule = NameRule::parse(names).map_err(|(text, remedy)| fault("tls.names", text, remedy))?;
+        Self::assemble(ca, cert, key, Some(&rule), &Labels::of_texts())
     }
 
     /// Creates an identity from two PEM texts and an external key, such as one in an HSM.
@@ -200,43 +231,43 @@ impl Identity {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn from_signing_key(ca: &[u8], cert: &[u8], key: Arc<dyn SigningKey>) -> Result<Self, Error> {
-        let labels = Labels { ca: "CA file".into(), cert: "certificate".into(), key: "signing key".into() };
+        let labels = Labels { key: "signing key".into(), ..Labels::of_texts() };
         let (roots, chain) = (roots(ca, &labels.ca)?, pem::certificates(cert, &labels.cert)?);
-        let identity = Self::from_key(roots, chain, Key::of_device(key)?, &labels)?;
+        let identity = Self::from_key(roots, chain, Key::of_device(key)?, None, &labels)?;
         if let Some(device) = identity.device() {
             device.stop_thread(); // the program may still fork
         }
         Ok(identity)
     }
 
-    fn assemble(ca: &[u8], cert: &[u8], key: &[u8], labels: &Labels) -> Result<Self, Error> {
+    fn assemble(
+        ca: &[u8],
+        cert: &[u8],
+        key: &[u8],
+        rule: Option<&NameRule>,
+        labels: &Labels,
+    ) -> Result<Self, Error> {
         let roots = roots(ca, &labels.ca)?;
         let chain = pem::certificates(cert, &labels.cert)?;
         let (key, other) = pem::private_keys(key, &labels.key)?;
-        match (Self::from_parts(roots.clone(), chain.clone(), key, labels), other) {
+        let with = |key| {
+            Self::from_key(roots.clone(), chain.clone(), Key::of_bytes(key, &labels.key)?, rule, labels)
+        };
+        match (with(key), other) {
             // An interrupted `write_to` leaves two keys, one of which matches.
-            (Err(error), Some(other)) => Self::from_parts(roots, chain, other, labels).map_err(|_| error),
+            (Err(error), Some(other)) => with(other).map_err(|_| error),
             (result, _) => result,
         }
-    }
-
-    fn from_parts(
-        roots: Vec<CertificateDer<'static>>,
-        chain: Vec<CertificateDer<'static>>,
-        key: PrivateKeyDer<'static>,
-        labels: &Labels,
-    ) -> Result<Self, Error> {
-        let key = Key::of_bytes(key, &labels.key)?;
-        Self::from_key(roots, chain, key, labels)
     }
 
     fn from_key(
         roots: Vec<CertificateDer<'static>>,
         chain: Vec<CertificateDer<'static>>,
         key: Key,
+        rule: Option<&NameRule>,
         labels: &Labels,
     ) -> Result<Self, Error> {
-        let own = Own::new(authorities::as_sent(chain, &roots), key, &roots, labels)?;
+        let own = Own::new(authorities::as_sent(chain, &roots), key, &roots, rule, labels)?;
         Ok(Self { own: Arc::new(own), roots: roots.into(), crls: Arc::new([]), shown: Arc::new([]) })
     }
 
@@ -364,6 +395,15 @@ impl Identity {
         self.own.not_after
     }
 
+    pub(crate) fn name_rule(&self) -> Option<&NameRule> {
+        self.own.rule.as_ref()
+    }
+
+    /// Whether an issuer made the certificate, so that the node renews it.
+    pub(crate) fn is_enrolled(&self) -> bool {
+        x509::facts(&self.own.chain[0]).is_ok_and(|facts| facts.marks.enrolled().is_some())
+    }
+
     /// The certificates whose expiry limits the identity.
     pub(crate) fn endings(&self) -> &[Ending] {
         &self.own.endings
@@ -463,7 +503,9 @@ impl Identity {
     /// A warning for each list whose issuer is unknown.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let signers = self.signer_facts();
-        let strange = self.crls.iter().filter(|list| ListInForce::of(list, &signers).is_none());
+        // The issuers of enrolled nodes are expected to be unknown, until one of their nodes connects.
+        let strange =
+            self.crls.iter().filter(|list| !list.is_of_issuer() && ListInForce::of(list, &signers).is_none());
         let warning = |list: &Arc<RevocationList>| {
             let issuer = list.issuer_name();
             format!(
@@ -514,17 +556,31 @@ impl Identity {
             trust.judge(self.chain(), role, x509::unix_time(now)).map_err(|rejection| {
                 let remedy = match rejection.kind {
                     RejectionKind::Constraints => constraints::REMEDY,
+                    RejectionKind::Revoked if self.is_enrolled() => "enrol again with a new token",
                     RejectionKind::Revoked => "issue a new certificate, with a new key",
                     RejectionKind::NoList => "add its issuer's list to tls.crl, or turn tls.crl-required off",
-                    _ => {
+                    RejectionKind::UnknownIssuer => &self.remedy_for_unknown_issuer(),
+                    RejectionKind::Malformed if self.is_enrolled() => ALLOW_ISSUERS,
+                    RejectionKind::Purpose => {
                         "name a certificate that the CA file's authority issued for serverAuth and clientAuth"
                     }
+                    _ => "correct that, and issue a new certificate",
                 };
                 let text = format!("peers that trust the same CA file would refuse it: {}", rejection.reason);
                 fault(what(), text, remedy)
             })?;
         }
         Ok(())
+    }
+
+    /// Names the authority at which the chain breaks off.
+    fn remedy_for_unknown_issuer(&self) -> String {
+        let last = self.own.chain.last().and_then(|last| x509::facts(last).ok());
+        let missing = last.map(|last| x509::name(&last.issuer)).unwrap_or_default();
+        format!(
+            "the certificate of {missing:?} is missing: if that is an intermediate authority, append it to tls.cert; if it is \
+             a root, add it to tls.ca"
+        )
     }
 
     /// Whether this identity already contains everything in `other`.
@@ -555,6 +611,10 @@ impl Identity {
     }
 
     fn check_same_node(&self, current: &Self) -> Result<(), Error> {
+        if self.own.rule != current.own.rule {
+            let remedy = "load it with the rule that the node runs with, or restart the node";
+            return Err(fault("new certificate", "it was read by another tls.names", remedy));
+        }
         if self.own.name.is_same_node(&current.own.name) {
             return Ok(());
         }
@@ -683,14 +743,21 @@ struct Labels {
     key: String,
 }
 
+impl Labels {
+    fn of_texts() -> Self {
+        Self { ca: "CA file".into(), cert: "certificate".into(), key: "private key".into() }
+    }
+}
+
 impl Own {
     fn new(
         chain: Vec<CertificateDer<'static>>,
         key: Key,
         roots: &[CertificateDer<'static>],
+        rule: Option<&NameRule>,
         labels: &Labels,
     ) -> Result<Self, Error> {
-        let name = examine::name_in(&chain, &labels.cert)?;
+        let name = examine::name_in(&chain, rule, &labels.cert)?;
         let mut facts = Vec::with_capacity(chain.len());
         for certificate in &chain {
             let text = |text| fault(&labels.cert, text, "name a PEM certificate file");
@@ -715,7 +782,16 @@ impl Own {
         let known: Vec<_> = roots.iter().filter_map(|root| x509::facts(root).ok()).collect();
         let endings = term::endings(&term::path(&facts, &known, authorities::has_issued));
         let not_after = endings.iter().map(|ending| ending.term.end).min().unwrap_or(SystemTime::UNIX_EPOCH);
-        Ok(Self { serial: facts[0].serial.clone(), chain, key, name, not_before, not_after, endings })
+        Ok(Self {
+            serial: facts[0].serial.clone(),
+            chain,
+            key,
+            name,
+            rule: rule.cloned(),
+            not_before,
+            not_after,
+            endings,
+        })
     }
 }
 

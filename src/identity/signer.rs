@@ -15,7 +15,6 @@ use super::{
     authorities::encoded_len,
     device::{Device, KeyUse, SignResult},
     file::fault,
-    spiffe::SpiffeName,
     term,
     x509::{self, Facts},
 };
@@ -146,7 +145,8 @@ impl Trust {
     pub(crate) fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
         let Some(chain) = decode_chain(chain) else { return false };
         let unknown = rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer);
-        let is_named = SpiffeName::from_certificate(&chain[0])
+        let is_named = self
+            .name_in(&chain[0])
             .is_ok_and(|name| name.cluster == self.cluster() && name.node.is_none_or(|named| named == *node));
         is_named
             && self.judge(&chain, Role::Writer, ANY_TIME).is_err_and(|rejection| rejection.error == unknown)

@@ -5,7 +5,6 @@
 use std::fmt;
 
 use rustls::pki_types::CertificateDer;
-use webpki::EndEntityCert;
 
 use super::x509;
 use crate::{Error, NodeId, util::shown, wire::limits::ZONE_LEN_MAX};
@@ -28,22 +27,7 @@ pub(crate) struct SpiffeName {
 impl SpiffeName {
     /// Reads the name from the certificate's only URI. `Err` is a one-line reason.
     pub(crate) fn from_certificate(der: &CertificateDer<'_>) -> Result<Self, String> {
-        let certificate = EndEntityCert::try_from(der)
-            .map_err(|error| format!("it is not a readable certificate ({error})"))?;
-        let (uris, invalid) = x509::uris(der)?;
-        if invalid {
-            return Err("one of its alternative names cannot be read".into());
-        }
-        let uri = match uris.as_slice() {
-            [uri] => uri,
-            [] => return Err("it has no URI among its alternative names".into()),
-            more => return Err(format!("it has {} URIs among its alternative names", more.len())),
-        };
-        // Two parsers read these untrusted bytes, and must agree.
-        if certificate.valid_uri_names().collect::<Vec<_>>() != [uri.as_str()] {
-            return Err("its alternative names read differently by two parsers".into());
-        }
-        Self::parse(uri)
+        Self::parse(&x509::only_uri(der)?)
     }
 
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
@@ -95,7 +79,7 @@ pub(crate) fn check_cluster_name(name: &str) -> Result<(), Error> {
     }
 }
 
-fn cluster_fault(name: &str) -> Option<String> {
+pub(super) fn cluster_fault(name: &str) -> Option<String> {
     if name.is_empty() {
         return Some("it is empty".into());
     }

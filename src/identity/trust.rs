@@ -16,6 +16,7 @@ use super::{
     crl::{self, RevocationList},
     crypto::{algorithm, provider},
     file::fault,
+    name_rule::NameRule,
     x509::{self, Facts},
 };
 use crate::{Error, NodeId};
@@ -98,13 +99,14 @@ pub(crate) enum RejectionKind {
 
 /// The roots, lists and policy that validate chains. Immutable; a reload makes a new one.
 pub(crate) struct Trust {
-    authorities: Authorities,
+    pub(super) authorities: Authorities,
     lists: Vec<Arc<RevocationList>>,
     /// The ids of the authorities whose lists are accepted from peers.
     issuers: Vec<u64>,
     /// Receives the intermediates that are not among `issuers`.
     shown: Arc<NewAuthorities>,
     cluster: String,
+    rule: Option<NameRule>,
     policy: Policy,
     provider: Arc<CryptoProvider>,
 }
@@ -119,17 +121,33 @@ impl Trust {
         policy: Policy,
         shown: Arc<NewAuthorities>,
     ) -> Result<Self, Error> {
-        let authorities = Authorities::new(identity.roots())
-            .map_err(|text| fault("CA file", text, "load the identity again"))?;
         Ok(Self {
-            authorities,
             lists: identity.crls().to_vec(),
             issuers: identity.signer_facts().iter().map(crl::issuer_id).collect(),
             shown,
-            cluster: identity.cluster_name().into(),
+            rule: identity.name_rule().cloned(),
             policy,
+            ..Self::of_roots(identity.roots(), identity.cluster_name())?
+        })
+    }
+
+    /// Trusts all that the roots have signed, as a host must that has no revocation list yet.
+    pub(super) fn of_roots(roots: &[CertificateDer<'static>], cluster: &str) -> Result<Self, Error> {
+        Ok(Self {
+            authorities: Authorities::new(roots)
+                .map_err(|text| fault("CA file", text, "load the identity again"))?,
+            lists: Vec::new(),
+            issuers: Vec::new(),
+            shown: Arc::default(),
+            cluster: cluster.into(),
+            rule: None,
+            policy: Policy::default(),
             provider: provider(),
         })
+    }
+
+    pub(super) fn name_in(&self, leaf: &CertificateDer<'_>) -> Result<SpiffeName, String> {
+        NameRule::name_in(self.rule.as_ref(), leaf)
     }
 
     pub(super) fn cluster(&self) -> &str {
@@ -148,6 +166,21 @@ impl Trust {
         role: Role,
         now: UnixTime,
     ) -> Result<Peer, Rejection> {
+        let name = chain.first().map_or_else(|| Err(String::new()), |leaf| self.name_in(leaf));
+        let ValidPath { leaf, end: not_after, .. } = self.validate(chain, role, now, name.as_ref().ok())?;
+        let SpiffeName { cluster, zone, node } =
+            self.check_name(&name).map_err(|refusal| refusal.of(name.as_ref().ok()))?;
+        Ok(Peer { cluster, zone, node, not_after, serial: leaf.serial })
+    }
+
+    /// Validates everything of a chain but its name, which only goes into messages.
+    pub(super) fn validate(
+        &self,
+        chain: &[CertificateDer<'_>],
+        role: Role,
+        now: UnixTime,
+        name: Option<&SpiffeName>,
+    ) -> Result<ValidPath, Rejection> {
         let Some((leaf, issuers)) = chain.split_first() else {
             return Err(Rejection {
                 kind: RejectionKind::NoCertificate,
@@ -155,28 +188,17 @@ impl Trust {
                 reason: "the peer sent no certificate".into(),
             });
         };
-        let name = SpiffeName::from_certificate(leaf);
-        self.judge_as(leaf, issuers, role, now, &name).map_err(|refusal| {
-            let whose = match &name {
-                Ok(name) => format!("certificate of {name}"),
-                Err(_) => "certificate without a node's name".into(),
-            };
-            Rejection {
-                kind: refusal.kind,
-                error: rustls::Error::InvalidCertificate(refusal.error),
-                reason: format!("{whose}: {}", refusal.reason),
-            }
-        })
+        self.validate_path(leaf, issuers, role, now, name).map_err(|refusal| refusal.of(name))
     }
 
-    fn judge_as(
+    fn validate_path(
         &self,
         leaf: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
         role: Role,
         now: UnixTime,
-        name: &Result<SpiffeName, String>,
-    ) -> Result<Peer, Refusal> {
+        name: Option<&SpiffeName>,
+    ) -> Result<ValidPath, Refusal> {
         // Some send the root as well.
         if issuers.len() > CHAIN_MAX {
             let reason = format!("its chain has more than {CHAIN_MAX} certificates without the root");
@@ -185,7 +207,7 @@ impl Trust {
         let end = EndEntityCert::try_from(leaf).map_err(|error| Refusal::from_webpki(error, role))?;
         let needs_list = self.policy.crl_required;
         let handshake = PathRules { now: Some(now), lists: &self.lists, needs_list };
-        let ValidPath { leaf: facts, end: not_after, .. } = match role {
+        let path = match role {
             Role::Dialled => self.verify(&end, issuers, now, KeyUsage::server_auth(), &handshake),
             Role::Dialler => self.verify(&end, issuers, now, KeyUsage::client_auth(), &handshake),
             Role::Signer => self.verify_signer(&end, issuers, now, &PathRules { now: None, ..handshake }),
@@ -197,18 +219,17 @@ impl Trust {
         .map_err(|error| match error {
             webpki::Error::NameConstraintViolation => {
                 let issuers = self.authorities.with_intermediates(issuers);
-                let reason = constraints::explain(name.as_ref().ok(), &issuers, self.authorities.limits());
+                let reason = constraints::explain(name, &issuers, self.authorities.limits());
                 Refusal::new(RejectionKind::Constraints, other(&reason), reason)
             }
             error => Refusal::from_webpki(error, role),
         })?;
-        check_purpose(&facts, role)?;
-        if let Some(weakness) = &facts.weakness {
+        check_purpose(&path.leaf, role)?;
+        if let Some(weakness) = &path.leaf.weakness {
             let reason = format!("its key is {weakness}");
             return Err(Refusal::new(RejectionKind::Algorithm, other(&reason), reason));
         }
-        let name = self.check_name(name)?;
-        Ok(Peer { cluster: name.cluster, zone: name.zone, node: name.node, not_after, serial: facts.serial })
+        Ok(path)
     }
 
     /// Checks path, validity, purpose and revocation. Returns the longest-lived path.
@@ -331,6 +352,12 @@ struct Refusal {
 impl Refusal {
     fn new(kind: RejectionKind, error: CertificateError, reason: String) -> Self {
         Self { kind, error, reason }
+    }
+
+    fn of(self, name: Option<&SpiffeName>) -> Rejection {
+        let whose = name.map_or_else(|| "without a node's name".into(), |name| format!("of {name}"));
+        let (error, reason) = (rustls::Error::InvalidCertificate(self.error), self.reason);
+        Rejection { kind: self.kind, error, reason: format!("certificate {whose}: {reason}") }
     }
 
     /// Maps webpki's error as rustls does, so that the TLS alerts match those of its own verifiers.

@@ -18,6 +18,8 @@ use x509_parser::{
     x509::{SubjectPublicKeyInfo, X509Name, X509Version},
 };
 
+use super::marks::SubjectMarks;
+
 /// The parsed fields of a certificate.
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "each is what one extension says")]
@@ -50,6 +52,7 @@ pub(super) struct Facts {
     /// The signed part and the signature.
     pub(super) signed: Vec<u8>,
     pub(super) signature: Vec<u8>,
+    pub(super) marks: SubjectMarks,
 }
 
 pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
@@ -81,6 +84,7 @@ pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
         issuer: certificate.issuer().as_raw().to_vec(),
         signed: certificate.tbs_certificate.as_ref().to_vec(),
         signature: certificate.signature_value.data.to_vec(),
+        marks: SubjectMarks::of(certificate.subject()),
     })
 }
 
@@ -110,6 +114,26 @@ pub(super) fn uris(der: &CertificateDer<'_>) -> Result<(Vec<String>, bool), Stri
         .filter_map(|name| if let GeneralName::URI(uri) = name { Some((*uri).to_owned()) } else { None })
         .collect();
     Ok((uris, invalid))
+}
+
+/// The only URI among a certificate's names. `Err` is a one-line reason.
+pub(super) fn only_uri(der: &CertificateDer<'_>) -> Result<String, String> {
+    let certificate = webpki::EndEntityCert::try_from(der)
+        .map_err(|error| format!("it is not a readable certificate ({error})"))?;
+    let (uris, invalid) = uris(der)?;
+    if invalid {
+        return Err("one of its alternative names cannot be read".into());
+    }
+    let uri = match uris.as_slice() {
+        [uri] => uri,
+        [] => return Err("it has no URI among its alternative names".into()),
+        more => return Err(format!("it has {} URIs among its alternative names", more.len())),
+    };
+    // Two parsers read these untrusted bytes, and must agree.
+    if certificate.valid_uri_names().collect::<Vec<_>>() != [uri.as_str()] {
+        return Err("its alternative names read differently by two parsers".into());
+    }
+    Ok(uri.clone())
 }
 
 pub(super) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String> {

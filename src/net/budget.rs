@@ -57,7 +57,7 @@ impl Bucket {
         (!debt.is_zero()).then(|| now + debt.max(PAUSE_MIN))
     }
 
-    fn is_full(&self, now: Instant) -> bool {
+    pub(super) fn is_full(&self, now: Instant) -> bool {
         self.left_at(now) >= self.burst
     }
 

@@ -47,11 +47,11 @@ const DATAGRAMS_UNREAD: usize = 256 * 1024;
 /// Small, because datagrams go before streams and cannot be recalled: after an outage they would all be stale.
 const DATAGRAMS_UNSENT: usize = 64 * 1024;
 /// Bytes that quinn buffers for handshakes not yet accepted, each and in total.
-const INCOMING_BYTES: u64 = 64 * 1024;
-const INCOMING_BYTES_ALL: u64 = 4 << 20;
+pub(super) const INCOMING_BYTES: u64 = 64 * 1024;
+pub(super) const INCOMING_BYTES_ALL: u64 = 4 << 20;
 
 /// A lost first packet is resent after three times this, then with back-off. quinn's 333 ms would make that a second.
-const FIRST_RTT: Duration = Duration::from_millis(100);
+pub(super) const FIRST_RTT: Duration = Duration::from_millis(100);
 /// The initial RTT when dialling a peer that may start at any moment: with a call each second, it is found in 0.4 s.
 const FIRST_RTT_OF_MISSING: Duration = Duration::from_millis(33);
 

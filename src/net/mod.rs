@@ -8,6 +8,8 @@
 //!
 //! Traffic: `datagram`, `stream` and `direct`, built on `frame` and `progress`, limited by `budget` and `shaper`, and
 //! counted in `stats`.
+//!
+//! `enrolment` is an issuer's port and its client, apart from all of these.
 
 mod budget;
 mod client_hello;
@@ -16,6 +18,8 @@ mod conn;
 mod datagram;
 mod direct;
 mod endpoint;
+#[cfg(feature = "authority")]
+pub(crate) mod enrolment;
 mod first;
 mod frame;
 mod handshake;

@@ -9,7 +9,7 @@ use rustls::{
         ResolvesClientCert, Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::{CryptoProvider, verify_tls13_signature},
+    crypto::verify_tls13_signature,
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::{
         ClientHello, ResolvesServerCert, ServerSessionMemoryCache,
@@ -36,7 +36,6 @@ pub(crate) const SERVER_NAME: &str = "phalanx.cluster";
 /// Gives rustls the current identity.
 pub(crate) struct Tls {
     in_force: InForce,
-    provider: Arc<CryptoProvider>,
     /// The handshakes in which a peer signed, which a resumed one skips.
     #[cfg(test)]
     pub(super) full_handshakes: std::sync::atomic::AtomicUsize,
@@ -46,7 +45,6 @@ impl Tls {
     pub(crate) fn new(in_force: InForce) -> Arc<Self> {
         Arc::new(Self {
             in_force,
-            provider: identity::provider(),
             #[cfg(test)]
             full_handshakes: 0.into(),
         })
@@ -76,17 +74,10 @@ impl Tls {
     }
 
     pub(super) fn client(self: &Arc<Self>, alpn: &[&[u8]]) -> Result<rustls::ClientConfig, Error> {
-        let mut config = rustls::ClientConfig::builder_with_provider(Arc::clone(&self.provider))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(unusable)?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Verifier(Arc::clone(self))))
-            .with_client_cert_resolver(Arc::new(Verifier(Arc::clone(self))));
-        config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
-        config.enable_sni = false;
-        config.resumption =
-            if self.resumes() { Resumption::in_memory_sessions(8 * TICKETS) } else { Resumption::disabled() };
-        config.enable_early_data = false;
+        let mut config = client_of(Arc::clone(self) as _, alpn)?;
+        if self.resumes() {
+            config.resumption = Resumption::in_memory_sessions(8 * TICKETS);
+        }
         Ok(config)
     }
 
@@ -95,20 +86,77 @@ impl Tls {
     }
 
     fn server(self: &Arc<Self>) -> Result<rustls::ServerConfig, Error> {
-        let mut config = rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(unusable)?
-            .with_client_cert_verifier(Arc::new(Verifier(Arc::clone(self))))
-            .with_cert_resolver(Arc::new(Verifier(Arc::clone(self))));
-        config.alpn_protocols = vec![ALPN.to_vec()];
+        let mut config = server_of(Arc::clone(self) as _, ALPN)?;
         config.session_storage = ServerSessionMemoryCache::new(TICKETS);
         config.send_tls13_tickets = usize::from(self.resumes());
-        config.max_early_data_size = 0;
         Ok(config)
     }
 }
 
-fn unusable(source: impl std::error::Error + Send + Sync + 'static) -> Error {
+/// One side of handshakes: a node at the cluster's port, an issuer, or an issuer's client.
+pub(super) trait HandshakeSide: Send + Sync {
+    /// The certificate that this side shows.
+    fn certified(&self) -> Arc<CertifiedKey>;
+    /// Checks the other side's chain.
+    fn check(&self, chain: &[CertificateDer<'_>], role: Role, now: UnixTime) -> Result<(), rustls::Error>;
+    /// Lets tests count the handshakes that were not resumed.
+    fn note_signature(&self) {}
+}
+
+impl HandshakeSide for Tls {
+    fn certified(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.in_force.get().certified)
+    }
+
+    fn check(&self, chain: &[CertificateDer<'_>], role: Role, now: UnixTime) -> Result<(), rustls::Error> {
+        match self.in_force.get().trust.judge(chain, role, now) {
+            Ok(_) => Ok(()),
+            // No TLS alert means "wrong cluster". Admission refuses it with a code and reason before reading any data.
+            Err(rejection) if rejection.kind == RejectionKind::Cluster => Ok(()),
+            Err(rejection) => {
+                tracing::debug!(reason = %OneLine(&rejection.reason), "a certificate was refused");
+                Err(rejection.error)
+            }
+        }
+    }
+
+    #[cfg(test)]
+    fn note_signature(&self) {
+        self.full_handshakes.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    }
+}
+
+/// A client's configuration that resumes no session.
+pub(super) fn client_of(side: Arc<dyn HandshakeSide>, alpn: &[&[u8]]) -> Result<rustls::ClientConfig, Error> {
+    let verifier = Arc::new(Verifier(side));
+    let mut config = rustls::ClientConfig::builder_with_provider(identity::provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(unusable)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::clone(&verifier) as _)
+        .with_client_cert_resolver(verifier);
+    config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
+    config.enable_sni = false;
+    config.resumption = Resumption::disabled();
+    config.enable_early_data = false;
+    Ok(config)
+}
+
+/// A server's configuration that issues no session ticket.
+pub(super) fn server_of(side: Arc<dyn HandshakeSide>, alpn: &[u8]) -> Result<rustls::ServerConfig, Error> {
+    let verifier = Arc::new(Verifier(side));
+    let mut config = rustls::ServerConfig::builder_with_provider(identity::provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(unusable)?
+        .with_client_cert_verifier(Arc::clone(&verifier) as _)
+        .with_cert_resolver(verifier);
+    config.alpn_protocols = vec![alpn.to_vec()];
+    config.send_tls13_tickets = 0;
+    config.max_early_data_size = 0;
+    Ok(config)
+}
+
+pub(super) fn unusable(source: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::Identity {
         what: "the node's identity".into(),
         fault: source.to_string(),
@@ -118,7 +166,7 @@ fn unusable(source: impl std::error::Error + Send + Sync + 'static) -> Error {
 }
 
 /// The certificate verifier and resolver for both client and server.
-struct Verifier(Arc<Tls>);
+struct Verifier(Arc<dyn HandshakeSide>);
 
 impl fmt::Debug for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -135,15 +183,7 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let chain: Vec<_> = std::iter::once(leaf).chain(rest).cloned().collect();
-        match self.0.in_force.get().trust.judge(&chain, role, now) {
-            Ok(_) => Ok(()),
-            // No TLS alert means "wrong cluster". Admission refuses it with a code and reason before reading any data.
-            Err(rejection) if rejection.kind == RejectionKind::Cluster => Ok(()),
-            Err(rejection) => {
-                tracing::debug!(reason = %OneLine(&rejection.reason), "a certificate was refused");
-                Err(rejection.error)
-            }
-        }
+        self.0.check(&chain, role, now)
     }
 
     fn signature(
@@ -152,15 +192,18 @@ impl Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        #[cfg(test)]
-        self.0.full_handshakes.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let algorithms = &self.0.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
+        self.0.note_signature();
+        verify_tls13_signature(
+            message,
+            certificate,
+            signed,
+            &identity::provider().signature_verification_algorithms,
+        )
     }
+}
 
-    fn schemes(&self) -> Vec<SignatureScheme> {
-        self.0.provider.signature_verification_algorithms.supported_schemes()
-    }
+fn schemes() -> Vec<SignatureScheme> {
+    identity::provider().signature_verification_algorithms.supported_schemes()
 }
 
 /// TLS 1.2 is not compiled in; this is never reached.
@@ -199,7 +242,7 @@ impl ServerCertVerifier for Verifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.schemes()
+        schemes()
     }
 }
 
@@ -241,19 +284,19 @@ impl ClientCertVerifier for Verifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.schemes()
+        schemes()
     }
 }
 
 impl ResolvesServerCert for Verifier {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.0.in_force.get().certified))
+        Some(self.0.certified())
     }
 }
 
 impl ResolvesClientCert for Verifier {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(&self.0.in_force.get().certified))
+        Some(self.0.certified())
     }
 
     fn has_certs(&self) -> bool {

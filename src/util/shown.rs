@@ -11,6 +11,8 @@ pub(crate) const HIDDEN: &str = "(not shown: it may be a key)";
 const RUN_MIN: usize = 32;
 /// The digits of the shortest bare key, 32 bytes, in hexadecimal.
 const HEX_MIN: usize = 64;
+/// The beginning of every token.
+pub(crate) const TOKEN_PREFIX: &str = "phalanx-token-";
 /// The longest reason sent or kept, in characters.
 pub(crate) const REASON_LEN_MAX: usize = 256;
 
@@ -73,15 +75,25 @@ pub fn path(path: &Path) -> String {
     text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.into() }).collect()
 }
 
-/// Whether a text certainly contains a private key, as PEM, as a JWK, or as DER in base64 or hexadecimal.
+/// Whether a text certainly contains a private key, as PEM, in a token, as a JWK, or as DER in base64 or hexadecimal.
 pub(crate) fn is_key(text: &str) -> bool {
     // Matches truncated PEM too.
     let is_pem = text.contains("PRIVATE KEY-") || text.contains("-BEGIN ") && text.contains("PRIVATE KEY");
     is_pem
+        || is_token(text)
         || text.contains('{') && is_jwk(text)
         || runs(text).any(|run| is_head_of_key(&decoded(run)))
         // A hash may begin like DER by chance, but is shorter.
         || hex_runs(text).iter().any(|bytes| bytes.len() > HEX_MIN / 2 && is_head_of_key(bytes))
+}
+
+/// Whether a text contains at least the beginning of a token. A file's name such as `phalanx-token-1.txt` does not count.
+#[must_use]
+pub fn is_token(text: &str) -> bool {
+    let is_payload = |rest: &str| words(rest).nth(1).is_some_and(|payload| payload.len() >= RUN_MIN);
+    text.split(TOKEN_PREFIX)
+        .skip(1)
+        .any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()) && is_payload(rest))
 }
 
 /// Whether a text has the members of a private JSON Web Key (RFC 7518 §6), however they are quoted.

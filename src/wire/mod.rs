@@ -1,9 +1,11 @@
 //! The wire format: introductions (`hello`), protocol messages (`message`), their encoding (`codec`, `packed`), direct
-//! messages (`direct`), close codes (`close`) and `limits`. Contains no I/O and no protocol logic.
+//! messages (`direct`), `enrolment`, close codes (`close`) and `limits`. Contains no I/O and no protocol logic.
 
 pub(crate) mod close;
 pub(crate) mod codec;
 pub(crate) mod direct;
+#[cfg(feature = "authority")]
+pub(crate) mod enrolment;
 #[cfg(test)]
 mod golden;
 pub(crate) mod hello;

@@ -38,7 +38,9 @@ fn keys(prefix: &str, value: &serde_json::Value) -> Vec<String> {
 fn the_keys_of_the_loader_are_those_of_serde() {
     let mut known: Vec<_> = file_keys().map(str::to_owned).collect();
     known.sort();
-    assert_eq!(keys("", &serde_json::to_value(Config::default()).unwrap()), known);
+    // Serde leaves these two out while they are not set.
+    let config = Config { token_file: Some("token".into()), names: Some("*.lb".into()), ..Config::default() };
+    assert_eq!(keys("", &serde_json::to_value(config).unwrap()), known);
 }
 
 #[test]
@@ -88,6 +90,8 @@ fn every_key_sets_its_own_field() {
         shared-certificate = true
         watch = true
         watch-interval-ms = 13
+        token-file = "token"
+        names = "*.lb.example.com"
     "#;
     let expected = serde_json::json!({
         "enabled": true, "node-id": "lb-1", "bind-address": "::1", "bind-port": 1, "seeds": ["a:1", "b:2"],
@@ -101,13 +105,15 @@ fn every_key_sets_its_own_field() {
         "max-connections": 12, "kept-connections": 5, "tags": {"rack": "r1"},
         "tls": {"ca": "ca.pem", "cert": "cert.pem", "key": "key.pem", "crl": "crl.pem",
             "crl-required": true, "shared-certificate": true, "watch": true, "watch-interval-ms": 13},
+        "tls.token-file": "token", "tls.names": "*.lb.example.com",
     });
     assert_eq!(serde_json::to_value(Config::from_toml(text).unwrap()).unwrap(), expected);
 
     // The same through the environment.
     let mut pairs = Vec::new();
     for key in file_keys() {
-        let value = key.split('.').fold(&expected, |value, part| &value[part]);
+        let value =
+            expected.get(key).unwrap_or_else(|| key.split('.').fold(&expected, |value, part| &value[part]));
         let text = match value {
             serde_json::Value::String(text) => text.clone(),
             serde_json::Value::Array(_) => " a:1 , b:2,".into(),

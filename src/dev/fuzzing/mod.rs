@@ -1,13 +1,14 @@
 //! Fuzz targets: functions that take arbitrary bytes and panic only if an invariant of the library is violated. They
 //! use no socket or clock. Behind the feature `fuzzing`; not stable API. The unit tests replay the inputs in `fuzz`.
 //!
-//! The targets are in `core`, `direct`, `keeper`, `script`, `value` and `files`. `input` generates messages, `node` checks a
+//! The targets are in `core`, `direct`, `enrol`, `keeper`, `script`, `value` and `files`. `input` generates messages, `node` checks a
 //! core, `seeds` has initial inputs, and `mutate` is a simple fuzzer.
 
 mod core;
 #[cfg(test)]
 mod corpus;
 mod direct;
+mod enrol;
 mod files;
 mod input;
 mod keeper;
@@ -26,7 +27,7 @@ pub use self::{
 pub type Target = fn(&[u8]);
 
 /// Every target, by the name of its folder in `fuzz/corpus`.
-pub const TARGETS: [(&str, Target); 11] = [
+pub const TARGETS: [(&str, Target); 12] = [
     ("message", self::core::message),
     ("frames", self::core::frames),
     ("hello", self::core::hello),
@@ -38,6 +39,7 @@ pub const TARGETS: [(&str, Target); 11] = [
     ("pem", files::pem),
     ("crl", files::crl),
     ("spiffe", files::spiffe),
+    ("enrol", enrol::enrol),
 ];
 
 /// The target of that name. `const`, so that a program which names one holds no code of the others.

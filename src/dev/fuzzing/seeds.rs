@@ -33,6 +33,7 @@ pub fn seeds(target: &str) -> Vec<Vec<u8>> {
             .map(<[u8]>::to_vec)
             .into(),
         "keeper" => super::keeper::messages(),
+        "enrol" => super::enrol::inputs(),
         "value" => values(),
         "script" => scripts(),
         "config" => configs(),

@@ -22,10 +22,12 @@ use crate::{
     Error,
     identity::{
         SpiffeName, digest,
+        enrolment::token::Token,
         file::{self, CRL_LEN_MAX, fault, named},
         pem::{self, Block},
         x509,
     },
+    util::shown,
 };
 
 /// The most characters shown of a text from a file.
@@ -65,7 +67,7 @@ pub enum Inspected {
 pub struct InspectedCertificate {
     /// The URI that identifies its owner, if any.
     pub name: Option<String>,
-    /// The subject, which this library ignores.
+    /// The subject. Those of tokens, issuers and enrolled nodes have their terms.
     pub subject: String,
     /// The issuer's name.
     pub issuer: String,
@@ -134,7 +136,7 @@ pub struct InspectedKey {
 }
 
 impl Inspected {
-    /// Reads a PEM file and describes each block.
+    /// Reads a PEM file and describes each block. Of a [`Token`] it describes the certificate.
     ///
     /// # Errors
     /// [`Error::File`] if it cannot be read; [`Error::Identity`] if it is not PEM, is damaged, or has no such block.
@@ -145,6 +147,11 @@ impl Inspected {
         let path = path.as_ref();
         let what = named("file", path);
         let text = file::read(path, "file", CRL_LEN_MAX)?;
+        if shown::is_token(&String::from_utf8_lossy(&text)) {
+            let found = certificate(Token::read_file(path)?.certificate());
+            let found = found.map_err(|text| fault(&what, text, "copy the file again"))?;
+            return Ok(vec![Self::Certificate(InspectedCertificate { fault: None, ..found })]);
+        }
         let blocks = pem::blocks(&text, &what)?;
         let mut found = Vec::with_capacity(blocks.len());
         for block in blocks {
@@ -166,7 +173,7 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
     let name = SpiffeName::from_certificate(der);
     let fault = match &name {
         _ if facts.is_ca => None,
-        Err(text) => Some(text.clone()),
+        Err(text) => Some(format!("{text} (without tls.names)")),
         Ok(_) if facts.weakness.is_some() => {
             facts.weakness.as_ref().map(|weakness| format!("its key is {weakness}"))
         }

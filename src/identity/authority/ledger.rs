@@ -1,4 +1,5 @@
-//! An authority's record of issued certificates: one public file each in `issued/`, named by serial number.
+//! An authority's record of issued certificates: one public file each, named by serial number. Those of nodes are in
+//! `issued/`. Issuers and tokens have directories of their own, which older versions do not read.
 
 use std::{
     collections::BTreeMap,
@@ -20,6 +21,8 @@ use crate::{
 };
 
 pub(super) const DIR: &str = "issued";
+pub(super) const ISSUERS: &str = "issuers";
+pub(super) const TOKENS: &str = "tokens";
 
 /// A certificate that an authority issued, and its status.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,38 +114,60 @@ pub(super) struct IssueLedger {
     leaves: BTreeMap<String, Leaf>,
     /// Zones for nodes' next certificates, overriding those of their newest ones.
     zones: BTreeMap<NodeId, Option<String>>,
+    /// The certificates of issuers and tokens, by directory and serial number.
+    others: BTreeMap<(&'static str, String), OtherRecord>,
+}
+
+/// The record of an issuer or a token.
+#[derive(Clone)]
+pub(super) struct OtherRecord {
+    pub(super) der: CertificateDer<'static>,
+    /// The file's contents. An issuer's has its empty revocation list too.
+    pub(super) pem: Vec<u8>,
 }
 
 impl IssueLedger {
-    /// Reads the files in `dir/issued`; none if there is no such directory.
+    /// Reads the records below `dir`. A missing directory has none.
     pub(super) fn load(dir: &Path) -> Result<Self, Error> {
-        let dir = dir.join(DIR);
-        let unreadable =
-            |source| Error::file("read", &dir, source, "let the user this process runs as read it");
-        let entries = match fs::read_dir(&dir) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
-            Err(error) => return Err(unreadable(error)),
-        };
         let mut ledger = Self::default();
-        for entry in entries {
-            let path = entry.map_err(unreadable)?.path();
-            // Skips the `.tmp` files of interrupted writes.
-            if path.extension().is_some_and(|extension| extension == "pem") {
-                ledger.read(&path)?;
+        for kind in [DIR, ISSUERS, TOKENS] {
+            let dir = dir.join(kind);
+            let unreadable =
+                |source| Error::file("read", &dir, source, "let the user this process runs as read it");
+            let entries = match fs::read_dir(&dir) {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+                entries => entries.map_err(unreadable)?,
+            };
+            for entry in entries {
+                let path = entry.map_err(unreadable)?.path();
+                // Skips the `.tmp` files of interrupted writes.
+                if path.extension().is_some_and(|extension| extension == "pem") {
+                    ledger.read(kind, &path)?;
+                }
             }
         }
         Ok(ledger)
     }
 
-    fn read(&mut self, path: &Path) -> Result<(), Error> {
-        let what = named("issued certificate", path);
-        let certificate = pem::certificates(&file::read(path, "issued certificate", PEM_LEN_MAX)?, &what)?;
-        let remedy = "restore it from a backup, or move it away: it then counts as never issued";
-        let leaf = certificate.into_iter().next().map(Leaf::read);
-        let leaf = leaf.unwrap_or_else(|| Err("it is empty".into()));
-        self.add(leaf.map_err(|text| fault(what, text, remedy))?);
-        Ok(())
+    fn read(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
+        let (what, pem) =
+            (named("issued certificate", path), file::read(path, "issued certificate", PEM_LEN_MAX)?);
+        let der = pem::certificates(&pem, &what)?.swap_remove(0);
+        let added = match kind {
+            DIR => Leaf::read(der).map(|leaf| self.add(leaf)),
+            _ => x509::facts(&der).map(|facts| self.add_other(kind, facts.serial, OtherRecord { der, pem })),
+        };
+        added.map_err(|text| {
+            fault(what, text, "restore it from a backup, or move it away: it then counts as never issued")
+        })
+    }
+
+    pub(super) fn add_other(&mut self, kind: &'static str, serial: String, record: OtherRecord) {
+        self.others.insert((kind, serial), record);
+    }
+
+    pub(super) fn others(&self, kind: &str) -> Vec<OtherRecord> {
+        self.others.iter().filter(|((of, _), _)| *of == kind).map(|(_, record)| record.clone()).collect()
     }
 
     pub(super) fn add(&mut self, leaf: Leaf) {
@@ -191,25 +216,21 @@ impl IssueLedger {
 
     /// Writes the records that `dir` lacks. Files are only added, so concurrent issuers lose nothing.
     pub(super) fn write_to(&self, dir: &Path) -> Result<(), Error> {
-        let dir = dir.join(DIR);
-        let missing: Vec<_> = self
-            .leaves
-            .values()
-            .map(|leaf| (format!("{}.pem", leaf.serial), leaf))
-            .filter(|(name, _)| !dir.join(name).exists())
-            .collect();
-        if missing.is_empty() {
-            return Ok(());
+        let pem = |leaf: &Leaf| pem::encode("CERTIFICATE", &leaf.der).into_bytes();
+        let leaves = self.leaves.iter().map(|(serial, leaf)| (DIR, serial, pem(leaf)));
+        let others = self.others.iter().map(|((kind, serial), record)| (*kind, serial, record.pem.clone()));
+        let mut missing = BTreeMap::<_, Vec<_>>::new();
+        for (kind, serial, bytes) in leaves.chain(others) {
+            let name = format!("{serial}.pem");
+            if !dir.join(kind).join(&name).exists() {
+                missing.entry(kind).or_default().push((name, bytes));
+            }
         }
-        let drafts: Vec<_> = missing
-            .iter()
-            .map(|(name, leaf)| Draft {
-                name,
-                bytes: pem::encode("CERTIFICATE", &leaf.der).into_bytes(),
-                secret: false,
-            })
-            .collect();
-        file::write_all(&dir, &drafts).map(|_| ())
+        missing.iter().try_for_each(|(kind, files)| {
+            let drafts =
+                files.iter().map(|(name, bytes)| Draft { name, bytes: bytes.clone(), secret: false });
+            file::write_all(&dir.join(kind), &drafts.collect::<Vec<_>>()).map(drop)
+        })
     }
 }
 

@@ -2,17 +2,20 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType, SerialNumber};
+use rcgen::{
+    CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, SanType,
+    SerialNumber,
+};
 use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
 
 use crate::{
     Error,
-    identity::{crypto::provider, file::fault, x509},
+    identity::{crypto::provider, file::fault, spiffe::SpiffeName, x509},
     util::clock,
 };
 
-pub(super) const DAY: Duration = Duration::from_secs(86_400);
+pub(in crate::identity) const DAY: Duration = Duration::from_secs(86_400);
 pub(super) const AUTHORITY_LIFE: Duration = Duration::from_secs(3_650 * 86_400);
 /// A node certificate's lifetime: short enough to keep revocations few, long enough for a monthly renewal to fail
 /// twice.
@@ -20,7 +23,7 @@ pub(super) const LIFE_DAYS: u32 = 90;
 /// A span beyond the year 9999, which `moment` refuses, but which overflows no system's clock.
 const DAYS_MAX: u32 = 3_000_000;
 /// How far back validity begins, for hosts whose clocks run behind.
-const BACKDATED: Duration = Duration::from_secs(300);
+pub(in crate::identity) const BACKDATED: Duration = Duration::from_secs(300);
 /// A lifetime is shortened by up to this fraction, so that a fleet issued together does not expire together.
 const JITTER_PART: u32 = 10;
 
@@ -69,7 +72,7 @@ impl Validity {
     }
 
     /// Like [`Validity::days`], but randomly up to a tenth shorter.
-    pub(super) fn about_days(days: u32) -> Self {
+    pub(in crate::identity) fn about_days(days: u32) -> Self {
         let validity = Self::days(days);
         let jitter_max = (DAY * days.min(DAYS_MAX) / JITTER_PART).as_secs();
         let jitter = Duration::from_secs(clock::entropy() % (jitter_max + 1));
@@ -78,7 +81,7 @@ impl Validity {
 }
 
 /// Overrides rcgen's defaults: validity from 1975 to 4096, and a serial number derived from the public key.
-pub(super) fn parameters(validity: Validity) -> Result<CertificateParams, Error> {
+pub(in crate::identity) fn parameters(validity: Validity) -> Result<CertificateParams, Error> {
     if validity.not_after < validity.not_before {
         return Err(fault("validity", "it ends before it begins", "swap its start and end"));
     }
@@ -92,22 +95,51 @@ pub(super) fn parameters(validity: Validity) -> Result<CertificateParams, Error>
     Ok(params)
 }
 
+/// Completes the parameters of a node's certificate.
+pub(in crate::identity) fn of_node(
+    params: CertificateParams,
+    name: &SpiffeName,
+    subject: DistinguishedName,
+) -> Result<CertificateParams, Error> {
+    let purposes = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    of_leaf(params, &name.to_string(), subject, &purposes)
+}
+
+/// Completes the parameters of a certificate that issues no others.
+pub(in crate::identity) fn of_leaf(
+    mut params: CertificateParams,
+    name: &str,
+    subject: DistinguishedName,
+    purposes: &[ExtendedKeyUsagePurpose],
+) -> Result<CertificateParams, Error> {
+    params.distinguished_name = subject;
+    params.subject_alt_names = vec![uri(name)?];
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = purposes.into();
+    Ok(params)
+}
+
+/// The serial number that `parameters` has drawn, in hexadecimal.
+pub(in crate::identity) fn serial_of(params: &CertificateParams) -> String {
+    params.serial_number.as_ref().map(|serial| x509::hex(serial.as_ref())).unwrap_or_default()
+}
+
 /// A unique name for a root. Issuers are found by name, so equal names would be confused during a rotation.
-pub(super) fn distinguished_name() -> Result<DistinguishedName, Error> {
+pub(in crate::identity) fn distinguished_name() -> Result<DistinguishedName, Error> {
     Ok(common_name(format!("phalanx CA {}", x509::hex(&random::<8>()?))))
 }
 
-pub(super) fn common_name(text: String) -> DistinguishedName {
+pub(in crate::identity) fn common_name(text: String) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, text);
     name
 }
 
-pub(super) fn new_key() -> Result<KeyPair, Error> {
+pub(in crate::identity) fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(refused("make a key"))
 }
 
-pub(super) fn key_pair(secret: &PrivateKeyDer<'_>, what: &str) -> Result<KeyPair, Error> {
+pub(in crate::identity) fn key_pair(secret: &PrivateKeyDer<'_>, what: &str) -> Result<KeyPair, Error> {
     KeyPair::try_from(secret).map_err(|error| {
         fault(what, format!("it cannot be used ({error})"), "use a P-256 key, or restore it from a backup")
     })
@@ -122,23 +154,23 @@ fn random<const N: usize>() -> Result<[u8; N], Error> {
     Ok(bytes)
 }
 
-pub(super) fn uri(name: &str) -> Result<SanType, Error> {
+pub(in crate::identity) fn uri(name: &str) -> Result<SanType, Error> {
     name.try_into().map(SanType::URI).map_err(refused("put the name into a certificate"))
 }
 
 /// Converts a time for rcgen, truncated to seconds.
-pub(super) fn moment(time: SystemTime) -> Result<OffsetDateTime, Error> {
+pub(in crate::identity) fn moment(time: SystemTime) -> Result<OffsetDateTime, Error> {
     let out_of_range = || fault("validity", "it leaves the years 1970 to 9999", "choose a time in between");
     let since = time.duration_since(UNIX_EPOCH).map_err(|_| out_of_range())?;
     let seconds = i64::try_from(since.as_secs()).map_err(|_| out_of_range())?;
     OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| out_of_range())
 }
 
-pub(super) fn seconds(time: SystemTime) -> i64 {
+pub(in crate::identity) fn seconds(time: SystemTime) -> i64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
 }
 
-pub(super) fn refused<E: std::error::Error + Send + Sync + 'static>(
+pub(in crate::identity) fn refused<E: std::error::Error + Send + Sync + 'static>(
     action: &'static str,
 ) -> impl Fn(E) -> Error {
     move |source| Error::Identity {

@@ -2,9 +2,10 @@
 
 mod format;
 mod inspect;
+mod issuers;
 mod ledger;
-mod make;
-mod request;
+pub(super) mod make;
+pub(super) mod request;
 mod root;
 mod rotate;
 mod store;
@@ -16,9 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rcgen::{
-    DistinguishedName, ExtendedKeyUsagePurpose, KeyUsagePurpose, PublicKeyData, SubjectPublicKeyInfo,
-};
+use rcgen::{DistinguishedName, PublicKeyData, SubjectPublicKeyInfo};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 pub use self::{
@@ -30,12 +29,13 @@ pub use self::{
 };
 use self::{
     ledger::{IssueLedger, Leaf},
-    make::{LIFE_DAYS, moment, new_key, parameters, uri},
+    make::{LIFE_DAYS, moment, new_key, parameters},
     root::Root,
 };
 use super::{
     Identity, Labels, Paths, SpiffeName,
     file::{self, Draft, PEM_LEN_MAX, fault, named},
+    key::Key,
     pem::{self, certificates_pem, lists_pem},
     spiffe::{check_cluster_name, zone_fault},
     x509,
@@ -376,7 +376,13 @@ impl Authority {
             key: format!("the key of {name}"),
         };
         let roots = self.roots().map(|root| root.certificate.clone()).collect();
-        let identity = Identity::from_parts(roots, vec![certificate.leaf.der], secret, &labels)?;
+        let identity = Identity::from_key(
+            roots,
+            vec![certificate.leaf.der],
+            Key::of_bytes(secret, &labels.key)?,
+            None,
+            &labels,
+        )?;
         identity.with_lists(&self.lists_in_use(), "the authority's revocation list")
     }
 
@@ -389,11 +395,7 @@ impl Authority {
         let validity = self.ledger().with_unique_start(name, validity);
         let mut params = parameters(validity)?;
         params.not_after = moment(self.within_life(validity)?.not_after)?;
-        params.distinguished_name = DistinguishedName::new();
-        params.subject_alt_names = vec![uri(&name.to_string())?];
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let params = make::of_node(params, name, DistinguishedName::new())?;
         let der = self.current.certify(&params, key)?;
         let leaf = Leaf::read(der)
             .map_err(|text| fault(format!("the certificate of {name}"), text, "choose another name"))?;
@@ -597,6 +599,10 @@ impl Authority {
 
     fn revoke_leaf(&self, der: &CertificateDer<'static>, what: &str) -> Result<Leaf, Error> {
         let leaf = Leaf::read(der.clone()).map_err(|text| fault(what, text, "name a node's certificate"))?;
+        if let Some(enrolled) = x509::facts(der).ok().as_ref().and_then(|facts| facts.marks.enrolled()) {
+            let remedy = format!("revoke its id: phalanx node revoke {}", shown::bare(enrolled.node));
+            return Err(fault(what, "an issuer made it, and would renew it", remedy));
+        }
         let mut reason = String::new();
         for root in self.roots() {
             match root.check_issued(der) {
@@ -608,10 +614,11 @@ impl Authority {
         Err(fault(what, text, "ask the authority that did"))
     }
 
-    /// Revokes all valid certificates on record for a node, under either root, and returns them.
+    /// Revokes all valid certificates on record for a node, under either root, and returns them. If a token on record
+    /// can have enrolled the node, this also [revokes its id](Authority::revoke_id).
     ///
     /// # Errors
-    /// [`Error::Identity`] if nothing issued to the node is on record. Nothing was revoked then.
+    /// [`Error::Identity`] if neither a certificate nor a token for the node is on record. Nothing was revoked then.
     ///
     /// # Examples
     /// See [`Authority`].
@@ -619,7 +626,9 @@ impl Authority {
         let name = self.name(Some(node.clone()));
         let known: Vec<Leaf> =
             self.ledger().iter().filter(|leaf| leaf.name.is_same_node(&name)).cloned().collect();
-        if known.is_empty() {
+        if self.tokens().iter().any(|token| token.may_enrol(node)) {
+            self.revoke_id(node)?;
+        } else if known.is_empty() {
             let remedy = "check the id, or revoke by its certificate: phalanx node revoke --cert FILE";
             return Err(fault(format!("node {node}"), NO_RECORD, remedy));
         }

@@ -150,7 +150,7 @@ pub(super) fn requested_key(pem: &[u8], what: &str) -> Result<SubjectPublicKeyIn
 }
 
 /// Like `requested_key`, for DER.
-pub(super) fn key_of(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
+pub(crate) fn key_of(der: &[u8]) -> Result<SubjectPublicKeyInfo, String> {
     let request = match X509CertificationRequest::from_der(der) {
         Ok(([], request)) => request,
         Ok(_) => return Err("more bytes follow the request".into()),

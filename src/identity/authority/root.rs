@@ -6,10 +6,11 @@ use std::{
 };
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, IsCa, Issuer, KeyIdMethod, KeyPair,
-    KeyUsagePurpose, PublicKeyData, RevokedCertParams, SerialNumber,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType, DnValue,
+    IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData, RevokedCertParams, SerialNumber,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use x509_parser::{asn1_rs::Tag, x509::X509Name};
 
 use super::{
     Validity,
@@ -52,7 +53,7 @@ impl Root {
         params.distinguished_name = distinguished_name()?;
         // An authority's own name is the trust domain (SPIFFE X.509-SVID §2); `load` finds the cluster there.
         params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1)); // room for issuers
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = new_key()?;
         let certificate = params.self_signed(&key).map_err(refused("make the authority's certificate"))?;
@@ -91,6 +92,40 @@ impl Root {
         Ok(leaf.der().clone())
     }
 
+    /// Signs the root's certificate again, with the same key, name and validity, and with room for issuers below it.
+    pub(super) fn with_room_for_issuers(&self, cluster: &str) -> Result<CertificateDer<'static>, Error> {
+        let foreign = |text: String| {
+            let remedy = "sign it again with pathlen:1 by the program that made it, or move to a new root: phalanx ca rotate begin";
+            fault("the authority's certificate", text, remedy)
+        };
+        let (old, facts) = (
+            x509::parse(&self.certificate).map_err(foreign)?,
+            x509::facts(&self.certificate).map_err(foreign)?,
+        );
+        // Key identifiers, key usage, alternative names and basic constraints.
+        let is_kept =
+            |oid: &str| matches!(oid, "2.5.29.14" | "2.5.29.35" | "2.5.29.15" | "2.5.29.17" | "2.5.29.19");
+        if let Some(lost) = old.extensions().iter().map(|it| it.oid.to_id_string()).find(|oid| !is_kept(oid))
+        {
+            return Err(foreign(format!("it has the extension {lost}, which would be lost")));
+        }
+        let mut params = parameters(Validity::between(facts.not_before, facts.not_after))?;
+        params.distinguished_name = copy_of(old.subject()).unwrap_or_default();
+        params.subject_alt_names = vec![uri(&format!("spiffe://{cluster}"))?];
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.key_identifier_method = facts.key_id.map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified);
+        let new = params
+            .self_signed(self.issuer.key())
+            .map_err(refused("sign its certificate again"))?
+            .der()
+            .clone();
+        if facts.issuer != facts.subject || x509::facts(&new).map_err(foreign)?.subject != self.subject {
+            return Err(foreign("its name cannot be copied exactly".into()));
+        }
+        Ok(new)
+    }
+
     /// Whether this root has the name `issuer`. Names are unique among an authority's own roots.
     pub(super) fn is_named(&self, issuer: &[u8]) -> bool {
         self.subject == issuer
@@ -119,7 +154,7 @@ impl Root {
     }
 
     pub(super) fn is_revoked(&self, serial: &[u8]) -> bool {
-        self.revocations().revoked.iter().any(|(revoked, _)| revoked == serial)
+        self.revoked_at(serial).is_some()
     }
 
     /// Adds serial numbers to the list. Returns whether any was new.
@@ -139,6 +174,21 @@ impl Root {
         Ok(grown)
     }
 
+    /// The time of an entry, in seconds since 1970.
+    pub(super) fn revoked_at(&self, serial: &[u8]) -> Option<i64> {
+        self.revocations().revoked.iter().find(|(revoked, _)| revoked == serial).map(|(_, at)| *at)
+    }
+
+    /// Adds an entry whose time matters, or gives it a later one.
+    pub(super) fn revoke_as_of(&self, serial: &[u8], at: i64) -> Result<(), Error> {
+        let at = at.max(self.revoked_at(serial).unwrap_or(at));
+        let mut revocations = self.revocations();
+        let others = revocations.revoked.iter().filter(|(other, _)| other != serial);
+        let revoked = others.cloned().chain([(serial.to_vec(), at)]).collect();
+        *revocations = Revocations::sign(&self.issuer, revocations.number, revoked)?;
+        Ok(())
+    }
+
     /// Signs the same list again with a greater number.
     pub(super) fn refresh(&self) -> Result<(), Error> {
         let mut revocations = self.revocations();
@@ -149,7 +199,7 @@ impl Root {
 
 impl Revocations {
     /// Signs a list that is newer than `previous`.
-    fn sign(
+    pub(super) fn sign(
         issuer: &Issuer<'static, KeyPair>,
         previous: u64,
         revoked: Vec<(Vec<u8>, i64)>,
@@ -193,6 +243,21 @@ impl Revocations {
         other.count().is_none_or(|number| number > self.number)
             || other.revoked.iter().any(|(serial, _)| !knows(serial))
     }
+}
+
+/// A name in rcgen's form, if that has its kinds of strings.
+fn copy_of(name: &X509Name<'_>) -> Option<DistinguishedName> {
+    let mut copy = DistinguishedName::new();
+    for attribute in name.iter_attributes() {
+        let (kind, text) = (attribute.attr_type().iter()?.collect::<Vec<_>>(), attribute.as_str().ok()?);
+        let value = match attribute.attr_value().tag() {
+            Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
+            Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
+            _ => text.into(),
+        };
+        copy.push(DnType::from_oid(&kind), value);
+    }
+    Some(copy)
 }
 
 /// Each root's newest list, if any. Ignores lists of other roots, which an interrupted rotation leaves behind.

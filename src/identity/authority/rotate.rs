@@ -12,6 +12,7 @@ use super::{
 use crate::{
     Error, NodeId,
     identity::{
+        enrolment::issuer::IssuerInfo,
         file::{self, PEM_LEN_MAX, fault, named},
         pem, x509,
     },
@@ -49,6 +50,8 @@ pub struct Waiting {
     pub renewed_as: Option<String>,
     /// Whether the certificate is among those [`Shown`].
     pub seen: bool,
+    /// The issuer's name, if the certificate is an issuer's. The nodes that it has certified depend on the old root.
+    pub issuer: Option<String>,
 }
 
 /// Certificates that nodes were seen with: the evidence that they have moved to a new root.
@@ -253,10 +256,21 @@ impl Authority {
                 not_after: leaf.not_after,
                 renewed_as: renewed_as(leaf),
                 seen: seen_old.iter().any(|other| other.serial == leaf.serial),
+                issuer: None,
             });
         }
         waiting.sort_by(|a, b| (&a.node_id, a.not_after).cmp(&(&b.node_id, b.not_after)));
         drop(ledger);
+        let issuers =
+            self.issuers().into_iter().filter(|it| it.under_old_root && it.standing == Standing::Valid);
+        waiting.extend(issuers.map(|IssuerInfo { name, serial, not_after, .. }| Waiting {
+            serial,
+            node_id: None,
+            not_after,
+            renewed_as: None,
+            seen: false,
+            issuer: Some(name),
+        }));
         let is_moved = |leaf: &Issued| leaf.standing == Standing::Valid && !leaf.under_old_root;
         let moved = self.issued().iter().filter(|leaf| is_moved(leaf)).count();
         Some(Rotation { waiting, moved, old_root_not_after: old.not_after })
@@ -293,9 +307,10 @@ impl Authority {
 
 impl std::fmt::Display for Waiting {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.node_id {
-            Some(node) => write!(f, "{node}'s {}", self.serial),
-            None => write!(f, "the shared {}", self.serial),
+        match (&self.node_id, &self.issuer) {
+            (Some(node), _) => write!(f, "{node}'s {}", self.serial),
+            (None, Some(issuer)) => write!(f, "a certificate of issuer {issuer} ({})", self.serial),
+            (None, None) => write!(f, "the shared {}", self.serial),
         }
     }
 }

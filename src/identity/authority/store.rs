@@ -135,12 +135,7 @@ impl Authority {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn write_crl(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        let path = path.as_ref();
-        let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
-            return Err(fault(named("revocation list", path), "it is not a file name", "name a file"));
-        };
-        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-        file::write_all(dir, &[Draft { name, bytes: self.crl_pem(), secret: false }]).map(|_| ())
+        file::write(path.as_ref(), "revocation list", self.crl_pem(), false)
     }
 
     /// Whether `dir` has these very roots, keys and lists.

@@ -1,0 +1,78 @@
+//! The settings of a node that enrols: where its token is, where its files go, and whether it needs the token now.
+
+#[cfg(feature = "authority")]
+use std::sync::Arc;
+
+use super::Config;
+use crate::{Error, NodeId};
+#[cfg(feature = "authority")]
+use crate::{
+    Token,
+    identity::enrolment::newcomer::{Newcomer, needs_token},
+    util::clock,
+};
+
+/// The environment variable that may hold a token.
+pub(super) const VARIABLE: &str = "PHALANX_TOKEN";
+
+/// The enrolment that a node's start must begin with.
+#[derive(Debug)]
+pub(crate) struct PendingEnrolment {
+    pub(crate) node_id: NodeId,
+    pub(super) zone: Option<String>,
+    #[cfg(feature = "authority")]
+    pub(crate) newcomer: Arc<Newcomer>,
+}
+
+impl Config {
+    /// Sets the default files of a node that enrols, or has enrolled, without naming any: those in `state-dir/tls`.
+    pub(crate) fn with_default_files(mut self) -> Self {
+        let names_none = [&self.tls.ca, &self.tls.cert, &self.tls.key].into_iter().all(Option::is_none);
+        if let Some(dir) = self.state_dir.as_ref().map(|dir| dir.join("tls"))
+            && names_none
+            && self.identity.is_none()
+            && (self.has_token() || dir.join("cert.pem").exists())
+        {
+            [self.tls.ca, self.tls.cert, self.tls.key] =
+                ["ca.pem", "cert.pem", "key.pem"].map(|name| Some(dir.join(name)));
+            self.tls.crl.get_or_insert_with(|| dir.join("crl.pem"));
+        }
+        self
+    }
+
+    pub(super) fn has_token(&self) -> bool {
+        self.token.is_some() || self.token_file.is_some()
+    }
+
+    /// The key and value under which faults of the token are reported.
+    pub(super) fn token_setting(&self) -> (&'static str, String) {
+        match (&self.token, &self.token_file) {
+            (None, Some(path)) => ("tls.token-file", crate::util::shown::path(path)),
+            _ => (VARIABLE, "…".into()),
+        }
+    }
+
+    /// Reads the token, if the node needs it.
+    #[cfg(feature = "authority")]
+    pub(super) fn pending_enrolment(&self) -> Result<Option<PendingEnrolment>, Error> {
+        let now = clock::wall_now();
+        let files = self.tls.files().filter(|_| self.enabled && self.identity.is_none() && self.has_token());
+        let Some(files) = files.filter(|files| needs_token(&files.cert, now)) else { return Ok(None) };
+        let token = match (&self.token, &self.token_file) {
+            (None, Some(path)) => Token::read_file(path)?,
+            (text, _) => Token::parse(text.as_ref().map_or(&[], |text| text), "token")?,
+        };
+        let (zone, newcomer) = (token.info().zone.clone(), Arc::new(Newcomer::new(token, files, now)?));
+        Ok(Some(PendingEnrolment { node_id: newcomer.node_id(), zone, newcomer }))
+    }
+
+    #[cfg(not(feature = "authority"))]
+    pub(super) fn pending_enrolment(&self) -> Result<Option<PendingEnrolment>, Error> {
+        if self.token_file.is_none() {
+            return Ok(None);
+        }
+        let (fault, remedy) =
+            ("this program cannot enrol".into(), "build it with the feature `authority`".into());
+        Err(Error::Identity { what: "token".into(), fault, remedy, source: None })
+    }
+}

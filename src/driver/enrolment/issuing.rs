@@ -1,0 +1,135 @@
+//! Runs an issuer beside a node, whose roots, revocation lists and members it uses.
+
+use std::{
+    net::{SocketAddr, UdpSocket},
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+use tokio::time::timeout;
+
+use crate::{
+    Error, Issuer, NodeStatus,
+    driver::{Driver, running::Running},
+    identity::{
+        InForce,
+        enrolment::{
+            decision::{Denied, Granted},
+            uses::TokenUses,
+        },
+    },
+    net::enrolment::port::IssuerPort,
+    proto::Protocol,
+    types::error::OneLine,
+    util::{clock, log_backoff::Faults, sync::lock},
+    wire::enrolment::{EnrolAnswer, EnrolRequest},
+};
+
+/// The longest wait for the node's first sync, which brings the revocations that it has missed. An issuer that is cut off
+/// must still renew; peers refuse what it wrongly grants to a revoked node.
+const SYNC_WAIT: Duration = Duration::from_secs(3);
+/// The members that a client is told to join through, besides the issuer's own node.
+const SEEDS: usize = 2;
+
+struct Issuing {
+    issuer: Issuer,
+    uses: TokenUses,
+    in_force: InForce,
+    run: Weak<Running>,
+    /// The log's back-off, by whether the refusal was final.
+    refusals: Mutex<Faults<bool>>,
+}
+
+impl Driver {
+    pub(crate) fn serve_issuer(&self, issuer: Issuer, socket: UdpSocket) -> Result<(), Error> {
+        let (run, now) = (self.run().ok_or(Error::NotRunning)?, clock::wall_now());
+        let unfit = |fault: String, remedy: &str| Error::Identity {
+            what: format!("issuer {}", issuer.info().name),
+            fault,
+            remedy: remedy.into(),
+            source: None,
+        };
+        let Some(dir) = self.setup().config.state_dir.clone() else {
+            return Err(unfit("it cannot remember which tokens were used".into(), "set state-dir"));
+        };
+        // From now on the node passes the issuer's empty list to peers that require one.
+        self.learn(vec![issuer.certificate().clone()]);
+        let (in_force, credentials) = (run.crypto.in_force.clone(), run.crypto.in_force.get());
+        if credentials.identity.lists().is_empty() {
+            return Err(unfit("its node has no revocation list".into(), "set tls.crl"));
+        }
+        let key = issuer.server_key(credentials.identity.roots())?;
+        let remedy = "use the authority's current ca.pem, or make a new issuer: phalanx issuer create";
+        issuer.check_usable(&credentials.trust, now).map_err(|fault| unfit(fault, remedy))?;
+        let uses = TokenUses::open(&dir.join("tokens"), now)?;
+        let port = {
+            let _context = run.runtime.enter();
+            IssuerPort::new(socket, key, in_force.clone())?
+        };
+        let issuing =
+            Issuing { issuer, uses, in_force, run: Arc::downgrade(&run), refusals: Mutex::default() };
+        let mut synced = run.synced();
+        run.spawn(async move {
+            drop(timeout(SYNC_WAIT, synced.wait_for(Option::is_some)).await.map(drop));
+            let info = issuing.issuer.info();
+            tracing::info!(issuer = info.name, address = info.address, "the issuer serves");
+            port.serve(Arc::new(move |remote, chain, request| issuing.answer(remote, chain, request))).await;
+        });
+        Ok(())
+    }
+}
+
+impl Issuing {
+    fn answer(
+        &self,
+        remote: SocketAddr,
+        chain: &[CertificateDer<'static>],
+        request: &EnrolRequest,
+    ) -> EnrolAnswer {
+        let credentials = Arc::clone(&self.in_force.get());
+        let Granted { chain, node, token } = match self.issuer.decide(
+            &credentials.trust,
+            &self.uses,
+            (chain, &request.csr),
+            clock::wall_now(),
+        ) {
+            Ok(granted) => granted,
+            Err(denied) => return self.refuse(remote, denied),
+        };
+        let bytes =
+            |ders: &[CertificateDer<'_>]| ders.iter().map(|der| Bytes::copy_from_slice(der)).collect();
+        let mut answer = EnrolAnswer { chain: bytes(&chain), seeds: self.seeds(), ..EnrolAnswer::default() };
+        if let Some(token_serial) = token {
+            tracing::info!(%node, token_serial, %remote, "a token has enrolled a node");
+            answer.roots = bytes(credentials.identity.roots());
+            answer.lists = credentials.identity.lists().into_iter().map(|list| list.der).collect();
+        } else {
+            tracing::info!(%node, %remote, "a node's certificate was renewed");
+        }
+        answer
+    }
+
+    fn refuse(&self, remote: SocketAddr, denied: Denied) -> EnrolAnswer {
+        let (is_final, reason) = match denied {
+            Denied::Final(reason) => (true, reason),
+            Denied::Failed(reason) => (false, reason),
+        };
+        let due = lock(&self.refusals).note(is_final, clock::monotonic());
+        if let Some(times) = due {
+            tracing::warn!(times, %remote, reason = %OneLine(&reason), "the issuer has refused a token or certificate");
+        }
+        EnrolAnswer { reason, is_final, ..EnrolAnswer::default() }
+    }
+
+    fn seeds(&self) -> Vec<SocketAddr> {
+        let Some(run) = self.run.upgrade() else { return Vec::new() };
+        let members = run.read(Protocol::nodes).unwrap_or_default().into_values();
+        let mut others: Vec<_> =
+            members.filter(|it| it.status == NodeStatus::Alive && it.address != run.advertised()).collect();
+        // Those that have run longest are the likeliest to be there at the client's next start.
+        others.sort_by_key(|member| member.epoch);
+        [run.advertised()].into_iter().chain(others.iter().take(SEEDS).map(|member| member.address)).collect()
+    }
+}

@@ -1,0 +1,302 @@
+//! The authority's part in enrolment: it makes and revokes issuers and tokens, and revokes enrolled nodes by id.
+
+use std::{path::Path, time::SystemTime};
+
+use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose};
+
+use super::{
+    Authority,
+    ledger::{self, ISSUERS, OtherRecord, Standing, TOKENS},
+    make::{BACKDATED, Validity, common_name, new_key, of_leaf, parameters, seconds, serial_of, uri},
+    root::{Revocations, Root},
+};
+use crate::{
+    Error, NodeId,
+    identity::{
+        ALLOW_ISSUERS,
+        crl::{entry_of_node, entry_of_nodes_of},
+        enrolment::{
+            issuer::{Issuer, IssuerInfo, address_fault},
+            token::{Token, TokenInfo, TokenTerms, pin_of},
+        },
+        file::{self, fault},
+        marks::SubjectMarks,
+        pem,
+        spiffe::zone_fault,
+        x509::{self, Facts},
+    },
+    util::{clock, shown},
+};
+
+/// Issuers.
+impl Authority {
+    /// Signs a root with `pathlen:0` again, with the same key and name, so that it can have issuers. Returns whether
+    /// that was needed. Existing certificates stay valid. Give [`Authority::ca_pem`] to every node before any enrols.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if another program made the root, and its name or extensions cannot be copied.
+    ///
+    /// # Examples
+    /// ```
+    /// assert!(!phalanx::Authority::generate("edge")?.allow_issuers()?); // a new root allows them
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn allow_issuers(&mut self) -> Result<bool, Error> {
+        if self.allows_issuers() {
+            return Ok(false);
+        }
+        let certificate = self.current.with_room_for_issuers(&self.cluster)?;
+        self.dropped.push(std::mem::replace(&mut self.current.certificate, certificate));
+        Ok(true)
+    }
+
+    fn allows_issuers(&self) -> bool {
+        x509::facts(&self.current.certificate).is_ok_and(|root| root.path_len != Some(0))
+    }
+
+    /// Makes an issuer: an intermediate key, with which a node enrols and renews others while the root stays offline.
+    /// `address` is the `HOST:PORT` at which they reach it over UDP.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if the name or the address is invalid, the root has expired, or it
+    /// [allows no issuers](Authority::allow_issuers).
+    ///
+    /// # Examples
+    /// See [`Token`].
+    pub fn create_issuer(&self, name: &str, address: &str, validity: Validity) -> Result<Issuer, Error> {
+        if let Some(text) = zone_fault(name) {
+            return Err(fault("the issuer's name", text, "use 1 to 64 of A-Z a-z 0-9 . _ -"));
+        }
+        if let Some(text) = address_fault(address) {
+            let remedy = "use the HOST:PORT at which nodes reach the issuer, such as issuer.example:7947";
+            return Err(fault(format!("address {}", shown::quoted(address)), text, remedy));
+        }
+        if !self.allows_issuers() {
+            return Err(fault(
+                "the authority's certificate",
+                "it allows no issuer below it (pathlen:0)",
+                ALLOW_ISSUERS,
+            ));
+        }
+        let mut params = parameters(self.within_life(validity)?)?;
+        let serial = serial_of(&params);
+        // Unique, because lists are matched to their issuers by name.
+        params.distinguished_name = common_name(format!("phalanx issuer {serial}"));
+        SubjectMarks::put(&mut params.distinguished_name, &[("address", address.into())]);
+        params.subject_alt_names = vec![uri(&format!("spiffe://{}/issuer/{name}", self.cluster))?];
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let key = new_key()?;
+        let issuer = Issuer::new(self.current.certify(&params, &key)?, key, "the new issuer")?;
+        // The root revokes its nodes, so this list stays empty. It satisfies `tls.crl-required`.
+        let list = Revocations::sign(issuer.signer(), 0, Vec::new())?.list;
+        let der = issuer.certificate().clone();
+        let pem = [pem::certificates_pem([&der]), pem::lists_pem([&list[..]])].concat();
+        self.ledger().add_other(ISSUERS, serial, OtherRecord { der, pem });
+        Ok(issuer)
+    }
+
+    /// The issuers on record, by name and then by age.
+    ///
+    /// # Examples
+    /// See [`Token`].
+    #[must_use]
+    pub fn issuers(&self) -> Vec<IssuerInfo> {
+        let records = self.ledger().others(ISSUERS);
+        let mut issuers: Vec<_> = records.iter().filter_map(|record| self.describe_issuer(record)).collect();
+        issuers.sort_by(|a, b| (&a.name, a.not_after).cmp(&(&b.name, b.not_after)));
+        issuers
+    }
+
+    fn describe_issuer(&self, record: &OtherRecord) -> Option<IssuerInfo> {
+        let (info, facts) = IssuerInfo::read(&record.der).ok()?;
+        let under_old_root = self.previous.as_ref().is_some_and(|old| old.is_named(&facts.issuer));
+        Some(IssuerInfo { standing: self.standing_of(&facts), under_old_root, ..info })
+    }
+
+    /// Revokes an issuer by its serial number, and with it every certificate that it made. To retire an issuer without
+    /// that, stop it and let its nodes renew elsewhere first.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if it is not on record.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, Standing, Validity};
+    /// let authority = Authority::generate("edge")?;
+    /// let issuer = authority.create_issuer("fra", "issuer.example:7947", Validity::days(400))?;
+    /// authority.revoke_issuer(&issuer.info().serial)?;
+    /// assert_eq!(authority.issuers()[0].standing, Standing::Revoked);
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn revoke_issuer(&self, serial: &str) -> Result<(), Error> {
+        self.revoke_other(ISSUERS, serial, "see phalanx issuer list").map(drop)
+    }
+
+    /// Like [`Authority::write_crl`], and adds the empty list of each valid issuer. Nodes with `tls.crl-required` need
+    /// those to admit enrolled nodes.
+    ///
+    /// # Errors
+    /// Fails like that function.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// phalanx::Authority::generate("edge")?.write_crl_with_issuers(dir.path().join("crl.pem"))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn write_crl_with_issuers(&self, path: impl AsRef<Path>) -> Result<(), Error> {
+        let (mut all, records) = (self.crl_pem(), self.ledger().others(ISSUERS));
+        for record in records {
+            if self.describe_issuer(&record).is_some_and(|issuer| issuer.standing == Standing::Valid) {
+                let lists = pem::revocation_lists(&record.pem, "the record of an issuer")?;
+                all.extend(pem::lists_pem(lists.iter().map(AsRef::as_ref)));
+            }
+        }
+        file::write(path.as_ref(), "revocation list", all, false)
+    }
+}
+
+/// Tokens.
+impl Authority {
+    /// Makes a token, with which a host gets its first certificate from an issuer.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if the terms are invalid, or no valid issuer is on record.
+    ///
+    /// # Examples
+    /// See [`Token`].
+    pub fn create_token(&self, terms: &TokenTerms) -> Result<Token, Error> {
+        let (now, mut marks) = (clock::wall_now(), terms.marks()?);
+        let issuers = self.issuers_for(terms)?;
+        let mut since = seconds(now);
+        if let Some(node) = terms.node_id() {
+            // A revocation in this very second must not end the new token.
+            let revoked = self.roots().filter_map(|root| root.revoked_at(&entry_of_node(node.as_str())));
+            since = revoked.map(|at| at + 1).fold(since, i64::max);
+            marks.push(("issuer", issuers[0].serial.clone()));
+        }
+        marks.push(("since", since.to_string()));
+        let end = now.checked_add(terms.lifetime()).unwrap_or(self.current.not_after);
+        let params = parameters(self.within_life(Validity::between(now - BACKDATED, end))?)?;
+        let (serial, mut subject) = (serial_of(&params), rcgen::DistinguishedName::new());
+        SubjectMarks::put(&mut subject, &marks);
+        let name = format!("spiffe://{}/token/{serial}", self.cluster);
+        let (params, key) =
+            (of_leaf(params, &name, subject, &[ExtendedKeyUsagePurpose::ClientAuth])?, new_key()?);
+        let der = self.current.certify(&params, &key)?;
+        let pins = self.roots().filter_map(|root| pin_of(&root.certificate)).collect();
+        let addresses = issuers.into_iter().map(|issuer| issuer.address).collect();
+        let token = Token::new(der.clone(), key.serialize_der(), pins, addresses)?;
+        self.ledger().add_other(TOKENS, serial, OtherRecord { pem: pem::certificates_pem([&der]), der });
+        Ok(token)
+    }
+
+    /// The issuers for a new token, never none. A token for one node is valid only at the first.
+    fn issuers_for(&self, terms: &TokenTerms) -> Result<Vec<IssuerInfo>, Error> {
+        let mut issuers = self.issuers();
+        issuers.retain(|issuer| issuer.standing == Standing::Valid && !issuer.under_old_root);
+        let is_preferred =
+            |issuer: &IssuerInfo| Some(issuer.name.as_str()) == terms.issuer().or(terms.zone());
+        issuers.sort_by_key(|issuer| (!is_preferred(issuer), std::cmp::Reverse(issuer.not_after)));
+        match (issuers.first(), terms.issuer()) {
+            (None, _) => {
+                Err(fault("token", "no valid issuer is on record", "make one: phalanx issuer create"))
+            }
+            (Some(first), Some(name)) if first.name != name => Err(fault(
+                format!("issuer {}", shown::quoted(name)),
+                "no valid one has that name",
+                "see phalanx issuer list",
+            )),
+            _ => Ok(issuers),
+        }
+    }
+
+    /// The tokens on record, oldest first. The authority does not know which were used.
+    ///
+    /// # Examples
+    /// See [`Token`].
+    #[must_use]
+    pub fn tokens(&self) -> Vec<TokenInfo> {
+        let describe = |record: &OtherRecord| {
+            let (info, facts) = TokenInfo::read(&record.der).ok()?;
+            Some(TokenInfo { standing: self.standing_of(&facts), ..info })
+        };
+        let records = self.ledger().others(TOKENS);
+        let mut tokens: Vec<_> = records.iter().filter_map(describe).collect();
+        tokens.sort_by_key(|token| token.since);
+        tokens
+    }
+
+    /// Revokes a token by its serial number, so that it enrols nobody. The nodes that it has enrolled stay.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if it is not on record.
+    ///
+    /// # Examples
+    /// See [`Token`].
+    pub fn revoke_token(&self, serial: &str) -> Result<(), Error> {
+        self.revoke_other(TOKENS, serial, "see phalanx token list").map(drop)
+    }
+
+    /// Like [`Authority::revoke_token`], and also revokes every node that the token has enrolled.
+    ///
+    /// # Errors
+    /// Fails like that function.
+    ///
+    /// # Examples
+    /// ```
+    /// assert!(phalanx::Authority::generate("edge")?.revoke_token_with_nodes("4f0a").is_err());
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn revoke_token_with_nodes(&self, serial: &str) -> Result<(), Error> {
+        let entry = entry_of_nodes_of(&self.revoke_other(TOKENS, serial, "see phalanx token list")?);
+        // Its nodes may have renewed under the other root since.
+        self.roots().try_for_each(|root| root.revoke(std::slice::from_ref(&entry)).map(drop))
+    }
+
+    /// Revokes every certificate that issuers have made or will make for an id, from the tokens that exist now. A new
+    /// token for the id works. Unlike [`Authority::revoke_node`], this needs no record, and so notices no misspelt id.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if the list cannot be signed.
+    ///
+    /// # Examples
+    /// ```
+    /// phalanx::Authority::generate("edge")?.revoke_id(&phalanx::NodeId::new("lb-4")?)?;
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn revoke_id(&self, node: &NodeId) -> Result<(), Error> {
+        // A token's date is ahead if it followed a revocation at once, or if the clock was set back.
+        let dates = self.tokens().into_iter().filter(|token| token.may_enrol(node)).map(|token| token.since);
+        let at = seconds(dates.fold(clock::wall_now(), SystemTime::max));
+        self.roots().try_for_each(|root| root.revoke_as_of(&entry_of_node(node.as_str()), at))
+    }
+
+    /// Revokes an issuer or a token, and returns its serial number in normal form.
+    fn revoke_other(&self, kind: &str, serial: &str, remedy: &str) -> Result<String, Error> {
+        let (wanted, records) = (ledger::serial(serial), self.ledger().others(kind));
+        let mut all = records.iter().filter_map(|record| x509::facts(&record.der).ok());
+        let Some(facts) = all.find(|facts| Some(&facts.serial) == wanted.as_ref()) else {
+            let what = format!("serial number {:?}", shown::beginning(serial, 64));
+            return Err(fault(what, format!("none of this authority's {kind} has it"), remedy));
+        };
+        if let Some(root) = self.root_named(&facts.issuer) {
+            root.revoke(std::slice::from_ref(&facts.serial_number))?;
+        }
+        Ok(facts.serial)
+    }
+
+    fn standing_of(&self, certificate: &Facts) -> Standing {
+        match self.root_named(&certificate.issuer) {
+            None => Standing::Dropped,
+            Some(root) if root.is_revoked(&certificate.serial_number) => Standing::Revoked,
+            Some(_) if certificate.not_after < clock::wall_now() => Standing::Expired,
+            Some(_) => Standing::Valid,
+        }
+    }
+
+    fn root_named(&self, name: &[u8]) -> Option<&Root> {
+        self.roots().find(|root| root.is_named(name))
+    }
+}

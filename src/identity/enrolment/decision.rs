@@ -1,0 +1,211 @@
+//! Decides an issuer's requests. Name, zone and origin come from the client's certificate; only a key comes from the
+//! request, and only with a token.
+
+use std::time::SystemTime;
+
+use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
+use rustls::pki_types::{CertificateDer, UnixTime};
+
+use super::{
+    issuer::Issuer,
+    token::{TokenInfo, is_of_group},
+    uses::TokenUses,
+};
+use crate::{
+    Error, NodeId,
+    identity::{
+        authority::{
+            make::{BACKDATED, new_key, seconds},
+            request::key_of,
+        },
+        marks::Enrolled,
+        spiffe::SpiffeName,
+        trust::{Rejection, RejectionKind, Role, Trust},
+        x509::{self, Facts, unix_time},
+    },
+};
+
+/// A new certificate.
+pub(crate) struct Granted {
+    pub(crate) chain: Vec<CertificateDer<'static>>,
+    pub(crate) node: NodeId,
+    /// The token's serial number, if this was an enrolment.
+    pub(crate) token: Option<String>,
+}
+
+/// The reason for a refusal, as a clause about the client's token or certificate.
+#[derive(Debug)]
+pub(crate) enum Denied {
+    /// Asking again changes nothing.
+    Final(String),
+    /// The issuer is at fault, and may recover.
+    Failed(String),
+}
+
+impl From<Error> for Denied {
+    fn from(error: Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// Whether a root has ever certified the client. Expired and revoked ones pass, so that they are told the reason.
+pub(crate) fn check_client(
+    trust: &Trust,
+    chain: &[CertificateDer<'_>],
+    now: UnixTime,
+) -> Result<(), Rejection> {
+    trust.validate(chain, Role::Writer, now, None).map(drop)
+}
+
+/// The name under which a client's requests are counted: a token's serial number, or an enrolled node's id.
+pub(crate) fn client_name(chain: &[CertificateDer<'_>]) -> String {
+    let facts = chain.first().and_then(|leaf| x509::facts(leaf).ok());
+    facts
+        .map(|facts| facts.marks.enrolled().map_or(facts.serial.as_str(), |it| it.node).into())
+        .unwrap_or_default()
+}
+
+impl Issuer {
+    /// Checks that the node's peers would accept this issuer's certificates.
+    pub(crate) fn check_usable(&self, trust: &Trust, now: SystemTime) -> Result<(), String> {
+        let key = new_key().map_err(|error| error.to_string())?;
+        let (cluster, node) = (self.info().cluster.clone(), NodeId::random());
+        let enrolled = Enrolled { node: node.as_str(), token: "0", since: seconds(now) };
+        let name = SpiffeName { cluster, zone: None, node: Some(node.clone()) };
+        if self.info().not_after < now {
+            return Err(format!("it expired at {}", x509::written(self.info().not_after)));
+        }
+        let chain = self.certify(&key, &name, enrolled, now).map_err(|error| error.to_string())?;
+        let refused =
+            |rejection: Rejection| format!("peers would refuse its certificates: {}", rejection.reason);
+        trust.judge(&chain, Role::Dialler, unix_time(now)).map(drop).map_err(refused)
+    }
+
+    /// Decides the request of a client that has proved to have the key of `chain`. Blocks on the disk.
+    pub(crate) fn decide(
+        &self,
+        trust: &Trust,
+        uses: &TokenUses,
+        (chain, csr): (&[CertificateDer<'_>], &[u8]),
+        now: SystemTime,
+    ) -> Result<Granted, Denied> {
+        let path = trust.validate(chain, Role::Signer, unix_time(now), None).map_err(|rejection| {
+            Denied::Final(if rejection.kind == RejectionKind::Revoked {
+                "it was revoked".into()
+            } else {
+                rejection.reason
+            })
+        })?;
+        match TokenInfo::read(&chain[0]) {
+            Ok((token, facts)) => {
+                self.check_token(trust, &token, &facts, now).map_err(Denied::Final)?;
+                self.enrol(trust, uses, &token, csr, now)
+            }
+            Err(_) => self.renew(trust, &chain[0], (&path.leaf, path.end), now),
+        }
+    }
+
+    fn check_token(
+        &self,
+        trust: &Trust,
+        token: &TokenInfo,
+        facts: &Facts,
+        now: SystemTime,
+    ) -> Result<(), String> {
+        // An issuer's tokens would outlive its revocation.
+        if !trust.authorities.has_root_of(facts) {
+            return Err("the root did not make it".into());
+        }
+        if token.cluster != trust.cluster() {
+            return Err(format!(
+                "it is of cluster {:?}, and the issuer of {:?}",
+                token.cluster,
+                trust.cluster()
+            ));
+        }
+        if token.issuer.as_ref().is_some_and(|only| *only != self.info().serial) {
+            return Err("it is for another issuer, which this one may have replaced".into());
+        }
+        token.check_unexpired(now)
+    }
+
+    fn enrol(
+        &self,
+        trust: &Trust,
+        uses: &TokenUses,
+        token: &TokenInfo,
+        csr: &[u8],
+        now: SystemTime,
+    ) -> Result<Granted, Denied> {
+        let key =
+            key_of(csr).map_err(|text| Denied::Final(format!("its signing request is faulty: {text}")))?;
+        let node = token.node_for(key.der_bytes());
+        let enrolled = Enrolled { node: node.as_str(), token: &token.serial, since: seconds(token.since) };
+        let name =
+            SpiffeName { cluster: token.cluster.clone(), zone: token.zone.clone(), node: Some(node.clone()) };
+        let chain = accepted(trust, self.certify(&key, &name, enrolled, now)?, now)?;
+        match uses.take(token, key.der_bytes()) {
+            Ok(true) => Ok(Granted { chain, node, token: Some(token.serial.clone()) }),
+            Ok(false) if token.is_group => {
+                Err(Denied::Final(format!("it is used up: it has enrolled {} nodes", token.uses)))
+            }
+            Ok(false) => {
+                Err(Denied::Final(format!("it was used already: it has enrolled {node} with another key")))
+            }
+            Err(error) => {
+                Err(Denied::Failed(format!("it cannot record the token's use in its state-dir ({error})")))
+            }
+        }
+    }
+
+    /// Certifies the key of `leaf` again. Its path ended or ends at `end`.
+    fn renew(
+        &self,
+        trust: &Trust,
+        leaf: &CertificateDer<'_>,
+        (facts, end): (&Facts, SystemTime),
+        now: SystemTime,
+    ) -> Result<Granted, Denied> {
+        let refuse = |text: &str| Denied::Final(text.into());
+        let name = trust.name_in(leaf).map_err(Denied::Final)?;
+        let enrolled = facts.marks.enrolled().zip(name.node.clone());
+        let enrolled =
+            enrolled.filter(|(it, node)| it.node == node.as_str() && name.cluster == trust.cluster());
+        // The root revokes its own certificates by serial number, which a renewal would escape.
+        let (enrolled, node) = enrolled.ok_or_else(|| refuse("it does not come from a token"))?;
+        // A stolen issuer could date a certificate after every future revocation.
+        if enrolled.since > seconds(now + BACKDATED) {
+            return Err(refuse("its token is dated in the future"));
+        }
+        if let Ok(late) = now.duration_since(end) {
+            let expired = format!("it expired at {}", x509::written(end));
+            if is_of_group(enrolled.node, &facts.key) {
+                return Err(refuse(&format!("{expired}, and the nodes of a group get no grace")));
+            } else if late > self.grace {
+                return Err(refuse(&format!("{expired}, and the grace after that is over")));
+            }
+        }
+        let key = x509::key_info(leaf).ok().and_then(|key| SubjectPublicKeyInfo::from_der(&key).ok());
+        let key = key.ok_or_else(|| refuse("its key is of a kind that cannot be certified"))?;
+        Ok(Granted {
+            chain: accepted(trust, self.certify(&key, &name, enrolled, now)?, now)?,
+            node,
+            token: None,
+        })
+    }
+}
+
+/// Returns a new chain if peers would accept it. This is where a revoked id is noticed that comes with a token.
+fn accepted(
+    trust: &Trust,
+    chain: Vec<CertificateDer<'static>>,
+    now: SystemTime,
+) -> Result<Vec<CertificateDer<'static>>, Denied> {
+    match trust.judge(&chain, Role::Dialler, unix_time(now)) {
+        Ok(_) => Ok(chain),
+        Err(rejection) if rejection.kind == RejectionKind::Revoked => {
+            Err(Denied::Final("its node id was revoked after the token was made, or the issuer was".into()))
+        }
+        Err(rejection) => Err(Denied::Failed(rejection.reason)),
+    }
+}

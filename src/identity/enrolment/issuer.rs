@@ -1,0 +1,277 @@
+//! An issuer's intermediate certificate and key, and the certificates that it signs.
+
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use rcgen::{CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, KeyPair, PublicKeyData};
+use rustls::{
+    pki_types::{CertificateDer, PrivateKeyDer},
+    sign::CertifiedKey,
+};
+
+use crate::{
+    Error, Standing, Validity,
+    identity::{
+        authorities::has_issued,
+        authority::make::{BACKDATED, DAY, key_pair, new_key, of_leaf, of_node, parameters, refused},
+        file::{self, Draft, PEM_LEN_MAX, fault, named},
+        key::Key,
+        marks::{Enrolled, SubjectMarks},
+        pem,
+        spiffe::SpiffeName,
+        x509::{self, Facts},
+    },
+    util::human::is_mistyped_ip,
+};
+
+/// The tag under which members learn an issuer's address.
+pub(crate) const TAG: &str = "phalanx-issuer";
+/// Nodes renew after 15 to 20 days, so issuers may be down for ten.
+const LIFETIME: Duration = DAY.saturating_mul(30);
+/// Certificates count in seconds, and a renewal has a third of the lifetime for its retries.
+const LIFETIME_MIN: Duration = Duration::from_secs(6);
+const GRACE: Duration = DAY.saturating_mul(30);
+
+/// An intermediate authority, with which a running node enrols and renews others: see
+/// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer). [`Authority::create_issuer`](crate::Authority::create_issuer)
+/// makes one. Whoever has its key can be any node, until the issuer is revoked.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+/// use phalanx::{Authority, Issuer, Validity};
+///
+/// let dir = tempfile::tempdir()?;
+/// Authority::generate("edge")?.create_issuer("fra", "issuer.example:7947", Validity::days(400))?.write_to(dir.path())?;
+///
+/// let issuer = Issuer::from_pem_files(dir.path().join("issuer.pem"), dir.path().join("issuer.key"))?;
+/// let issuer = issuer.with_lifetime(Duration::from_secs(7 * 86_400))?.with_grace(Duration::ZERO);
+/// assert_eq!(issuer.tag(), ("phalanx-issuer".into(), issuer.info().address.clone()));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone)]
+pub struct Issuer {
+    certificate: CertificateDer<'static>,
+    signer: Arc<rcgen::Issuer<'static, KeyPair>>,
+    facts: Facts,
+    info: IssuerInfo,
+    lifetime: Duration,
+    pub(super) grace: Duration,
+}
+
+/// The public facts of an issuer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct IssuerInfo {
+    /// Its name, which its yearly successors may share.
+    pub name: String,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The serial number in hexadecimal.
+    pub serial: String,
+    /// The `HOST:PORT` at which nodes reach it.
+    pub address: String,
+    /// The end of its validity, and of every certificate that it signs.
+    pub not_after: SystemTime,
+    /// The status by [`Authority::issuers`](crate::Authority::issuers). Only the authority knows it; elsewhere it is
+    /// `Valid`.
+    pub standing: Standing,
+    /// Whether the root that signed it is the one that a rotation is about to drop.
+    pub under_old_root: bool,
+}
+
+impl IssuerInfo {
+    /// Reads an issuer's certificate, without verifying it.
+    pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
+        let facts = x509::facts(der)?;
+        let uri = x509::only_uri(der).unwrap_or_default();
+        let (Some((cluster, name)), Some(address), true) =
+            (split_name(&uri), facts.marks.get("address"), facts.is_ca)
+        else {
+            return Err("it is not the certificate of an issuer".into());
+        };
+        let info = Self {
+            name: name.into(),
+            cluster: cluster.into(),
+            serial: facts.serial.clone(),
+            address: address.into(),
+            not_after: facts.not_after,
+            standing: Standing::Valid,
+            under_old_root: false,
+        };
+        Ok((info, facts))
+    }
+}
+
+/// The cluster and the name in `spiffe://<cluster>/issuer/<name>`.
+pub(super) fn split_name(uri: &str) -> Option<(&str, &str)> {
+    let (cluster, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
+    Some((cluster, path.strip_prefix("issuer/")?))
+}
+
+/// Checks that a text is `HOST:PORT`, and could be dialled.
+pub(in crate::identity) fn address_fault(address: &str) -> Option<&'static str> {
+    let Some((host, Ok(1..))) = address.rsplit_once(':').map(|(host, port)| (host, port.parse::<u16>()))
+    else {
+        return Some("it has no port from 1 to 65535");
+    };
+    let is_name = (1..=253).contains(&host.len())
+        && host.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'.' | b'-' | b'_'))
+        && !is_mistyped_ip(address);
+    match address.parse::<SocketAddr>().as_ref().map(SocketAddr::ip) {
+        Ok(ip) if ip.is_unspecified() || IpAddr::is_multicast(&ip) => Some("it names no single host"),
+        Err(_) if !is_name => Some("its host is neither a name nor an IP address"),
+        _ => None,
+    }
+}
+
+impl Issuer {
+    pub(in crate::identity) fn new(
+        certificate: CertificateDer<'static>,
+        key: KeyPair,
+        what: &str,
+    ) -> Result<Self, Error> {
+        let remedy = "name the issuer.pem and issuer.key that phalanx issuer create wrote";
+        let (info, facts) = IssuerInfo::read(&certificate).map_err(|text| fault(what, text, remedy))?;
+        if key.der_bytes() != facts.key {
+            return Err(fault(what, "the key does not belong to it", remedy));
+        }
+        let signer = rcgen::Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the issuer"))?;
+        Ok(Self { certificate, signer: Arc::new(signer), facts, info, lifetime: LIFETIME, grace: GRACE })
+    }
+
+    /// Reads the files that [`write_to`](Self::write_to) wrote.
+    ///
+    /// # Errors
+    /// [`Error::File`] if one cannot be read; [`Error::Identity`] if one is invalid, they do not match, or others may read
+    /// the key.
+    pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
+        let (cert, key) = (cert.as_ref(), key.as_ref());
+        let (what, key_name) = (named("issuer", cert), named("issuer's key", key));
+        let certificate = pem::certificates(&file::read(cert, "issuer", PEM_LEN_MAX)?, &what)?.swap_remove(0);
+        let secret = pem::private_key(&file::read_secret(key, "issuer's key", PEM_LEN_MAX)?, &key_name)?;
+        Self::new(certificate, key_pair(&secret, &key_name)?, &what)
+    }
+
+    /// Writes `issuer.pem`, and `issuer.key`, which only the owner may read, into `dir`.
+    ///
+    /// # Errors
+    /// [`Error::File`] and [`Error::Identity`] if the directory cannot be written.
+    pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
+        let key = Draft { name: "issuer.key", bytes: self.signer.key().serialize_pem().into(), secret: true };
+        let cert =
+            Draft { name: "issuer.pem", bytes: pem::certificates_pem([&self.certificate]), secret: false };
+        file::write_all(dir.as_ref(), &[key, cert]).map(drop)
+    }
+
+    /// Sets how long its certificates last. Default: 30 days. Nodes renew between half and two thirds of that, so
+    /// issuers may be down for the last third. A shorter time shuts a revoked node out of older versions sooner.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if it is under six seconds.
+    pub fn with_lifetime(self, lifetime: Duration) -> Result<Self, Error> {
+        if lifetime < LIFETIME_MIN {
+            return Err(fault(
+                "the lifetime of certificates",
+                "it is under six seconds",
+                "use a time such as 30d",
+            ));
+        }
+        Ok(Self { lifetime, ..self })
+    }
+
+    /// Sets how long after its expiry a certificate is still renewed. Default: 30 days. Nodes of groups get no grace.
+    #[must_use]
+    pub fn with_grace(self, grace: Duration) -> Self {
+        Self { grace, ..self }
+    }
+
+    /// The issuer's name, address and validity.
+    #[must_use]
+    pub fn info(&self) -> &IssuerInfo {
+        &self.info
+    }
+
+    /// The tag for [`Config::tags`](crate::Config::tags) of the issuer's node. From it, nodes learn the addresses of
+    /// issuers that are younger than their tokens.
+    #[must_use]
+    pub fn tag(&self) -> (String, String) {
+        (TAG.into(), self.info.address.clone())
+    }
+
+    pub(crate) fn certificate(&self) -> &CertificateDer<'static> {
+        &self.certificate
+    }
+
+    pub(in crate::identity) fn signer(&self) -> &rcgen::Issuer<'static, KeyPair> {
+        &self.signer
+    }
+
+    /// A new key for the issuer's port, because TLS takes no authority's certificate as a server's. Its chain ends in the
+    /// root, of which a new host knows only the hash.
+    pub(crate) fn server_key(&self, roots: &[CertificateDer<'static>]) -> Result<Arc<CertifiedKey>, Error> {
+        let IssuerInfo { name, cluster, .. } = &self.info;
+        let is_root =
+            |root: &&CertificateDer<'_>| x509::facts(root).is_ok_and(|root| has_issued(&root, &self.facts));
+        let root = roots.iter().find(is_root).ok_or_else(|| {
+            fault(
+                format!("issuer {name}"),
+                "no root in tls.ca has signed it",
+                "use the ca.pem that was written with it",
+            )
+        })?;
+        let (params, key) =
+            (parameters(Validity::between(self.facts.not_before, self.facts.not_after))?, new_key()?);
+        let uri = format!("spiffe://{cluster}/issuer/{name}");
+        let params = of_leaf(params, &uri, DistinguishedName::new(), &[ExtendedKeyUsagePurpose::ServerAuth])?;
+        let mut chain = self.sign(&params, &key)?;
+        chain.push(root.clone());
+        let key = Key::of_bytes(PrivateKeyDer::Pkcs8(key.serialize_der().into()), "the issuer's key")?;
+        Ok(Arc::new(CertifiedKey::new(chain, Arc::clone(key.signing()))))
+    }
+
+    /// Signs a node's certificate, and returns its chain.
+    pub(super) fn certify(
+        &self,
+        key: &impl PublicKeyData,
+        name: &SpiffeName,
+        Enrolled { node, token, since }: Enrolled<'_>,
+        now: SystemTime,
+    ) -> Result<Vec<CertificateDer<'static>>, Error> {
+        // Nodes plan their renewal by the whole period, so only a small part of it may lie in the past.
+        let begin = now - BACKDATED.min(self.lifetime / 10);
+        let end =
+            now.checked_add(self.lifetime).map_or(self.facts.not_after, |end| end.min(self.facts.not_after));
+        let mut subject = DistinguishedName::new();
+        SubjectMarks::put(
+            &mut subject,
+            &[("node", node.into()), ("token", token.into()), ("since", since.to_string())],
+        );
+        self.sign(&of_node(parameters(Validity::between(begin, end))?, name, subject)?, key)
+    }
+
+    fn sign(
+        &self,
+        params: &CertificateParams,
+        key: &impl PublicKeyData,
+    ) -> Result<Vec<CertificateDer<'static>>, Error> {
+        let leaf = params.signed_by(key, &self.signer).map_err(refused("issue a certificate"))?;
+        Ok(vec![leaf.der().clone(), self.certificate.clone()])
+    }
+}
+
+impl fmt::Debug for Issuer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { info, lifetime, grace, .. } = self;
+        f.debug_struct("Issuer")
+            .field("info", info)
+            .field("lifetime", lifetime)
+            .field("grace", grace)
+            .finish_non_exhaustive()
+    }
+}

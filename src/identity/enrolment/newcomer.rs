@@ -1,0 +1,285 @@
+//! A host's files during its enrolment. The new key is on disk before an issuer hears of it, as `<key>.new`, so that a
+//! retry asks for the same key. The certificate comes last: a host that has it has everything.
+
+use std::{
+    fmt, fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use bytes::Bytes;
+use rcgen::{CertificateParams, KeyPair, PublicKeyData as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::{
+    contacts::Contacts,
+    issuer_check::{Applicant, ExpectedRoots, pinned},
+    token::{Token, is_of_group, pin_of},
+};
+use crate::{
+    Error, Identity, NodeId,
+    identity::{
+        Labels,
+        authority::make::{key_pair, new_key, refused},
+        bundle::{FilePaths, Files},
+        file::{self, PEM_LEN_MAX, fault, named},
+        key::Key,
+        pem, roots,
+        spiffe::SpiffeName,
+        trust::Policy,
+        x509::{self, Facts},
+    },
+};
+
+pub(crate) const NEW_TOKEN: &str = "make a new token: phalanx token";
+
+/// A host that is about to enrol. Making one writes nothing.
+pub(crate) struct Newcomer {
+    token: Token,
+    files: FilePaths,
+    key: KeyPair,
+}
+
+/// An issuer's answer to a newcomer, not yet checked.
+pub(crate) struct Enrolment<'a> {
+    pub(crate) chain: &'a [Bytes],
+    pub(crate) roots: &'a [Bytes],
+    pub(crate) lists: &'a [Bytes],
+    pub(crate) seeds: &'a [SocketAddr],
+}
+
+/// The files and directories that `store_key` has made, innermost first.
+#[must_use]
+pub(crate) struct Made(Vec<PathBuf>);
+
+impl Made {
+    /// Removes them. Only for a key that no issuer can have recorded.
+    pub(crate) fn undo(self) {
+        for path in self.0 {
+            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path)); // the caller reports the first error
+        }
+    }
+}
+
+/// Whether a node needs its token at the start: it has no certificate, or one of a group that has expired.
+pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
+    let is_spent = |facts: &Facts| {
+        facts.not_after < now && facts.marks.enrolled().is_some_and(|it| is_of_group(it.node, &facts.key))
+    };
+    held(cert).is_ok_and(|held| held.is_none_or(|(_, facts)| is_spent(&facts)))
+}
+
+/// The node's identity, if that token has enrolled it already and the certificate is still valid.
+pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> Option<Identity> {
+    let (_, facts) = held(&files.cert).ok()??;
+    let is_done = facts.marks.enrolled()?.token == token.info().serial && now < facts.not_after;
+    is_done.then(|| Files::read(files).ok()?.load(None).ok())?
+}
+
+/// The certificate in a file, if there is such a file.
+fn held(cert: &Path) -> Result<Option<(CertificateDer<'static>, Facts)>, Error> {
+    if cert.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+        return Ok(None);
+    }
+    let what = named("certificate", cert);
+    let der = pem::certificates(&file::read(cert, "certificate", PEM_LEN_MAX)?, &what)?.swap_remove(0);
+    let facts = x509::facts(&der).map_err(|text| fault(what, text, "move it away"))?;
+    Ok(Some((der, facts)))
+}
+
+impl Newcomer {
+    /// Checks that the token may write these files, and chooses the key.
+    pub(crate) fn new(token: Token, files: FilePaths, now: SystemTime) -> Result<Self, Error> {
+        token.info().check_unexpired(now).map_err(|text| fault("token", text, NEW_TOKEN))?;
+        if !files.are_distinct() {
+            let remedy = "name a file each as tls.ca, tls.cert, tls.key and tls.crl";
+            return Err(fault("token", "the files that it fills share a name", remedy));
+        }
+        existing_roots(&token, &files.ca)?;
+        let held = held(&files.cert)?;
+        let is_same_token =
+            |facts: &Facts| facts.marks.enrolled().is_some_and(|it| it.token == token.info().serial);
+        let key = match &held {
+            // The issuer has recorded that key for this token.
+            Some((_, facts)) if is_same_token(facts) => read_key(&files.key)?,
+            Some((der, facts)) => {
+                check_replaceable(&token, der, facts, &files.cert, now)?;
+                // The old key may be the reason why the node was revoked.
+                pending_key(&files.key)?.filter(|key| key.der_bytes() != facts.key)
+            }
+            // A key without a certificate was made for this purpose, and must not be overwritten.
+            None => match pending_key(&files.key)? {
+                None => read_key(&files.key)?,
+                pending => pending,
+            },
+        };
+        Ok(Self { key: key.map_or_else(new_key, Ok)?, token, files })
+    }
+
+    pub(crate) fn node_id(&self) -> NodeId {
+        self.token.info().node_for(self.key.der_bytes())
+    }
+
+    pub(crate) fn token(&self) -> &Token {
+        &self.token
+    }
+
+    /// The issuers that take the token.
+    pub(crate) fn issuers(&self) -> &[String] {
+        if self.token.info().is_group { &self.token.addresses } else { &self.token.addresses[..1] }
+    }
+
+    pub(crate) fn applicant(&self) -> Applicant {
+        let (cluster, roots) =
+            (self.token.info().cluster.clone(), ExpectedRoots::Pinned(self.token.pins.clone()));
+        Applicant { certified: self.token.certified(), cluster, roots }
+    }
+
+    /// The signing request, in DER.
+    pub(crate) fn request(&self) -> Result<Bytes, Error> {
+        let request = CertificateParams::default().serialize_request(&self.key);
+        Ok(request.map_err(refused("make the request"))?.der().to_vec().into())
+    }
+
+    pub(crate) fn store_key(&self) -> Result<Made, Error> {
+        let path = pending_path(&self.files.key);
+        let missing = path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
+        let made = Made(missing.map(Into::into).collect());
+        match file::write(&path, "private key", self.key.serialize_pem().into(), true) {
+            Ok(()) => Ok(made),
+            Err(error) => {
+                made.undo();
+                Err(error)
+            }
+        }
+    }
+
+    /// Checks an issuer's answer, and writes the node's files. A CA file or revocation list that exists stays as it is.
+    pub(crate) fn complete(
+        &self,
+        answer: &Enrolment<'_>,
+        policy: Policy,
+        now: SystemTime,
+    ) -> Result<Identity, Error> {
+        let FilePaths { ca, cert, key, crl } = &self.files;
+        let ders =
+            |all: &[Bytes]| all.iter().map(|der| CertificateDer::from(der.to_vec())).collect::<Vec<_>>();
+        let existing = existing_roots(&self.token, ca)?;
+        let roots = existing.clone().unwrap_or_else(|| pinned(&self.token.pins, &ders(answer.roots)));
+        let identity = self.identity_of(roots, ders(answer.chain))?;
+        let lists: Vec<_> = answer.lists.iter().map(|der| der.to_vec().into()).collect();
+        let with_lists = identity.clone().with_lists(&lists, "the issuer's revocation lists")?;
+        with_lists.check_usable(policy, now)?;
+        if existing.is_none() {
+            file::write(ca, "CA file", pem::certificates_pem(identity.roots()), false)?;
+        }
+        if let Some(crl) = crl.as_ref().filter(|crl| !crl.exists()) {
+            // Only lists that were verified: any other would fail the next start.
+            let lists = with_lists.lists();
+            if lists.is_empty() {
+                return Err(fault(
+                    "the issuer's answer",
+                    "it has no revocation list",
+                    "set tls.crl at the issuer",
+                ));
+            }
+            file::write(
+                crl,
+                "revocation list",
+                pem::lists_pem(lists.iter().map(|list| &list.der[..])),
+                false,
+            )?;
+        }
+        Contacts::new(self.token.addresses.clone(), answer.seeds.iter().copied()).write_beside(cert)?;
+        file::write(key, "private key", self.key.serialize_pem().into(), true)?;
+        file::write(cert, "certificate", pem::certificates_pem(identity.chain()), false)?;
+        let _ = fs::remove_file(pending_path(key)); // a copy that is left is ignored
+        Files::read(&self.files)?.load(None)
+    }
+
+    /// Checks that a chain is the one that was asked for.
+    fn identity_of(
+        &self,
+        roots: Vec<CertificateDer<'static>>,
+        chain: Vec<CertificateDer<'static>>,
+    ) -> Result<Identity, Error> {
+        let (labels, info) =
+            (Labels { cert: "the issuer's answer".into(), ..Labels::of_texts() }, self.token.info());
+        let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
+        if chain.is_empty() || roots.is_empty() {
+            return Err(wrong("it lacks the certificate or the token's root"));
+        }
+        let key = Key::of_bytes(PrivateKeyDer::Pkcs8(self.key.serialize_der().into()), &labels.key)?;
+        let identity = Identity::from_key(roots, chain, key, None, &labels)?;
+        let name =
+            SpiffeName { cluster: info.cluster.clone(), zone: info.zone.clone(), node: Some(self.node_id()) };
+        if identity.own.name != name || !identity.is_enrolled() {
+            return Err(wrong("it certifies another node than the token names"));
+        }
+        Ok(identity)
+    }
+}
+
+impl fmt::Debug for Newcomer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Newcomer").field("token", &self.token).finish_non_exhaustive()
+    }
+}
+
+/// The roots in a CA file that exists already. One of them must be the token's.
+fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<'static>>>, Error> {
+    if !ca.exists() {
+        return Ok(None);
+    }
+    let what = named("CA file", ca);
+    let roots = roots(&file::read(ca, "CA file", PEM_LEN_MAX)?, &what)?;
+    if roots.iter().filter_map(pin_of).any(|pin| token.pins.first() == Some(&pin)) {
+        return Ok(Some(roots));
+    }
+    let text = format!(
+        "it is of another cluster: the {what} lacks the root of its cluster {:?}",
+        token.info().cluster
+    );
+    Err(fault("token", text, "use a token of this host's cluster, or a new directory"))
+}
+
+/// Refuses to overwrite a valid certificate of another node.
+fn check_replaceable(
+    token: &Token,
+    der: &CertificateDer<'_>,
+    facts: &Facts,
+    cert: &Path,
+    now: SystemTime,
+) -> Result<(), Error> {
+    let (node, info) = (SpiffeName::from_certificate(der).ok().and_then(|name| name.node), token.info());
+    if facts.not_after < now || !info.is_group && node.as_ref() == Some(&info.name) {
+        return Ok(());
+    }
+    let whose = node.map_or_else(|| "another owner".into(), |node| node.to_string());
+    let text = format!("it is a valid one of {whose}, which the token would replace");
+    Err(fault(
+        named("certificate", cert),
+        text,
+        "choose a new directory, or remove the certificate and its key",
+    ))
+}
+
+fn pending_path(key: &Path) -> PathBuf {
+    let mut path = key.as_os_str().to_owned();
+    path.push(".new");
+    path.into()
+}
+
+fn pending_key(key: &Path) -> Result<Option<KeyPair>, Error> {
+    read_key(&pending_path(key))
+}
+
+fn read_key(path: &Path) -> Result<Option<KeyPair>, Error> {
+    if !path.exists() {
+        return Ok(None);
+    }
+    let what = named("private key", path);
+    let secret = pem::private_key(&file::read_secret(path, "private key", PEM_LEN_MAX)?, &what)?;
+    key_pair(&secret, &what).map(Some)
+}

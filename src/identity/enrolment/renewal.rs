@@ -1,0 +1,70 @@
+//! Renews an enrolled node's identity. It keeps its key and its roots, so only the certificate's file changes.
+
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
+
+use super::{
+    issuer::IssuerInfo,
+    issuer_check::{Applicant, ExpectedRoots},
+};
+use crate::{
+    Error, Identity,
+    identity::{
+        Labels, Own,
+        file::{self, fault, named},
+        pem, x509,
+    },
+};
+
+impl Identity {
+    /// The time to renew: between half and two thirds of the certificate's validity, as `chance` picks. A certificate that
+    /// ends with its issuer is counted from `received`, or it would be renewed without pause.
+    pub(crate) fn renewal_time(&self, received: Option<SystemTime>, chance: u16) -> SystemTime {
+        let begin = self.own.not_before.max(received.unwrap_or(self.own.not_before));
+        let life = self.own.not_after.duration_since(begin).unwrap_or_default();
+        begin + life / 2 + life / 6 / u32::from(u16::MAX) * u32::from(chance)
+    }
+
+    pub(crate) fn lifetime(&self) -> Duration {
+        self.own.not_after.duration_since(self.own.not_before).unwrap_or_default()
+    }
+
+    /// The address of the issuer that signed the certificate.
+    pub(crate) fn issuer_address(&self) -> Option<String> {
+        Some(IssuerInfo::read(self.chain().get(1)?).ok()?.0.address)
+    }
+
+    pub(crate) fn applicant(&self) -> Applicant {
+        let certified = Arc::new(CertifiedKey::new(self.chain().to_vec(), Arc::clone(self.signing())));
+        Applicant { certified, cluster: self.cluster_name().into(), roots: ExpectedRoots::Of(self.clone()) }
+    }
+
+    /// This identity with an issuer's new chain, which must certify the same key, name and origin.
+    pub(crate) fn with_chain(&self, chain: &[Bytes]) -> Result<Self, Error> {
+        let labels = Labels { cert: "the issuer's answer".into(), ..Labels::of_texts() };
+        let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
+        let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
+        let [old, new] = [self.chain(), &chain].map(|chain| x509::facts(chain.first()?).ok());
+        let (old, new) = old.zip(new).ok_or_else(|| wrong("it has no certificate"))?;
+        let own = Own::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
+        if own.name != self.own.name || new.marks.enrolled() != old.marks.enrolled() {
+            return Err(wrong("it certifies another node"));
+        }
+        Ok(Self { own: Arc::new(own), ..self.clone() })
+    }
+
+    /// Replaces the certificate's file, unless it is one of the `others` too.
+    pub(crate) fn write_chain(&self, cert: &Path, others: [Option<&Path>; 3]) -> Result<(), Error> {
+        if others.contains(&Some(cert)) {
+            let text = "it also holds the key, the roots or the lists";
+            return Err(fault(named("certificate", cert), text, "give the certificate a file of its own"));
+        }
+        file::write(cert, "certificate", pem::certificates_pem(self.chain()), false)
+    }
+}

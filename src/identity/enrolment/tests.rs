@@ -1,0 +1,359 @@
+//! Tests of tokens, decisions and a newcomer's files. The two sides meet without a network, at any time of day.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use bytes::Bytes;
+use rustls::pki_types::CertificateDer;
+
+use super::{
+    decision::Denied,
+    newcomer::{Enrolment, Newcomer},
+    uses::TokenUses,
+};
+use crate::{
+    Authority, Identity, Issuer, NodeId, Shown, Token, TokenTerms, Validity,
+    identity::{FilePaths, Policy, Role, Trust, authority::make::DAY, x509::unix_time},
+    util::{clock::wall_now, shown},
+};
+
+fn id(name: &str) -> NodeId {
+    NodeId::new(name).unwrap()
+}
+
+fn bytes(ders: &[CertificateDer<'_>]) -> Vec<Bytes> {
+    ders.iter().map(|der| Bytes::copy_from_slice(der)).collect()
+}
+
+fn files(dir: &Path) -> FilePaths {
+    let [ca, cert, key, crl] = ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
+    FilePaths { ca, cert, key, crl: Some(crl) }
+}
+
+/// An authority with two issuers, and a directory for all files.
+struct Office {
+    authority: Authority,
+    issuers: [Issuer; 2],
+    dir: PathBuf,
+    _kept: Option<tempfile::TempDir>,
+}
+
+impl Office {
+    fn new() -> Self {
+        let (authority, dir) = (Authority::generate("edge").unwrap(), tempfile::tempdir().unwrap());
+        let issuers = ["fra", "lon"].map(|name| {
+            authority.create_issuer(name, &format!("{name}.example:7947"), Validity::days(400)).unwrap()
+        });
+        Self { authority, issuers, dir: dir.path().into(), _kept: Some(dir) }
+    }
+
+    fn token(&self, node: &str) -> Token {
+        self.authority.create_token(&TokenTerms::for_node(id(node)).in_zone("fra")).unwrap()
+    }
+
+    fn group_token(&self, uses: u32) -> Token {
+        self.authority.create_token(&TokenTerms::for_group(id("edge"), uses)).unwrap()
+    }
+
+    /// A member that has the newest revocation list.
+    fn member(&self) -> Identity {
+        self.authority.issue(&id("member")).unwrap().with_crl_pem(&self.authority.crl_pem()).unwrap()
+    }
+
+    fn admits(&self, node: &Identity) -> bool {
+        let trust = Trust::new(&self.member(), Policy::default()).unwrap();
+        trust.judge(node.chain(), Role::Dialler, unix_time(wall_now())).is_ok()
+    }
+
+    /// Each call opens the record of uses anew, as after a restart.
+    fn ask(
+        &self,
+        issuer: usize,
+        chain: &[CertificateDer<'_>],
+        csr: &[u8],
+        now: SystemTime,
+    ) -> Result<Vec<Bytes>, String> {
+        let trust = Trust::new(&self.member(), Policy::default()).unwrap();
+        let uses = TokenUses::open(&self.dir.join(format!("uses-{issuer}")), now).unwrap();
+        match self.issuers[issuer].decide(&trust, &uses, (chain, csr), now) {
+            Ok(granted) => Ok(bytes(&granted.chain)),
+            Err(Denied::Final(reason)) => Err(reason),
+            Err(Denied::Failed(reason)) => panic!("{reason}"),
+        }
+    }
+
+    fn enrol(&self, issuer: usize, token: &Token, host: &str) -> Result<Identity, String> {
+        let newcomer = Newcomer::new(token.clone(), files(&self.dir.join(host)), wall_now())
+            .map_err(|it| it.to_string())?;
+        let _kept = newcomer.store_key().unwrap();
+        let chain = self.ask(issuer, &token.certified().cert, &newcomer.request().unwrap(), wall_now())?;
+        let member = self.member();
+        let (roots, lists) =
+            (bytes(member.roots()), member.lists().into_iter().map(|list| list.der).collect::<Vec<_>>());
+        let answer = Enrolment { chain: &chain, roots: &roots, lists: &lists, seeds: &[] };
+        Ok(newcomer.complete(&answer, Policy::default(), wall_now()).unwrap())
+    }
+
+    fn renew(&self, issuer: usize, node: &Identity, later: Duration) -> Result<Identity, String> {
+        Ok(node.with_chain(&self.ask(issuer, node.chain(), b"", wall_now() + later)?).unwrap())
+    }
+}
+
+#[track_caller]
+fn refused<T: std::fmt::Debug>(result: Result<T, String>, words: &str) {
+    let reason = result.unwrap_err();
+    assert!(reason.contains(words), "{reason}");
+}
+
+#[test]
+fn a_damaged_token_is_refused_with_its_cause_and_never_quoted() {
+    let line = Office::new().token("lb-4").reveal();
+    let utf_16: Vec<_> = format!("\u{feff}{line}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let wrapped = line.as_bytes().chunks(76).collect::<Vec<_>>().join(&b"\r\n"[..]);
+    for (text, cause) in [
+        (Vec::from(&line[..line.len() - 1]), "cut short"),
+        (line[..300].into(), "cut short"),
+        (line[..16].into(), "cut short"),
+        (line[20..].into(), "its beginning is cut off"),
+        (wrapped, "wrapped over lines"),
+        (format!("\"{line}\"\n").into(), "in quotes"),
+        (format!("'{line}'").into(), "in quotes"),
+        (format!("“{line}”").into(), "in quotes"),
+        (format!("PHALANX_TOKEN={line}").into(), "other text comes before"),
+        (format!("{line}\nnext: copy it").into(), "other text follows"),
+        (format!("{line}\n{line}\n").into(), "several tokens"),
+        (format!("{}{}", &line[..300], &line[310..]).into(), "missing or was changed"),
+        (line.replacen("-1.", "-2.", 1).into(), "a newer version"),
+        (utf_16, "UTF-16"),
+        (b" \n".into(), "empty"),
+        (vec![b'x'; 70_000], "too long"),
+    ] {
+        let error = Token::parse(&text, "token").unwrap_err().to_string();
+        assert!(error.contains(cause) && error.len() < 200, "{cause}: {error}");
+    }
+    for text in [line.clone(), format!("\u{feff}  {line}\r\n\r\n")] {
+        assert_eq!(text.parse::<Token>().unwrap().reveal(), line);
+    }
+    assert!(!format!("{:?}", line.parse::<Token>().unwrap()).contains(&line[100..120]));
+    assert_eq!(
+        (shown::quoted(&line[..60]), shown::is_token("phalanx-token-1.txt")),
+        (shown::HIDDEN.into(), false)
+    );
+}
+
+#[test]
+fn a_token_for_one_node_yields_one_key_at_one_issuer() {
+    let office = Office::new();
+    let token = office.token("lb-4");
+    refused(office.enrol(1, &token, "first"), "for another issuer");
+    let node = office.enrol(0, &token, "first").unwrap();
+    assert_eq!((node.node_id(), node.zone(), office.admits(&node)), (Some(id("lb-4")), Some("fra"), true));
+    refused(office.enrol(0, &token, "second"), "used already");
+    let again = office.enrol(0, &token, "first").unwrap();
+    assert_eq!(again.key().secret_der(), node.key().secret_der());
+    refused(office.ask(0, &token.certified().cert, b"", wall_now() + DAY), "it expired at");
+}
+
+#[test]
+fn each_issuer_counts_the_uses_of_a_group_token_and_ids_follow_from_keys() {
+    let office = Office::new();
+    let token = office.group_token(2);
+    let [one, two] = ["a", "b"].map(|host| office.enrol(0, &token, host).unwrap().node_id().unwrap());
+    assert!(one != two && token.info().may_enrol(&one), "{one}");
+    refused(office.enrol(0, &token, "c"), "used up");
+    assert_eq!(office.enrol(0, &token, "a").unwrap().node_id(), Some(one));
+    office.enrol(1, &token, "c").unwrap();
+}
+
+#[test]
+fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
+    let office = Office::new();
+    let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
+    let renewed = office.renew(1, &node, Duration::ZERO).unwrap();
+    assert_eq!((renewed.zone(), renewed.issuer_address()), (Some("fra"), Some("lon.example:7947".into())));
+    assert!(office.admits(&renewed) && renewed.serial() != node.serial());
+    let other = office.enrol(0, &office.token("lb-5"), "b").unwrap();
+    assert!(node.with_chain(&bytes(other.chain())).is_err() && node.with_chain(&[]).is_err());
+    let [first, last] =
+        [0, u16::MAX].map(|chance| node.not_after().duration_since(node.renewal_time(None, chance)).unwrap());
+    assert_eq!([first, last].map(|left| left.as_secs() / DAY.as_secs()), [15, 10]);
+}
+
+#[test]
+fn only_a_single_node_is_renewed_after_its_expiry_and_only_within_the_grace() {
+    let office = Office::new();
+    let single = office.enrol(0, &office.token("lb-4"), "a").unwrap();
+    let of_group = office.enrol(0, &office.group_token(1), "b").unwrap();
+    office.renew(1, &single, DAY * 59).unwrap();
+    refused(office.renew(1, &single, DAY * 61), "the grace after that is over");
+    office.renew(1, &of_group, DAY * 29).unwrap();
+    refused(office.renew(1, &of_group, DAY * 31), "get no grace");
+    refused(office.renew(0, &office.member(), Duration::ZERO), "does not come from a token");
+}
+
+#[test]
+fn a_revoked_id_ends_all_its_certificates_and_tokens_but_not_a_new_one() {
+    let office = Office::new();
+    // All within about a second, which is the resolution of the dates.
+    for round in 0..3 {
+        let (token, spare) = (office.token("lb-4"), office.token("lb-4"));
+        let node = office.enrol(0, &token, "a").unwrap();
+        let renewed = office.renew(1, &node, Duration::ZERO).unwrap();
+        assert!(office.admits(&renewed), "round {round}");
+        office.authority.revoke_node(&id("lb-4")).unwrap();
+        assert!(!office.admits(&node) && !office.admits(&renewed), "round {round}");
+        refused(office.renew(0, &renewed, DAY * 31), "it was revoked");
+        refused(office.enrol(0, &token, "a"), "id was revoked");
+        refused(office.enrol(0, &spare, "b"), "id was revoked");
+    }
+    assert!(office.authority.revoke_node(&id("lb-5")).is_err(), "a misspelt id is noticed");
+}
+
+#[test]
+fn a_new_token_for_an_id_replaces_its_key_and_no_token_replaces_another_node() {
+    let office = Office::new();
+    let [old, new] = [(); 2].map(|()| office.enrol(0, &office.token("lb-4"), "a").unwrap());
+    assert_ne!(old.key().secret_der(), new.key().secret_der());
+    refused(office.enrol(0, &office.token("lb-5"), "a"), "a valid one of lb-4");
+    refused(office.enrol(0, &Office::new().token("lb-4"), "a"), "of another cluster");
+}
+
+#[test]
+fn a_revoked_node_of_a_group_gets_its_id_back_at_no_issuer() {
+    let office = Office::new();
+    let token = office.group_token(5);
+    let [bad, good] = ["a", "b"].map(|host| office.enrol(0, &token, host).unwrap());
+    office.authority.revoke_node(&bad.node_id().unwrap()).unwrap();
+    refused(office.enrol(1, &token, "a"), "id was revoked");
+    assert!(!office.admits(&bad) && office.admits(&good));
+}
+
+#[test]
+fn a_revoked_token_enrols_nobody_and_its_nodes_stay_unless_they_are_revoked_with_it() {
+    let office = Office::new();
+    let token = office.group_token(5);
+    let node = office.renew(1, &office.enrol(0, &token, "a").unwrap(), Duration::ZERO).unwrap();
+    office.authority.revoke_token(&token.info().serial).unwrap();
+    refused(office.enrol(0, &token, "b"), "it was revoked");
+    assert!(office.admits(&office.renew(0, &node, Duration::ZERO).unwrap()));
+    office.authority.revoke_token_with_nodes(&token.info().serial).unwrap();
+    assert!(!office.admits(&node));
+}
+
+#[test]
+fn a_revoked_issuer_ends_its_nodes_but_not_those_that_renewed_elsewhere() {
+    let office = Office::new();
+    let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
+    let moved = office.renew(1, &node, Duration::ZERO).unwrap();
+    office.authority.revoke_issuer(&office.issuers[0].info().serial).unwrap();
+    assert!(!office.admits(&node) && office.admits(&moved));
+    refused(office.renew(1, &node, Duration::ZERO), "it was revoked");
+}
+
+#[test]
+fn neither_a_member_nor_another_clusters_issuer_passes_as_an_issuer() {
+    let (office, other) = (Office::new(), Office::new());
+    let token = office.token("lb-4");
+    let newcomer = Newcomer::new(token.clone(), files(&office.dir.join("a")), wall_now()).unwrap();
+    let server =
+        |office: &Office| office.issuers[1].server_key(office.member().roots()).unwrap().cert.clone();
+    let member = office.member();
+    let posing = [member.chain(), member.roots()].concat();
+    let mut with_our_root = server(&other);
+    with_our_root.extend_from_slice(member.roots());
+    for applicant in [newcomer.applicant(), office.enrol(0, &token, "a").unwrap().applicant()] {
+        let check = |chain: &[CertificateDer<'_>]| applicant.check_issuer(chain, unix_time(wall_now()));
+        check(&server(&office)).unwrap();
+        refused(check(&posing), "it is no issuer");
+        assert!(check(&server(&other)).is_err() && check(&with_our_root).is_err() && check(&[]).is_err());
+    }
+}
+
+#[test]
+fn no_member_admits_a_token_or_an_issuers_port_as_a_node() {
+    let office = Office::new();
+    let (member, token) = (office.member(), office.token("lb-4"));
+    let trust = Trust::new(&member, Policy { shared_certificate: true, crl_required: false }).unwrap();
+    for shown in [token.certified(), office.issuers[0].server_key(member.roots()).unwrap()] {
+        for role in [Role::Dialled, Role::Dialler, Role::Signer] {
+            assert!(trust.judge(&shown.cert, role, unix_time(wall_now())).is_err());
+        }
+    }
+}
+
+#[test]
+fn issuers_and_tokens_are_stored_and_a_rotation_waits_for_the_old_roots_issuers() {
+    let office = Office::new();
+    let (token, home) = (office.token("lb-4"), office.dir.join("ca"));
+    office.authority.write_to(&home).unwrap();
+    let mut authority = Authority::load(&home).unwrap();
+    assert_eq!(
+        (authority.issuers(), authority.tokens()),
+        (office.authority.issuers(), vec![token.info().clone()])
+    );
+    assert!(fs::read_dir(home.join("issued")).is_err(), "older versions would refuse these records there");
+    authority.begin_rotation().unwrap();
+    assert!(authority.create_token(&TokenTerms::for_node(id("lb-5"))).is_err(), "the new root has no issuer");
+    assert!(authority.finish_rotation(&Shown::default()).unwrap_err().to_string().contains("issuer fra"));
+    for issuer in authority.issuers() {
+        authority.revoke_issuer(&issuer.serial).unwrap();
+    }
+    authority.finish_rotation(&Shown::default()).unwrap();
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use std::process::{Command, Stdio};
+
+    use super::*;
+    use crate::identity::file::killed::{CODE, die_at};
+
+    /// The office in a directory, which a killed process and its parent share.
+    fn office_in(dir: &Path) -> (Office, Token) {
+        let issuers =
+            [(); 2].map(|()| Issuer::from_pem_files(dir.join("issuer.pem"), dir.join("issuer.key")).unwrap());
+        let office = Office {
+            authority: Authority::load(dir.join("ca")).unwrap(),
+            issuers,
+            dir: dir.into(),
+            _kept: None,
+        };
+        (office, Token::read_file(dir.join("token")).unwrap())
+    }
+
+    /// One process plays both sides, so its death at a step is that of either, with the answer lost.
+    #[test]
+    fn after_a_kill_at_any_step_the_retry_succeeds_and_the_token_yields_no_second_key() {
+        const NAME: &str = "identity::enrolment::tests::slow::after_a_kill_at_any_step_the_retry_succeeds_and_the_token_yields_no_second_key";
+        if let (Some(dir), Ok(step)) = (std::env::var_os("TEST_KILLED_DIR"), std::env::var("TEST_KILLED_AT"))
+        {
+            let (office, token) = office_in(Path::new(&dir));
+            die_at(step.parse().unwrap());
+            office.enrol(0, &token, "host").unwrap();
+            return;
+        }
+        for step in 1.. {
+            let made = Office::new();
+            made.token("lb-4").write_to(made.dir.join("token")).unwrap();
+            made.authority.write_to(made.dir.join("ca")).unwrap();
+            made.issuers[0].write_to(&made.dir).unwrap();
+            let mut child = Command::new(std::env::current_exe().unwrap());
+            child
+                .args(["--exact", NAME])
+                .env("TEST_KILLED_DIR", &made.dir)
+                .env("TEST_KILLED_AT", step.to_string());
+            let status = child.stdout(Stdio::null()).status().unwrap();
+            assert!(status.success() || status.code() == Some(CODE), "{status}");
+
+            let (office, token) = office_in(&made.dir);
+            assert!(office.admits(&office.enrol(0, &token, "host").unwrap()), "step {step}");
+            refused(office.enrol(0, &token, "thief"), "used already");
+            if status.success() {
+                return assert!(step > 20, "only {step} steps");
+            }
+        }
+    }
+}

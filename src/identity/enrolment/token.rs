@@ -1,0 +1,442 @@
+//! A token: one line with a certificate for `clientAuth`, its key, the hashes of the roots' keys, and the addresses of
+//! the issuers. The line is `phalanx-token-1.<base64url of MessagePack>.<checksum>`. No error quotes any of it.
+
+use std::{
+    fmt,
+    path::Path,
+    str::FromStr,
+    sync::Arc,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use rustls::{
+    pki_types::{CertificateDer, PrivateKeyDer},
+    sign::CertifiedKey,
+};
+use zeroize::Zeroizing;
+
+use crate::{
+    Error, NodeId, Standing,
+    identity::{
+        crypto::digest,
+        file::{self, fault, named},
+        key::Key,
+        spiffe::{cluster_fault, zone_fault},
+        x509::{self, Facts},
+    },
+    util::shown::{self, TOKEN_PREFIX},
+};
+
+const VERSION: &str = "1";
+/// The hexadecimal digits of the checksum, which tells a token that was cut or mistyped from one that is refused.
+const CHECKSUM_LEN: usize = 8;
+/// The longest text that is read. A token has about 1,000 characters, and 30 more for each issuer.
+const LEN_MAX: u64 = 64 * 1024;
+/// The bytes of a key's hash in the id of a group's node: 80 bits, so that nobody finds a key for an existing id.
+const SUFFIX_BYTES: usize = 10;
+/// The most uses of a group token. An issuer counts them in one directory at each enrolment.
+const USES_MAX: u32 = 100_000;
+const COPY_AGAIN: &str = "copy the whole line that phalanx token printed, and nothing else";
+
+/// A secret with which a host gets its first certificate from an [`Issuer`](crate::Issuer).
+///
+/// Give it to a node as [`Config::token_file`](crate::Config::token_file) or in `PHALANX_TOKEN`, or call
+/// [`enrol`](Self::enrol). `Debug` shows only its terms.
+///
+/// # Examples
+/// ```
+/// use phalanx::{Authority, NodeId, Standing, Token, TokenTerms, Validity};
+///
+/// let authority = Authority::generate("edge")?;
+/// authority.create_issuer("fra", "issuer.example:7947", Validity::days(400))?;
+/// assert_eq!(authority.issuers()[0].name, "fra");
+///
+/// let line = authority.create_token(&TokenTerms::for_node(NodeId::new("lb-4")?).in_zone("fra"))?.reveal();
+/// let token: Token = line.parse()?; // on the new host
+/// assert_eq!(token.info().zone.as_deref(), Some("fra"));
+///
+/// authority.revoke_token(&token.info().serial)?;
+/// assert_eq!(authority.tokens()[0].standing, Standing::Revoked);
+/// # Ok::<(), phalanx::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Token {
+    certificate: CertificateDer<'static>,
+    key: Key,
+    pub(super) pins: Vec<Bytes>,
+    /// Never empty.
+    pub(super) addresses: Vec<String>,
+    info: TokenInfo,
+}
+
+/// The public terms of a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TokenInfo {
+    /// The serial number in hexadecimal, by which it is revoked.
+    pub serial: String,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The node's id, or the name of the group.
+    pub name: NodeId,
+    /// Whether it enrols a group. Each node's id is then the group's name, a hyphen, and 20 digits of its key's hash.
+    pub is_group: bool,
+    /// The zone that its certificates pin, if any.
+    pub zone: Option<String>,
+    /// The most keys that one issuer certifies for it.
+    pub uses: u32,
+    /// When it was made.
+    pub since: SystemTime,
+    /// The end of its validity.
+    pub not_after: SystemTime,
+    /// The status by [`Authority::tokens`](crate::Authority::tokens). Only the authority knows it; elsewhere it is `Valid`.
+    pub standing: Standing,
+    /// The serial number of the only issuer that takes it.
+    pub(in crate::identity) issuer: Option<String>,
+}
+
+/// The terms for [`Authority::create_token`](crate::Authority::create_token). By default a token lasts an hour.
+///
+/// # Examples
+/// ```
+/// use std::time::Duration;
+/// use phalanx::{NodeId, TokenTerms};
+///
+/// let terms = TokenTerms::for_group(NodeId::new("edge")?, 500).valid_for(Duration::from_secs(90 * 86_400));
+/// # Ok::<(), phalanx::Error>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct TokenTerms {
+    name: NodeId,
+    /// `None`: one node.
+    uses: Option<u32>,
+    zone: Option<String>,
+    issuer: Option<String>,
+    lifetime: Duration,
+}
+
+impl TokenTerms {
+    /// Terms for one node. The token yields one key, at one issuer.
+    pub fn for_node(node: NodeId) -> Self {
+        Self { name: node, uses: None, zone: None, issuer: None, lifetime: Duration::from_secs(3_600) }
+    }
+
+    /// Terms for the nodes of an autoscaling group. The token works at every issuer, and each counts `uses` by itself.
+    pub fn for_group(name: NodeId, uses: u32) -> Self {
+        Self { uses: Some(uses), ..Self::for_node(name) }
+    }
+
+    /// Pins a zone in the certificates. A node without a configured zone takes this one.
+    pub fn in_zone(self, zone: impl Into<String>) -> Self {
+        Self { zone: Some(zone.into()), ..self }
+    }
+
+    /// Names the issuer of a token for one node. Default: the one named like the zone, or else the newest.
+    pub fn at_issuer(self, name: impl Into<String>) -> Self {
+        Self { issuer: Some(name.into()), ..self }
+    }
+
+    /// Sets how long the token enrols. Its nodes stay afterwards.
+    pub fn valid_for(self, lifetime: Duration) -> Self {
+        Self { lifetime, ..self }
+    }
+
+    pub(in crate::identity) fn node_id(&self) -> Option<&NodeId> {
+        self.uses.is_none().then_some(&self.name)
+    }
+
+    pub(in crate::identity) fn zone(&self) -> Option<&str> {
+        self.zone.as_deref()
+    }
+
+    pub(in crate::identity) fn issuer(&self) -> Option<&str> {
+        self.issuer.as_deref()
+    }
+
+    pub(in crate::identity) fn lifetime(&self) -> Duration {
+        self.lifetime
+    }
+
+    /// Checks the terms, and returns them as the marks of a certificate.
+    pub(in crate::identity) fn marks(&self) -> Result<Vec<(&'static str, String)>, Error> {
+        if let Some(text) = self.zone().and_then(zone_fault) {
+            return Err(fault("the token's zone", text, "use 1 to 64 of A-Z a-z 0-9 . _ -"));
+        }
+        if self.lifetime < Duration::from_secs(1) {
+            return Err(fault(
+                "the token's lifetime",
+                "it is under a second",
+                "use a time such as 1h or 90d",
+            ));
+        }
+        let mut marks = match self.uses {
+            None => vec![("node", self.name.to_string())],
+            Some(uses) if !(1..=USES_MAX).contains(&uses) => {
+                return Err(fault(
+                    "the token's uses",
+                    format!("they are {uses}"),
+                    format!("use 1 to {USES_MAX}"),
+                ));
+            }
+            Some(_) if id_in_group(self.name.as_str(), b"").is_none() => {
+                return Err(fault(
+                    "the group's name",
+                    "it leaves no room in its nodes' ids",
+                    "use at most 107 characters",
+                ));
+            }
+            Some(uses) => vec![("group", self.name.to_string()), ("uses", uses.to_string())],
+        };
+        marks.extend(self.zone.clone().map(|zone| ("zone", zone)));
+        Ok(marks)
+    }
+}
+
+impl TokenInfo {
+    /// Whether the token can yield that id.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, TokenTerms, Validity};
+    /// # let authority = Authority::generate("edge")?;
+    /// # authority.create_issuer("fra", "issuer.example:7947", Validity::days(400))?;
+    /// let token = authority.create_token(&TokenTerms::for_group(NodeId::new("edge")?, 500))?;
+    /// assert!(token.info().may_enrol(&NodeId::new("edge-5f0c93a1d2e4b6778899")?));
+    /// assert!(!token.info().may_enrol(&NodeId::new("edge-1")?));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    #[must_use]
+    pub fn may_enrol(&self, node: &NodeId) -> bool {
+        if !self.is_group {
+            return *node == self.name;
+        }
+        let is_hash =
+            |suffix: &str| suffix.len() == 2 * SUFFIX_BYTES && suffix.bytes().all(|c| c.is_ascii_hexdigit());
+        node.as_str()
+            .rsplit_once('-')
+            .is_some_and(|(group, suffix)| group == self.name.as_str() && is_hash(suffix))
+    }
+
+    /// The id that the token yields for a public key.
+    pub(super) fn node_for(&self, key: &[u8]) -> NodeId {
+        let in_group = self.is_group.then(|| id_in_group(self.name.as_str(), key));
+        in_group.flatten().unwrap_or_else(|| self.name.clone()) // `read` has checked that there is room
+    }
+
+    /// Reads the terms of a certificate, without verifying it.
+    pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
+        let (facts, uri) = (x509::facts(der)?, x509::only_uri(der)?);
+        let read = || {
+            let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
+            let mark = |name| facts.marks.get(name);
+            let (name, uses, issuer) = match mark("group") {
+                Some(group) => (id_in_group(group, b"").and(Some(group))?, mark("uses")?.parse().ok()?, None),
+                None => (mark("node")?, 1, Some(mark("issuer")?.into())),
+            };
+            let is_valid = serial == facts.serial
+                && cluster_fault(cluster).is_none()
+                && mark("zone").and_then(zone_fault).is_none();
+            is_valid.then_some(Self {
+                serial: serial.into(),
+                cluster: cluster.into(),
+                name: NodeId::new(name).ok()?,
+                is_group: issuer.is_none(),
+                zone: mark("zone").map(Into::into),
+                uses,
+                since: UNIX_EPOCH.checked_add(Duration::from_secs(mark("since")?.parse().ok()?))?,
+                not_after: facts.not_after,
+                standing: Standing::Valid,
+                issuer,
+            })
+        };
+        Ok((read().ok_or("its certificate is not that of a token")?, facts))
+    }
+
+    /// The refusal of an expired token.
+    pub(super) fn check_unexpired(&self, now: SystemTime) -> Result<(), String> {
+        if now <= self.not_after {
+            return Ok(());
+        }
+        Err(format!("it expired at {}; the clock says {}", x509::written(self.not_after), x509::written(now)))
+    }
+}
+
+fn id_in_group(group: &str, key: &[u8]) -> Option<NodeId> {
+    NodeId::new(format!("{group}-{}", x509::hex(&digest(key)[..SUFFIX_BYTES]))).ok()
+}
+
+/// Whether a group token made the id for that key.
+pub(super) fn is_of_group(node: &str, key: &[u8]) -> bool {
+    node.rsplit_once('-').and_then(|(group, _)| id_in_group(group, key)).is_some_and(|id| id.as_str() == node)
+}
+
+/// The hash of a root's key, which stays when the root is signed again.
+pub(in crate::identity) fn pin_of(root: &CertificateDer<'_>) -> Option<Bytes> {
+    x509::key_info(root).ok().map(|key| digest(&key))
+}
+
+impl Token {
+    pub(in crate::identity) fn new(
+        certificate: CertificateDer<'static>,
+        key: Vec<u8>,
+        pins: Vec<Bytes>,
+        addresses: Vec<String>,
+    ) -> Result<Self, Error> {
+        let key = Key::of_bytes(PrivateKeyDer::Pkcs8(key.into()), "the token's key")?;
+        let (info, _) = TokenInfo::read(&certificate).map_err(|text| fault("token", text, COPY_AGAIN))?;
+        if addresses.is_empty() {
+            return Err(fault("token", "it names no issuer", COPY_AGAIN));
+        }
+        Ok(Self { certificate, key, pins, addresses, info })
+    }
+
+    /// Reads a token from a file.
+    ///
+    /// # Errors
+    /// [`Error::File`] if the file cannot be read; [`Error::Identity`] with the cause if it holds no whole token.
+    ///
+    /// # Examples
+    /// ```
+    /// assert!(phalanx::Token::read_file("/no/such/file").is_err());
+    /// ```
+    pub fn read_file(path: impl AsRef<Path>) -> Result<Self, Error> {
+        let path = path.as_ref();
+        if shown::is_token(&path.to_string_lossy()) {
+            return Err(fault(
+                "token",
+                "it stands in place of a path",
+                "write it to a file, or set PHALANX_TOKEN",
+            ));
+        }
+        if path.exists() && !path.is_file() {
+            return Err(fault(
+                named("token", path),
+                "it is not a regular file",
+                "name the file that has the token",
+            ));
+        }
+        Self::parse(&Zeroizing::new(file::read(path, "token", LEN_MAX)?), &named("token", path))
+    }
+
+    pub(crate) fn parse(bytes: &[u8], what: &str) -> Result<Self, Error> {
+        let payload = payload_of(bytes).map_err(|(text, remedy)| fault(what, text, remedy))?;
+        // Only a checksum that was forged lets through what is no base64.
+        Self::decode(&Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default()), what)
+    }
+
+    pub(crate) fn decode(payload: &[u8], what: &str) -> Result<Self, Error> {
+        let (certificate, key, pins, addresses): (&[u8], &[u8], _, _) = rmp_serde::from_slice(payload)
+            .map_err(|_| fault(what, "its contents cannot be read", COPY_AGAIN))?;
+        Self::new(certificate.to_vec().into(), key.into(), pins, addresses)
+    }
+
+    /// The token as one line. Whoever has it can enrol, so keep it out of logs and command lines.
+    ///
+    /// # Examples
+    /// See [`Token`].
+    #[must_use]
+    pub fn reveal(&self) -> String {
+        let key = self.key.secret().map_or(&[][..], PrivateKeyDer::secret_der);
+        let [certificate, key] = [&self.certificate[..], key].map(serde_bytes::Bytes::new);
+        let payload = rmp_serde::to_vec(&(certificate, key, &self.pins, &self.addresses));
+        let payload = URL_SAFE_NO_PAD.encode(Zeroizing::new(payload.unwrap_or_default())); // a `Vec` takes any write
+        format!("{TOKEN_PREFIX}{VERSION}.{payload}.{}", checksum(&payload))
+    }
+
+    /// Writes the token to a file that only its owner may read.
+    ///
+    /// # Errors
+    /// [`Error::File`] and [`Error::Identity`] if its directory cannot be written.
+    ///
+    /// # Examples
+    /// See [`Cluster::serve_issuer`](crate::Cluster::serve_issuer).
+    pub fn write_to(&self, path: impl AsRef<Path>) -> Result<(), Error> {
+        file::write(path.as_ref(), "token", (self.reveal() + "\n").into(), true)
+    }
+
+    /// The token's terms.
+    ///
+    /// # Examples
+    /// See [`Token`].
+    #[must_use]
+    pub fn info(&self) -> &TokenInfo {
+        &self.info
+    }
+
+    pub(in crate::identity) fn certificate(&self) -> &CertificateDer<'static> {
+        &self.certificate
+    }
+
+    pub(super) fn certified(&self) -> Arc<CertifiedKey> {
+        Arc::new(CertifiedKey::new(vec![self.certificate.clone()], Arc::clone(self.key.signing())))
+    }
+}
+
+/// The encoded part of a token's text, or the fault and its remedy.
+fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
+    let again = |text| Err((text, COPY_AGAIN));
+    if bytes.len() as u64 > LEN_MAX {
+        return again("it is far too long");
+    }
+    if bytes.contains(&0) || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+        return Err(("it is UTF-16 or binary", "save it as UTF-8"));
+    }
+    let Ok(text) = str::from_utf8(bytes) else { return again("it is not text") };
+    let text = text.trim_start_matches('\u{feff}').trim();
+    let Some((before, rest)) = text.split_once(TOKEN_PREFIX) else {
+        return match text {
+            "" => again("it is empty"),
+            _ if shown::is_pem(text) => again("it is a key or a certificate, not a token"),
+            _ => again(
+                "it does not begin with \"phalanx-token\", so it is no token or its beginning is cut off",
+            ),
+        };
+    };
+    let is_quote = |c| "\"'`‘’“”„«»".contains(c);
+    if before.starts_with(is_quote) || before.is_empty() && rest.ends_with(is_quote) {
+        return Err(("it is in quotes", "remove the quotes"));
+    }
+    if !before.is_empty() {
+        return again("other text comes before it");
+    }
+    if rest.contains(TOKEN_PREFIX) {
+        return again("it has several tokens");
+    }
+    let (line, more) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+    let mut parts = line.splitn(3, '.');
+    let (version, payload, sum) =
+        (parts.next(), parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    match version {
+        _ if sum.len() < CHECKSUM_LEN && more.is_empty() => again("it is cut short"),
+        _ if sum.len() < CHECKSUM_LEN => {
+            Err(("it is wrapped over lines, or has spaces in it", "join it into one line"))
+        }
+        Some(version) if version != VERSION => {
+            Err(("a newer version of phalanx made it", "use that version here"))
+        }
+        _ if sum.len() > CHECKSUM_LEN || !more.is_empty() => again("other text follows it"),
+        _ if sum != checksum(payload) => again("a part of it is missing or was changed"),
+        _ => Ok(payload),
+    }
+}
+
+fn checksum(payload: &str) -> String {
+    x509::hex(&digest(payload.as_bytes())[..CHECKSUM_LEN / 2])
+}
+
+impl FromStr for Token {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        Self::parse(text.as_bytes(), "token")
+    }
+}
+
+impl fmt::Debug for Token {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Token").field("info", &self.info).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,175 @@
+//! Asks issuers for a certificate. Dials them a moment apart, so that a dead one costs little, and asks one at a time,
+//! so that a token is spent only once.
+
+use std::{
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use quinn::{ClientConfig, Connection, Endpoint, crypto::rustls::QuicClientConfig};
+use rustls::{
+    CertificateError,
+    pki_types::{CertificateDer, UnixTime},
+    sign::CertifiedKey,
+};
+use tokio::{
+    net::lookup_host,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    Error,
+    identity::{Role, enrolment::issuer_check::Applicant},
+    net::tls::{self, HandshakeSide},
+    util::{shown::one_line, sync::lock},
+    wire::{
+        codec,
+        enrolment::{ALPN, ANSWER_LEN_MAX, EnrolAnswer, EnrolRequest, REQUEST},
+        limits::HANDSHAKE,
+    },
+};
+
+/// The time between the dials of two issuers (RFC 8305 §5).
+const STAGGER: Duration = Duration::from_millis(250);
+/// The most addresses of one name that are dialled.
+const ADDRESSES_MAX: usize = 4;
+/// The time in which the last packet leaves, which frees the issuer's place at once.
+const CLOSING: Duration = Duration::from_millis(5);
+
+/// The reason why one issuer gave no certificate.
+#[derive(Debug)]
+pub(crate) enum Miss {
+    /// The issuer's final word, as a clause about the client's token or certificate.
+    Refused(String),
+    /// The server is not an issuer of this cluster. It has seen nothing of the client.
+    Stranger(String),
+    /// No connection came about.
+    Unavailable(String),
+    /// The request was sent, and the issuer may have granted it.
+    Lost(String),
+    /// The issuer granted it, but the answer could not be used.
+    Unusable(Error),
+}
+
+/// Asks each issuer once, until `take` accepts a certificate. `Err` has each address with its reason.
+pub(crate) async fn ask<T>(
+    applicant: &Arc<Applicant>,
+    issuers: &[String],
+    request: &EnrolRequest,
+    take: impl Fn(&EnrolAnswer) -> Result<T, Error>,
+) -> Result<T, Vec<(String, Miss)>> {
+    let (mut dials, mut misses) = (JoinSet::new(), Vec::new());
+    for (turn, address) in (0..).zip(issuers.iter().cloned()) {
+        let applicant = Arc::clone(applicant);
+        dials.spawn(async move {
+            sleep(STAGGER * turn).await;
+            let dialled = timeout(HANDSHAKE, dial(applicant, &address)).await;
+            (
+                address,
+                dialled.unwrap_or_else(|_| Err(Miss::Unavailable(format!("no answer within {HANDSHAKE:?}")))),
+            )
+        });
+    }
+    while let Some(Ok((address, dialled))) = dials.join_next().await {
+        let answer = match dialled {
+            Ok((endpoint, connection)) => {
+                let answer = timeout(REQUEST, exchange(&connection, request)).await;
+                connection.close(0_u32.into(), b"");
+                let _ = timeout(CLOSING, endpoint.wait_idle()).await; // draining takes longer, and helps nobody
+                answer.unwrap_or_else(|_| {
+                    Err(Miss::Lost(format!("no answer to the request within {REQUEST:?}")))
+                })
+            }
+            Err(miss) => Err(miss),
+        };
+        match answer.and_then(|answer| take(&answer).map_err(Miss::Unusable)) {
+            Ok(taken) => return Ok(taken),
+            Err(miss) => misses.push((address, miss)),
+        }
+    }
+    Err(misses)
+}
+
+/// Dials all addresses of a name at once, and returns the first connection.
+async fn dial(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Connection), Miss> {
+    let found = lookup_host(address)
+        .await
+        .map_err(|error| Miss::Unavailable(format!("its name cannot be resolved ({error})")))?;
+    let mut dials: JoinSet<_> =
+        found.take(ADDRESSES_MAX).map(|ip| dial_one(Arc::clone(&applicant), ip)).collect();
+    let mut miss = Miss::Unavailable("its name has no address".into());
+    while let Some(Ok(dialled)) = dials.join_next().await {
+        match dialled {
+            Ok(dialled) => return Ok(dialled),
+            Err(stranger @ Miss::Stranger(_)) => return Err(stranger),
+            Err(other) => miss = other,
+        }
+    }
+    Err(miss)
+}
+
+async fn dial_one(applicant: Arc<Applicant>, address: SocketAddr) -> Result<(Endpoint, Connection), Miss> {
+    let side = Arc::new(ClientSide { applicant, refusal: Mutex::default() });
+    let tls = tls::client_of(Arc::clone(&side) as _, &[ALPN]).map_err(unavailable)?;
+    let mut config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).map_err(unavailable)?));
+    config.transport_config(super::transport(0, 1 << 20));
+    let any =
+        if address.is_ipv4() { (Ipv4Addr::UNSPECIFIED, 0).into() } else { (Ipv6Addr::UNSPECIFIED, 0).into() };
+    let endpoint = Endpoint::client(any).map_err(unavailable)?;
+    let connecting = endpoint.connect_with(config, address, "phalanx.issuer").map_err(unavailable)?;
+    match connecting.await {
+        Ok(connection) => Ok((endpoint, connection)),
+        Err(error) => Err(lock(&side.refusal).take().map_or_else(|| unavailable(error), Miss::Stranger)),
+    }
+}
+
+async fn exchange(connection: &Connection, request: &EnrolRequest) -> Result<EnrolAnswer, Miss> {
+    let bytes = async {
+        let (mut send, mut recv) = connection.open_bi().await.ok()?;
+        send.write_all(&codec::encode(request)).await.ok()?;
+        send.finish().ok()?;
+        recv.read_to_end(ANSWER_LEN_MAX).await.ok()
+    };
+    let bytes = bytes.await.ok_or_else(|| match connection.close_reason() {
+        // A client's handshake ends before the server has checked its certificate. TLS alerts have these codes.
+        Some(quinn::ConnectionError::ConnectionClosed(close)) if u64::from(close.error_code) >> 8 == 1 => {
+            Miss::Refused("the issuer does not trust its root".into())
+        }
+        reason => {
+            Miss::Lost(reason.map_or_else(|| "the answer was cut off".into(), |it| one_line(&it.to_string())))
+        }
+    })?;
+    let answer: EnrolAnswer =
+        codec::decode(&bytes).map_err(|_| Miss::Lost("its answer cannot be read".into()))?;
+    match (answer.chain.is_empty(), answer.is_final) {
+        (false, _) => Ok(answer),
+        (true, true) => Err(Miss::Refused(one_line(&answer.reason))),
+        // It may have failed after it had recorded the key.
+        (true, false) => Err(Miss::Lost(one_line(&answer.reason))),
+    }
+}
+
+fn unavailable(error: impl std::fmt::Display) -> Miss {
+    Miss::Unavailable(one_line(&error.to_string()))
+}
+
+struct ClientSide {
+    applicant: Arc<Applicant>,
+    /// The reason why the server's chain was refused, which TLS would reduce to an alert.
+    refusal: Mutex<Option<String>>,
+}
+
+impl HandshakeSide for ClientSide {
+    fn certified(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.applicant.certified)
+    }
+
+    fn check(&self, chain: &[CertificateDer<'_>], _: Role, now: UnixTime) -> Result<(), rustls::Error> {
+        self.applicant.check_issuer(chain, now).map_err(|reason| {
+            *lock(&self.refusal) = Some(reason);
+            CertificateError::UnknownIssuer.into()
+        })
+    }
+}

@@ -1,0 +1,26 @@
+//! An issuer's `port`, and its `client`. The port is not the cluster's, whose verifier would have to admit tokens: quinn
+//! cannot choose a verifier by ALPN.
+
+pub(crate) mod client;
+pub(crate) mod port;
+
+use std::sync::Arc;
+
+use quinn::{TransportConfig, VarInt};
+
+use super::endpoint::FIRST_RTT;
+use crate::wire::enrolment::REQUEST;
+
+/// A connection without datagrams, on which the peer may open `streams` and send `window` bytes ahead.
+fn transport(streams: u32, window: u32) -> Arc<TransportConfig> {
+    let mut config = TransportConfig::default();
+    config
+        .max_idle_timeout((REQUEST * 2).try_into().ok())
+        .initial_rtt(FIRST_RTT)
+        .max_concurrent_bidi_streams(VarInt::from_u32(streams))
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .stream_receive_window(VarInt::from_u32(window))
+        .receive_window(VarInt::from_u32(window))
+        .datagram_receive_buffer_size(None);
+    Arc::new(config)
+}

@@ -1,0 +1,159 @@
+//! Serves an issuer's UDP port: one request for each connection, and only to a client that a root has certified.
+
+use std::{
+    collections::BTreeMap,
+    net::{SocketAddr, UdpSocket},
+    sync::{Arc, Mutex},
+};
+
+use quinn::{
+    Endpoint, EndpointConfig, Incoming, ServerConfig, TokioRuntime, crypto::rustls::QuicServerConfig,
+};
+use rustls::{
+    pki_types::{CertificateDer, UnixTime},
+    sign::CertifiedKey,
+};
+use tokio::{
+    task::{JoinSet, spawn_blocking},
+    time::{Instant, timeout},
+};
+
+use crate::{
+    Error,
+    identity::{InForce, Role, enrolment::decision},
+    net::{
+        budget::{Bucket, HandshakeGate},
+        conn::peer_chain,
+        endpoint::{INCOMING_BYTES, INCOMING_BYTES_ALL},
+        first::InitialFilter,
+        tls::{self, HandshakeSide},
+    },
+    util::{clock, sync::lock},
+    wire::{
+        codec,
+        enrolment::{ALPN, EnrolAnswer, EnrolRequest, REQUEST, REQUEST_LEN_MAX},
+        limits::{HANDSHAKE, HANDSHAKES, HANDSHAKES_ALL, RateBudget, UNWELCOMED_MAX},
+    },
+};
+
+/// The requests of one token or node. The burst admits a group that starts at once, and each costs a write to disk.
+const REQUESTS: RateBudget = RateBudget { per_second: 10, burst: 100 };
+/// The most clients tracked. At the limit, those with a full bucket are forgotten.
+const CLIENTS_MAX: usize = 4_096;
+/// Twice the longest request, so that a longer one is refused at once instead of stalling.
+const WINDOW: u32 = 32 * 1024;
+
+/// Answers the request of a client with that address and chain. May block.
+pub(crate) type Decide =
+    dyn Fn(SocketAddr, &[CertificateDer<'static>], &EnrolRequest) -> EnrolAnswer + Send + Sync;
+
+pub(crate) struct IssuerPort(Endpoint);
+
+impl IssuerPort {
+    /// Must be called inside a tokio runtime. Clients are checked against the node's current roots.
+    pub(crate) fn new(socket: UdpSocket, key: Arc<CertifiedKey>, in_force: InForce) -> Result<Self, Error> {
+        let tls = tls::server_of(Arc::new(IssuerSide { key, in_force }), ALPN)?;
+        let tls = Arc::new(QuicServerConfig::try_from(tls).map_err(tls::unusable)?);
+        let mut config = ServerConfig::with_crypto(Arc::new(InitialFilter(tls)));
+        config
+            .transport_config(super::transport(1, WINDOW))
+            .migration(false)
+            .max_incoming(UNWELCOMED_MAX)
+            .incoming_buffer_size(INCOMING_BYTES)
+            .incoming_buffer_size_total(INCOMING_BYTES_ALL);
+        let endpoint = Endpoint::new(EndpointConfig::default(), Some(config), socket, Arc::new(TokioRuntime));
+        endpoint.map(Self).map_err(|source| Error::System { action: "serve on the issuer's socket", source })
+    }
+
+    /// Serves until it is dropped, within the budgets of the cluster's port.
+    pub(crate) async fn serve(self, decide: Arc<Decide>) {
+        let mut gate = HandshakeGate::new(HANDSHAKES, HANDSHAKES_ALL, clock::monotonic());
+        let (clients, mut tasks) = (Arc::<Mutex<ClientBudgets>>::default(), JoinSet::new());
+        while let Some(incoming) = self.0.accept().await {
+            while tasks.try_join_next().is_some() {}
+            if !incoming.remote_address_validated() {
+                // Requests are rare, so every client can afford a round trip to prove its address.
+                let _ = incoming.retry(); // fails only for a validated address
+            } else if tasks.len() < UNWELCOMED_MAX
+                && gate.take(incoming.remote_address().ip(), clock::monotonic())
+            {
+                tasks.spawn(serve_one(incoming, Arc::clone(&clients), Arc::clone(&decide)));
+            } else {
+                incoming.ignore(); // an honest client retransmits
+            }
+        }
+    }
+}
+
+/// Serves one connection. `None` if the client breaks a limit or goes away; dropping the connection closes it.
+async fn serve_one(
+    incoming: Incoming,
+    clients: Arc<Mutex<ClientBudgets>>,
+    decide: Arc<Decide>,
+) -> Option<()> {
+    let connection = timeout(HANDSHAKE, incoming).await.ok()?.ok()?;
+    let (remote, chain) = (connection.remote_address(), peer_chain(&connection)?);
+    let exchange = async {
+        let (mut send, mut recv) = connection.accept_bi().await.ok()?;
+        let request: EnrolRequest = codec::decode(&recv.read_to_end(REQUEST_LEN_MAX).await.ok()?).ok()?;
+        let may_ask = lock(&clients).take(decision::client_name(&chain), clock::monotonic());
+        let answer = if may_ask {
+            spawn_blocking(move || decide(remote, &chain, &request)).await.ok()?
+        } else {
+            EnrolAnswer {
+                reason: "it gets too many requests with this certificate".into(),
+                ..EnrolAnswer::default()
+            }
+        };
+        send.write_all(&codec::encode(&answer)).await.ok()?;
+        send.finish().ok()?;
+        send.stopped().await.ok().map(drop) // closing sooner could discard the answer
+    };
+    timeout(REQUEST, exchange).await.ok()?
+}
+
+#[derive(Default)]
+struct ClientBudgets(BTreeMap<String, Bucket>);
+
+impl ClientBudgets {
+    fn take(&mut self, client: String, now: Instant) -> bool {
+        if self.0.len() >= CLIENTS_MAX {
+            self.0.retain(|_, bucket| !bucket.is_full(now));
+        }
+        let has_room = self.0.len() < CLIENTS_MAX || self.0.contains_key(&client);
+        has_room
+            && self
+                .0
+                .entry(client)
+                .or_insert_with(|| Bucket::new(REQUESTS.per_second, REQUESTS.burst, now))
+                .take(now)
+    }
+}
+
+struct IssuerSide {
+    key: Arc<CertifiedKey>,
+    in_force: InForce,
+}
+
+impl HandshakeSide for IssuerSide {
+    fn certified(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.key)
+    }
+
+    fn check(&self, chain: &[CertificateDer<'_>], _: Role, now: UnixTime) -> Result<(), rustls::Error> {
+        decision::check_client(&self.in_force.get().trust, chain, now).map_err(|rejection| rejection.error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_certificate_cannot_use_up_the_requests_of_another() {
+        let (mut clients, now) = (ClientBudgets::default(), clock::monotonic());
+        assert_eq!((0..999).filter(|_| clients.take("flood".into(), now)).count(), 100);
+        assert!(clients.take("lb-1".into(), now));
+        assert!(clients.take("flood".into(), now + std::time::Duration::from_millis(101)));
+    }
+}

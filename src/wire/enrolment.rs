@@ -1,0 +1,50 @@
+//! The request to an issuer's port, and its answer. Each fills one direction of the connection's only stream.
+
+use std::{net::SocketAddr, time::Duration};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+pub(crate) const ALPN: &[u8] = b"phalanx-enrol/1";
+/// Ten times a signing request with an RSA key of 4,096 bits.
+pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
+/// The longest revocation list, and a mebibyte for the rest.
+pub(crate) const ANSWER_LEN_MAX: usize = 17 << 20;
+/// The time for a request and its answer, after the handshake.
+pub(crate) const REQUEST: Duration = Duration::from_secs(5);
+
+/// A request for a certificate. The client's certificate says for whom.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EnrolRequest {
+    /// A signing request (PKCS #10) in DER. Empty in a renewal, whose key the handshake has proved.
+    pub(crate) csr: Bytes,
+}
+
+/// A certificate, or the reason why there is none. All certificates and lists are in DER.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EnrolAnswer {
+    /// Empty in a refusal.
+    pub(crate) chain: Vec<Bytes>,
+    pub(crate) reason: String,
+    /// Asking again would change nothing.
+    pub(crate) is_final: bool,
+    /// Members to join through.
+    pub(crate) seeds: Vec<SocketAddr>,
+    /// Only for a token. The client keeps the roots that its token pins.
+    pub(crate) roots: Vec<Bytes>,
+    pub(crate) lists: Vec<Bytes>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::codec::{decode, encode};
+
+    #[test]
+    fn the_bytes_of_version_1_stay() {
+        assert_eq!(encode(&EnrolRequest { csr: "r".into() }), b"\x91\xc4\x01r");
+        let refusal = EnrolAnswer { reason: "no".into(), is_final: true, ..EnrolAnswer::default() };
+        assert_eq!(encode(&refusal), b"\x96\x90\xa2no\xc3\x90\x90\x90");
+        assert_eq!(decode::<EnrolRequest>(b"\x92\xc4\x01r\xa5later").unwrap().csr, "r");
+    }
+}
