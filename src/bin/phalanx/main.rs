@@ -18,8 +18,8 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use phalanx::for_command::{shown, utc};
 
 use self::{
-    ca::{authority, inspect, node, rotate},
-    options::{Ca, Cli, CliCommand, Crl, NodeCommand, Rotate},
+    ca::{authority, enrol, inspect, issuer, node, rotate, token},
+    options::{Ca, Cli, CliCommand, Crl, IssuerCommand, NodeCommand, Rotate},
     report::Failure,
 };
 
@@ -47,6 +47,12 @@ fn options() -> Result<(Cli, String), ExitCode> {
         }
         Err(_) => env::args_os().any(|argument| shown::may_be_key(&argument.to_string_lossy())),
     };
+    if is_about_key && env::args_os().any(|argument| shown::is_token(&argument.to_string_lossy())) {
+        eprintln!(
+            "error: an argument is a token, which other users can see there; put it in a file or in PHALANX_TOKEN"
+        );
+        return Err(ExitCode::from(2));
+    }
     if is_about_key {
         eprintln!(
             "error: an argument is a key or certificate, or looks like one; pass the path of its file instead"
@@ -80,10 +86,13 @@ fn run_agent_command(
 
     match command {
         AgentCommand::Ask(ask) => client::run(&ask, name, socket, json),
-        AgentCommand::Agent(options) => Ok(match agent::run(&options, socket) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(fault) => Failure::new(fault).print_within(Duration::from_secs(1), name, json),
-        }),
+        AgentCommand::Agent(options) => {
+            enrol::if_unconfigured(options.token_file.as_deref(), &options.config)?;
+            Ok(match agent::run(&options, socket) {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(fault) => Failure::new(fault).print_within(Duration::from_secs(1), name, json),
+            })
+        }
         AgentCommand::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "phalanx", &mut script);
@@ -96,10 +105,18 @@ fn run_agent_command(
 fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
     let report = match options.command {
         CliCommand::Ca(Ca::Init { cluster, home }) => authority::init(&cluster, &home.dir),
+        CliCommand::Ca(Ca::AllowIssuers { home }) => authority::allow_issuers(&home.dir),
         CliCommand::Ca(Ca::Rotate(Rotate::Begin { home })) => rotate::begin(&home.dir),
         CliCommand::Ca(Ca::Rotate(Rotate::Status { home, seen })) => rotate::status(&home.dir, &seen),
         CliCommand::Ca(Ca::Rotate(Rotate::Finish { home, seen })) => rotate::finish(&home.dir, &seen),
-        CliCommand::Crl(Crl::Publish { out, home }) => authority::publish(&home.dir, &out),
+        CliCommand::Crl(Crl::Publish { out, with_issuers, home }) => {
+            authority::publish(&home.dir, &out, with_issuers)
+        }
+        CliCommand::Issuer(IssuerCommand::Create(new)) => issuer::create(&new),
+        CliCommand::Issuer(IssuerCommand::List { home }) => issuer::list(&home.dir),
+        CliCommand::Issuer(IssuerCommand::Revoke { what, home }) => issuer::revoke(&home.dir, &what),
+        CliCommand::Token(options) => token::run(&options),
+        CliCommand::Enrol { token_file, out } => enrol::enrol(token_file.as_deref(), &out.join("agent.toml")),
         CliCommand::Node(NodeCommand::Issue { id, out, terms, home }) => {
             node::issue(&home.dir, &id, &out, &terms)
         }
@@ -110,8 +127,8 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         CliCommand::Node(NodeCommand::Renew { id, out, terms, keep_key, home }) => {
             node::renew(&home.dir, &id, &out, &terms, keep_key)
         }
-        CliCommand::Node(NodeCommand::Revoke { what, cert, home }) => {
-            node::revoke(&home.dir, what.as_deref(), cert.as_deref())
+        CliCommand::Node(NodeCommand::Revoke { what, cert, force, home }) => {
+            node::revoke(&home.dir, what.as_deref(), cert.as_deref(), force)
         }
         CliCommand::Node(NodeCommand::List { home }) => node::list(&home.dir),
         CliCommand::Inspect { file } => inspect::inspect(&file),

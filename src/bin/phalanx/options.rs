@@ -1,6 +1,6 @@
 //! Top-level arguments and those of the certificate commands, with their help texts.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
 
@@ -42,10 +42,32 @@ pub(crate) enum CliCommand {
     /// Issue, sign, renew and revoke node certificates
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Create, list and revoke issuers: agents that enrol nodes and renew their certificates
+    #[command(subcommand)]
+    Issuer(IssuerCommand),
+    /// Create a token, with which a host gets its first certificate; or list and revoke tokens
+    #[command(after_help = "\
+Examples:
+  phalanx token lb-4 --zone fra --out token
+  phalanx token --group edge --for 90d --uses 500 > token")]
+    Token(TokenOptions),
+    /// On a new host: get a certificate with a token, and write a configuration for the agent
+    ///
+    /// The key is made here and never leaves. It is safe to run this again after any failure. Run it as the agent's user,
+    /// who must be able to replace the certificate.
+    #[command(after_help = "Example:\n  phalanx enrol --token-file token --out /etc/phalanx")]
+    Enrol {
+        /// The file with the token, or - for standard input. Default: the variable `PHALANX_TOKEN`
+        #[arg(long, value_name = "FILE")]
+        token_file: Option<PathBuf>,
+        /// The directory for ca.pem, cert.pem, key.pem, crl.pem and agent.toml
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
     /// Publish the revocation list
     #[command(subcommand)]
     Crl(Crl),
-    /// Describe a certificate, revocation list, signing request, CA file or key; never prints a key
+    /// Describe a certificate, revocation list, signing request, CA file, token or key; never prints a key
     Inspect {
         /// The file, in PEM
         file: PathBuf,
@@ -92,6 +114,13 @@ pub(crate) enum Ca {
     Init {
         /// The cluster's name: 1 to 255 of a-z 0-9 . _ -
         cluster: String,
+        #[command(flatten)]
+        home: Home,
+    },
+    /// Sign an older root again, with the same key and name, so that it can have issuers
+    ///
+    /// Existing certificates stay valid. Give the new ca.pem to every node before the first one enrols.
+    AllowIssuers {
         #[command(flatten)]
         home: Home,
     },
@@ -221,6 +250,9 @@ pub(crate) enum NodeCommand {
         /// Revoke the certificate in this file, even if the authority has no record of it
         #[arg(long, value_name = "FILE")]
         cert: Option<PathBuf>,
+        /// Revoke the id of an enrolled node, even if no token on record can have enrolled it
+        #[arg(long, conflicts_with = "cert")]
+        force: bool,
         #[command(flatten)]
         home: Home,
     },
@@ -238,7 +270,108 @@ pub(crate) enum Crl {
         /// The output file, which nodes read as tls.crl
         #[arg(long, value_name = "FILE")]
         out: PathBuf,
+        /// Add the issuers' empty lists, which nodes with tls.crl-required need
+        #[arg(long)]
+        with_issuers: bool,
         #[command(flatten)]
         home: Home,
     },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum IssuerCommand {
+    /// Create an issuer's key, and all other files of its agent
+    #[command(
+        after_help = "Example:\n  phalanx issuer create fra --address issuer.example:7947 --out issuer-fra"
+    )]
+    Create(NewIssuer),
+    /// List the issuers with address, expiry and status
+    List {
+        #[command(flatten)]
+        home: Home,
+    },
+    /// Revoke an issuer, and with it every certificate that it made
+    ///
+    /// To retire an issuer and keep its nodes, stop it first, and wait until they have renewed at another.
+    Revoke {
+        /// Its name, which covers its predecessors too, or its serial number
+        #[arg(value_name = "NAME|SERIAL")]
+        what: String,
+        #[command(flatten)]
+        home: Home,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct NewIssuer {
+    /// The issuer's name: 1 to 64 of A-Z a-z 0-9 . _ -. Its node is issuer-NAME
+    pub(crate) name: String,
+    /// Where nodes reach the issuer, over UDP; not the cluster's port
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) address: String,
+    /// The directory for the agent's files
+    #[arg(long, value_name = "DIR")]
+    pub(crate) out: PathBuf,
+    /// A member that its agent joins through; may be repeated. Default: port 7946 of the other issuers' hosts
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) seed: Vec<String>,
+    /// Validity in days. The default leaves a month for replacing it each year
+    #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=3_650))]
+    pub(crate) days: u32,
+    #[command(flatten)]
+    pub(crate) home: Home,
+}
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(crate) struct TokenOptions {
+    #[command(subcommand)]
+    pub(crate) command: Option<TokenCommand>,
+    /// The id of the one node that the token enrols
+    #[arg(required_unless_present = "group", conflicts_with = "group")]
+    pub(crate) id: Option<String>,
+    /// Enrol many nodes. Each id is this name, a hyphen, and 20 digits of the hash of the node's key
+    #[arg(long, value_name = "NAME")]
+    pub(crate) group: Option<String>,
+    /// The most nodes that each issuer enrols for the group
+    #[arg(long, default_value_t = 100, requires = "group", conflicts_with = "id")]
+    pub(crate) uses: u32,
+    /// How long the token enrols, such as 1h or 90d
+    #[arg(long = "for", value_name = "TIME", default_value = "1h", value_parser = time)]
+    pub(crate) lifetime: Duration,
+    /// Restrict its nodes to this zone, which they then need not configure
+    #[arg(long)]
+    pub(crate) zone: Option<String>,
+    /// The only issuer that takes a token for one node. Default: the one named like the zone, else the newest
+    #[arg(long, value_name = "NAME", conflicts_with = "group")]
+    pub(crate) issuer: Option<String>,
+    /// Write the token to a file that only you can read. Default: standard output
+    #[arg(long, value_name = "FILE")]
+    pub(crate) out: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) home: Home,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokenCommand {
+    /// List the tokens with serial number, expiry and status; only the issuers know which were used
+    List {
+        #[command(flatten)]
+        home: Home,
+    },
+    /// Revoke a token, so that it enrols nobody
+    Revoke {
+        /// Its serial number; or a node's id or a group's name, for all their tokens
+        #[arg(value_name = "SERIAL|NAME")]
+        what: String,
+        /// Also revoke the nodes that it has enrolled
+        #[arg(long)]
+        with_nodes: bool,
+        #[command(flatten)]
+        home: Home,
+    },
+}
+
+fn time(text: &str) -> Result<Duration, &'static str> {
+    phalanx::for_command::duration(text).ok_or("use a number with a unit, such as 30m, 1h or 90d")
 }

@@ -29,13 +29,15 @@ pub(crate) struct Report {
     next: Vec<String>,
     fields: Map<String, Value>,
     warning: Option<String>,
+    /// The only text for standard output, if any. The lines then go to standard error.
+    product: Option<String>,
     is_no: bool,
 }
 
 impl Report {
     pub(crate) fn new(done: impl Into<String>) -> Self {
         let lines = vec![done.into()];
-        Self { lines, next: Vec::new(), fields: Map::new(), warning: None, is_no: false }
+        Self { lines, next: Vec::new(), fields: Map::new(), warning: None, product: None, is_no: false }
     }
 
     pub(crate) fn line(mut self, line: impl Into<String>) -> Self {
@@ -74,6 +76,12 @@ impl Report {
         self
     }
 
+    /// Sets the command's product, so that redirecting the output yields a file with nothing else.
+    pub(crate) fn product(mut self, product: String) -> Self {
+        self.product = Some(product);
+        self
+    }
+
     /// Marks the answer as negative (exit code 1).
     pub(crate) fn no(mut self) -> Self {
         self.is_no = true;
@@ -96,12 +104,19 @@ impl Report {
         object.into()
     }
 
-    pub(crate) fn print(self, command: &str, json: bool) -> ExitCode {
+    pub(crate) fn print(mut self, command: &str, json: bool) -> ExitCode {
         let code = if self.is_no { NO } else { 0 };
         if let Some(warning) = &self.warning {
             let _ = writeln!(io::stderr(), "warning: {warning}"); // nowhere else to report it
         }
-        let text = if json { self.into_json(command).to_string() } else { self.into_text() };
+        let text = match self.product.take() {
+            _ if json => self.into_json(command).to_string(),
+            None => self.into_text(),
+            Some(product) => {
+                let _ = writeln!(io::stderr(), "{}", self.into_text()); // the product is what counts
+                product
+            }
+        };
         match is_read(writeln!(stdout(), "{text}")) {
             Ok(_) => ExitCode::from(code),
             Err(failure) => failure.print(command, false), // standard output may hold part of an object

@@ -5,6 +5,7 @@ mod checks;
 mod clock;
 mod doctor;
 mod input;
+mod issuer;
 mod limits;
 mod log;
 mod names;
@@ -107,6 +108,11 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
     let mut signals = Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let config = read_config(&options.config, settings)?;
     let (host, memory_file) = (config.bind_address, settings.memory_file(&config));
+    let issuer = settings
+        .issuer
+        .as_ref()
+        .map(|own| own.load(&config).and_then(|issuer| Ok((own.bind(&issuer, host)?, issuer))));
+    let issuer = issuer.transpose()?;
     let cluster = Cluster::new(config).map_err(|error| error.to_string())?;
     let fleet = Fleet::attach_with(&cluster, settings.policy().rules(memory_file.clone()));
     let fleet = fleet.map_err(|error| error.to_string())?;
@@ -152,7 +158,10 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
     }
 
     let limiting = limit_ports.map(LimitPorts::listen).transpose();
-    let ready = limiting.as_ref().map_err(String::clone).and_then(|_| ready(settings, &started));
+    let issuing = issuer.map_or(Ok(()), |(socket, issuer)| cluster.serve_issuer(issuer, socket));
+    let issuing = issuing.map_err(|error| error.to_string());
+    let ready =
+        limiting.as_ref().map_err(String::clone).and(issuing).and_then(|()| ready(settings, &started));
     let reload = || reload::reload(&cluster, start, log);
     let outcome = match &ready {
         Ok(_) => supervise(&cluster, &mut signals, &mut ordered, reload).await,
@@ -217,6 +226,10 @@ fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> 
     if settings.checks.is_empty() && settings.balancers.is_empty() {
         let (tag, value) = phalanx::lb::ONLOOKER;
         config.tags.entry(tag.into()).or_insert_with(|| value.into());
+    }
+    config.token_file = settings.token_file.clone().or(config.token_file);
+    if let Some(issuer) = &settings.issuer {
+        config.tags.extend([issuer.load(&config)?.tag()]);
     }
     if config.enabled {
         return Ok(config);

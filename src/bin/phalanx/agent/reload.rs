@@ -54,5 +54,6 @@ fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
     now.sign = kept.sign;
     now.sign_types = kept.sign_types;
     now.tls.shared_certificate = kept.tls.shared_certificate;
+    now.names = kept.names;
     now
 }

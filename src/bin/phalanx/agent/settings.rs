@@ -18,6 +18,7 @@ use crate::{
     agent::{
         balancers, checks,
         input::{self, address, path_below},
+        issuer::IssuerSettings,
         limits::{Dialect, LimitSettings},
         policy::{FleetPolicy, HealthSettings, PoolSettings},
         stick_tables::StickTableSettings,
@@ -82,6 +83,11 @@ pub(super) struct AgentSettings {
     pub(super) balancers: balancers::BalancerSettings,
     #[serde(skip)]
     pub(super) haproxy_peer: Option<StickTableSettings>,
+    #[serde(skip)]
+    pub(super) issuer: Option<IssuerSettings>,
+    /// From the command line only. The file has it as `tls.token-file`.
+    #[serde(skip)]
+    pub(super) token_file: Option<PathBuf>,
 }
 
 fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
@@ -89,8 +95,8 @@ fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, 
 }
 
 /// The tables that a configuration file can have.
-const TABLES: [&str; 9] =
-    ["agent", "cluster", "check", "haproxy", "envoy", "template", "haproxy-peer", "health", "pool"];
+const TABLES: [&str; 10] =
+    ["agent", "cluster", "check", "haproxy", "envoy", "template", "haproxy-peer", "health", "pool", "issuer"];
 
 #[derive(Deserialize)]
 struct File {
@@ -110,6 +116,7 @@ struct File {
     pool: BTreeMap<String, PoolSettings>,
     #[serde(default)]
     health: HealthSettings,
+    issuer: Option<IssuerSettings>,
 }
 
 impl AgentSettings {
@@ -153,7 +160,7 @@ impl AgentSettings {
                 "configuration {shown}: {key} of [agent] is a key or certificate; take it out"
             ));
         }
-        let File { agent: mut settings, check, haproxy, envoy, template, haproxy_peer, pool, health } =
+        let File { agent: mut settings, check, haproxy, envoy, template, haproxy_peer, pool, health, issuer } =
             toml::from_str(&text).map_err(|error| {
                 let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
                 let fault = shown::whole(error.message().into());
@@ -165,7 +172,7 @@ impl AgentSettings {
             *given = path_below(dir, given);
         }
         (settings.checks, settings.pools, settings.health) = (check, pool, health);
-        settings.haproxy_peer = haproxy_peer;
+        (settings.haproxy_peer, settings.issuer) = (haproxy_peer, issuer.map(|issuer| issuer.below(dir)));
         settings.balancers = balancers::BalancerSettings { haproxy, envoy, template }.below(dir);
         settings.balancers.check().map_err(|fault| format!("configuration {shown}: {fault}"))?;
         settings.log()?;
@@ -180,6 +187,7 @@ impl AgentSettings {
     fn under(self, options: &AgentOptions, socket: Option<PathBuf>) -> Self {
         Self {
             socket: socket.or(self.socket),
+            token_file: options.token_file.clone(),
             log: options.log.clone().or(self.log),
             ready_file: options.ready_file.clone().or(self.ready_file),
             metrics: options.metrics.or(self.metrics),
@@ -306,6 +314,7 @@ impl AgentSettings {
         let others = [
             ("[[check]]", self.checks != new.checks),
             ("[haproxy-peer]", self.haproxy_peer != new.haproxy_peer),
+            ("[issuer]", self.issuer != new.issuer),
             ("[haproxy]", self.balancers.haproxy != new.balancers.haproxy),
             ("[envoy]", self.balancers.envoy != new.balancers.envoy),
             ("[template]", self.balancers.template != new.balancers.template),
@@ -339,6 +348,8 @@ impl AgentSettings {
             checks: _,
             balancers: _,
             haproxy_peer: _,
+            issuer: _,
+            token_file: _,
         } = self;
         let path = |path: &Path| path.display().to_string();
         let shown = |value: Option<String>| value.map_or_else(|| "none".into(), |value| format!("{value:?}"));

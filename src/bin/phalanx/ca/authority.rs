@@ -1,4 +1,4 @@
-//! The commands `ca init` and `crl publish`.
+//! The commands `ca init`, `ca allow-issuers` and `crl publish`.
 
 use std::path::Path;
 
@@ -27,12 +27,30 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
         .field("not_after", end))
 }
 
-pub(crate) fn publish(dir: &Path, out: &Path) -> Result<Report, Failure> {
+pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
+    let mut authority = Authority::load(dir)?;
+    let (changed, ca) = (authority.allow_issuers()?, shell(&dir.join("ca.pem")));
+    authority.write_to(dir)?;
+    let report = if changed {
+        Report::new("signed the root again, with room for issuers; all certificates stay valid").next(
+            format!(
+                "copy {ca} to tls.ca of every node, and reload them; until then they refuse enrolled nodes"
+            ),
+        )
+    } else {
+        Report::new("the root allows issuers already")
+    };
+    let create =
+        format!("phalanx issuer create NAME --address HOST:7947 --out issuer-NAME{}", dir_option(dir));
+    Ok(report.next(create).field("changed", changed))
+}
+
+pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Report, Failure> {
     let authority = Authority::load(dir)?;
     authority.refresh_crl()?;
     // Stored first, so that a CRL number that nodes have seen is never reused.
     authority.write_to(dir)?;
-    authority.write_crl(out)?;
+    if with_issuers { authority.write_crl_with_issuers(out) } else { authority.write_crl(out) }?;
     let mut report = Report::new(format!("wrote the revocation list {}", out.display()));
     let mut lists = Vec::new();
     for found in Inspected::read_file(out)? {
@@ -43,7 +61,7 @@ pub(crate) fn publish(dir: &Path, out: &Path) -> Result<Report, Failure> {
             "issuer": list.issuer, "number": number, "revoked": revoked, "this_update": utc(list.this_update),
         }));
     }
-    if lists.len() > 1 {
+    if authority.rotation(&phalanx::Shown::default()).is_some() {
         let line = "  a rotation is under way: give it only to nodes whose CA file has both roots";
         report = report.line(line);
     }

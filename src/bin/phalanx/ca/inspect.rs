@@ -33,7 +33,11 @@ fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
     let InspectedCertificate { name, subject, issuer, serial, not_before, not_after, .. } = found;
     let InspectedCertificate { is_authority, key, public_key, fingerprint, fault, .. } = found;
     let (not_before, not_after) = (utc(*not_before), utc(*not_after));
-    let whose = if *is_authority { "an authority's certificate" } else { "a node's certificate" };
+    let whose = match name.as_deref().and_then(|name| name.split('/').nth(3)) {
+        _ if *is_authority => "an authority's certificate",
+        Some("token") => "a token, whose key is not shown",
+        _ => "a node's certificate",
+    };
     let mut lines = vec![
         format!("  {whose}"),
         format!("    name         {}", name.as_deref().unwrap_or("none that nodes know")),

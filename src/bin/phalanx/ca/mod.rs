@@ -2,6 +2,9 @@
 
 pub(crate) mod ask;
 pub(crate) mod authority;
+pub(crate) mod enrol;
 pub(crate) mod inspect;
+pub(crate) mod issuer;
 pub(crate) mod node;
 pub(crate) mod rotate;
+pub(crate) mod token;

@@ -129,8 +129,15 @@ pub(crate) fn renew(
     Ok(report.field("key_kept", keep_key).next(to_node(out)).next("reload the node's identity"))
 }
 
-pub(crate) fn revoke(dir: &Path, what: Option<&str>, cert: Option<&Path>) -> Result<Report, Failure> {
+pub(crate) fn revoke(
+    dir: &Path,
+    what: Option<&str>,
+    cert: Option<&Path>,
+    force: bool,
+) -> Result<Report, Failure> {
     let authority = Authority::load(dir)?;
+    let id = what.filter(|_| cert.is_none()).and_then(|what| NodeId::new(what).ok());
+    let enrolled = id.filter(|id| force || authority.tokens().iter().any(|token| token.may_enrol(id)));
     let revoked = match (what, cert) {
         (_, Some(cert)) => vec![authority.revoke_certificate_file(cert)?],
         (Some(what), None) => {
@@ -140,6 +147,7 @@ pub(crate) fn revoke(dir: &Path, what: Option<&str>, cert: Option<&Path>) -> Res
             // A serial number is also a possible id; what is on record decides.
             match NodeId::new(what) {
                 Ok(id) if is_node => authority.revoke_node(&id)?,
+                Ok(_) if enrolled.is_some() => Vec::new(),
                 Ok(id) => match authority.revoke_serial(what) {
                     Ok(leaf) => vec![leaf],
                     Err(_) if !looks_like_serial(what) => authority.revoke_node(&id)?,
@@ -150,14 +158,20 @@ pub(crate) fn revoke(dir: &Path, what: Option<&str>, cert: Option<&Path>) -> Res
         }
         (None, None) => Vec::new(), // clap asks for one of the two
     };
+    enrolled.as_ref().map_or(Ok(()), |id| authority.revoke_id(id))?;
     authority.write_to(dir)?;
     let report = match revoked.len() {
+        _ if enrolled.is_some() => Report::new(format!(
+            "revoked {}: its certificates, their renewals and its tokens; a new token readmits the id",
+            what.unwrap_or_default()
+        )),
         0 => Report::new(format!("{}: no certificate of it is in force", what.unwrap_or_default())),
         1 => Report::new("revoked 1 certificate"),
         many => Report::new(format!("revoked {many} certificates")),
     };
     Ok(report
         .lines(revoked.iter().map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf))))
+        .field("revoked_id", enrolled.as_ref().map(NodeId::as_str))
         .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
 }

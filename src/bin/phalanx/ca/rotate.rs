@@ -83,8 +83,12 @@ fn shown(seen: &Seen) -> Result<Shown, Failure> {
 
 fn with_waiting(mut report: Report, rotation: &Rotation, shown: usize) -> Report {
     for leaf in &rotation.waiting {
-        let of = leaf.node_id.as_ref().map_or("shared by nodes", NodeId::as_str);
+        let of =
+            leaf.node_id.as_ref().map(NodeId::as_str).or(leaf.issuer.as_deref()).unwrap_or("shared by nodes");
         let how = match (leaf.seen, &leaf.renewed_as) {
+            _ if leaf.issuer.is_some() => {
+                "an issuer, whose nodes may not have renewed at a new one".to_owned()
+            }
             (true, _) => "seen in use".to_owned(),
             (false, Some(serial)) => format!("renewed as {serial}; nobody has seen the node with it"),
             (false, None) => "not renewed".to_owned(),
@@ -107,6 +111,7 @@ fn described(leaf: &Waiting) -> Value {
         "not_after": utc(leaf.not_after),
         "renewed_as": leaf.renewed_as,
         "seen": leaf.seen,
+        "issuer": leaf.issuer,
     })
 }
 
@@ -115,6 +120,11 @@ fn next_step(rotation: &Rotation, seen: &Seen, dir: &Path) -> String {
     match rotation.waiting.iter().find(|leaf| leaf.renewed_as.is_none()) {
         Some(Waiting { node_id: Some(id), .. }) => {
             format!("phalanx node renew {id} --out certs/{id}{option}")
+        }
+        Some(Waiting { issuer: Some(_), serial, .. }) => {
+            format!(
+                "phalanx issuer revoke {serial}{option}   (once its nodes have renewed at an issuer of the new root)"
+            )
         }
         Some(leaf) => format!("phalanx node revoke {}{option}   (once no node uses it)", leaf.serial),
         None if rotation.waiting.is_empty() && seen.shown.is_empty() && seen.ask.is_empty() => {

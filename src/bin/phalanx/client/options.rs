@@ -12,6 +12,10 @@ pub(crate) struct AgentOptions {
     /// The configuration file, with [cluster] for the node and [agent] for the agent
     #[arg(long, value_name = "FILE")]
     pub(crate) config: PathBuf,
+    /// A token, with which the node enrols if it has no certificate. If --config names no existing file, the agent writes
+    /// one, with the certificate beside it. The variable `PHALANX_TOKEN` may hold the token instead
+    #[arg(long, value_name = "FILE")]
+    pub(crate) token_file: Option<PathBuf>,
     /// The log filter: error, warn, info (the default), debug, trace, or `info,phalanx::net=debug`
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log: Option<String>,

@@ -36,6 +36,7 @@ pub(super) async fn run(command: &str, dir: &Path, output: &Path) -> Result<(), 
         let mut child = Command::new("sh");
         child
             .args(["-c", command])
+            .env_remove(crate::ca::enrol::VARIABLE) // the command's output is logged
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(file.try_clone()?)

@@ -1,0 +1,50 @@
+//! The table `[issuer]`, which makes the agent enrol nodes and renew their certificates.
+
+use std::{
+    net::{IpAddr, SocketAddr, UdpSocket},
+    path::{Path, PathBuf},
+};
+
+use phalanx::{Config, Issuer};
+use serde::Deserialize;
+
+use super::input::{GivenDuration, path_below};
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub(super) struct IssuerSettings {
+    cert: PathBuf,
+    key: PathBuf,
+    /// Default: the node's `bind-address`, with the port of the issuer's address.
+    listen: Option<SocketAddr>,
+    lifetime: Option<GivenDuration>,
+    grace: Option<GivenDuration>,
+}
+
+impl IssuerSettings {
+    pub(super) fn below(self, dir: &Path) -> Self {
+        Self { cert: path_below(dir, &self.cert), key: path_below(dir, &self.key), ..self }
+    }
+
+    pub(super) fn load(&self, config: &Config) -> Result<Issuer, String> {
+        if config.state_dir.is_none() {
+            return Err(
+                "[issuer]: it must remember which tokens were used; set state-dir under [cluster]".into()
+            );
+        }
+        let mut issuer = Issuer::from_pem_files(&self.cert, &self.key);
+        if let Some(lifetime) = self.lifetime {
+            issuer = issuer.and_then(|issuer| issuer.with_lifetime(lifetime.span));
+        }
+        let issuer = issuer.map_err(|error| format!("[issuer]: {error}"))?;
+        Ok(self.grace.into_iter().fold(issuer, |issuer, grace| issuer.with_grace(grace.span)))
+    }
+
+    pub(super) fn bind(&self, issuer: &Issuer, host: IpAddr) -> Result<UdpSocket, String> {
+        let port = issuer.info().address.rsplit(':').next().and_then(|port| port.parse().ok());
+        let address = self.listen.unwrap_or(SocketAddr::new(host, port.unwrap_or_default()));
+        UdpSocket::bind(address).map_err(|error| {
+            format!("[issuer]: cannot listen at {address} ({error}); set listen, or stop the program that has the port")
+        })
+    }
+}

@@ -1,0 +1,102 @@
+//! The `enrol` command: gets a new host's certificate, and writes a configuration for its agent.
+
+use std::{
+    env, fs,
+    io::{self, Read as _, Write as _},
+    path::Path,
+};
+
+use phalanx::{NodeId, Token};
+
+use crate::report::{Failure, Report, shell, utc};
+
+pub(crate) const VARIABLE: &str = "PHALANX_TOKEN";
+/// More than any token has, so that the library refuses a longer input with its reason.
+const INPUT_LEN_MAX: u64 = 1 << 20;
+/// The beginning of each configuration that a command writes.
+pub(super) const NODE_SETTINGS: &str = "\
+# Paths are relative to this file. docs/configuration.md and docs/agent.md list all settings.
+[cluster]
+enabled = true
+state-dir = \"state\"
+tls.ca = \"ca.pem\"
+tls.cert = \"cert.pem\"
+tls.key = \"key.pem\"
+tls.crl = \"crl.pem\"
+";
+
+/// Enrols into the directory of `config`, and writes that file unless it exists.
+pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, Failure> {
+    let (token, dir) = (read_token(token_file)?, config.parent().unwrap_or(Path::new("")));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime
+        .map_err(|error| Failure::new(format!("cannot start threads: {error}; raise the thread limit")))?;
+    let identity = runtime.block_on(token.enrol(dir))?;
+    let is_new = !config.exists();
+    if is_new {
+        write_new(config, &format!("{NODE_SETTINGS}\n[agent]\n"))?;
+    }
+    let (node, end) = (identity.node_id(), utc(identity.not_after()));
+    let node = node.as_ref().map_or("", NodeId::as_str);
+    Ok(Report::new(format!("enrolled {node} in cluster {}", identity.cluster_name()))
+        .line(format!("  in {}", dir.display()))
+        .line(format!("  cert.pem    valid until {end}; a running node renews it"))
+        .line("  key.pem     its key, which stays here")
+        .line(if is_new {
+            "  agent.toml  a configuration that uses them"
+        } else {
+            "  agent.toml  left as it was"
+        })
+        .next(format!("phalanx agent --config {}", shell(config)))
+        .field("node_id", node)
+        .field("cluster", identity.cluster_name())
+        .field("zone", identity.zone())
+        .field("serial", identity.serial())
+        .field("not_after", end)
+        .field("dir", dir.display().to_string()))
+}
+
+/// Sets a new host up for `phalanx agent`, if it has a token and no configuration yet.
+#[cfg(feature = "agent")]
+pub(crate) fn if_unconfigured(token_file: Option<&Path>, config: &Path) -> Result<(), Failure> {
+    let has_token = token_file.is_some() || env::var_os(VARIABLE).is_some_and(|token| !token.is_empty());
+    if has_token && config.symlink_metadata().is_err() {
+        enrol(token_file, config)?;
+    }
+    Ok(())
+}
+
+fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
+    let text = match (file, env::var_os(VARIABLE)) {
+        (Some(file), _) if file != Path::new("-") => return Ok(Token::read_file(file)?),
+        (Some(_), _) => {
+            let mut bytes = Vec::new();
+            let read = io::stdin().take(INPUT_LEN_MAX).read_to_end(&mut bytes);
+            read.map_err(|error| {
+                Failure::new(format!("standard input: it cannot be read ({error}); name a file"))
+            })?;
+            String::from_utf8_lossy(&bytes).into_owned()
+        }
+        (None, Some(text)) => text.to_string_lossy().into_owned(),
+        (None, None) => {
+            return Err(Failure::new(format!("there is no token; use --token-file FILE, or set {VARIABLE}")));
+        }
+    };
+    Ok(text.parse()?)
+}
+
+/// Creates a file whole or not at all, and never replaces one.
+pub(super) fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
+    let draft = path.with_extension("toml.new");
+    let write = || {
+        let mut file = fs::File::create(&draft)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::hard_link(&draft, path)
+    };
+    let written = write();
+    let _ = fs::remove_file(&draft); // the next run overwrites one that is left
+    written.map_err(|error| {
+        Failure::new(format!("{}: it cannot be written ({error}); check the directory", path.display()))
+    })
+}

@@ -1,0 +1,127 @@
+//! The `issuer` commands: create, list and revoke.
+
+use std::{net::SocketAddr, path::Path};
+
+use phalanx::{Authority, IssuerInfo, NodeId, Standing, Validity};
+use serde_json::{Value, json};
+
+use super::enrol::{NODE_SETTINGS, write_new};
+use crate::{
+    options::NewIssuer,
+    report::{Failure, Report, dir_option, shell, utc},
+};
+
+/// The default port of a node, which is assumed for the agents of other issuers.
+const CLUSTER_PORT: u16 = 7946;
+
+pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
+    let NewIssuer { name, address, out, home, .. } = new;
+    let mut files = ["issuer.key", "key.pem", "agent.toml"].into_iter().map(|name| out.join(name));
+    if let Some(taken) = files.find(|file| file.symlink_metadata().is_ok()) {
+        return Err(Failure::new(format!(
+            "{}: it is there already; choose another directory",
+            taken.display()
+        )));
+    }
+    let (authority, validity) = (Authority::load(&home.dir)?, Validity::days(new.days));
+    let seeds = if new.seed.is_empty() { agents_of_others(&authority, name) } else { new.seed.clone() };
+    let issuer = authority.create_issuer(name, address, validity)?;
+    // From the root, so that the only issuer can start after its nodes' certificates have expired.
+    let identity = authority.issue_for(&node_of(name)?, validity)?;
+    authority.write_to(&home.dir)?;
+    identity.write_to(out)?;
+    authority.write_crl_with_issuers(out.join("crl.pem"))?;
+    issuer.write_to(out)?;
+    write_new(&out.join("agent.toml"), &settings(address, seeds))?;
+    let info = issuer.info();
+    Ok(Report::new(format!("made the issuer {name} at {address}, valid until {}", utc(info.not_after)))
+        .line(format!("  in {}", out.display()))
+        .line("  issuer.key  its key: whoever has it can be any node, so keep it away from the edge")
+        .line("  agent.toml  the configuration of its agent, which uses the other files")
+        .next(format!(
+            "move {} to the issuer's host, and run there: phalanx agent --config agent.toml",
+            shell(out)
+        ))
+        .next(format!("phalanx token lb-1 --out token{}", dir_option(&home.dir)))
+        .field("dir", out.display().to_string())
+        .field("issuer", described(info)))
+}
+
+fn node_of(issuer: &str) -> Result<NodeId, phalanx::Error> {
+    NodeId::new(format!("issuer-{issuer}"))
+}
+
+fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
+    let others = authority
+        .issuers()
+        .into_iter()
+        .filter(|other| other.standing == Standing::Valid && other.name != name);
+    let mut seeds: Vec<_> =
+        others.filter_map(|it| Some(format!("{}:{CLUSTER_PORT}", it.address.rsplit_once(':')?.0))).collect();
+    seeds.dedup();
+    seeds
+}
+
+fn settings(address: &str, seeds: Vec<String>) -> String {
+    let is_ipv6 = address.parse::<SocketAddr>().is_ok_and(|address| address.is_ipv6());
+    format!(
+        "{NODE_SETTINGS}tls.watch = true # copy each new crl.pem here, and it spreads to all nodes\n\
+         seeds = {}\n{}\n[agent]\n\n[issuer]\ncert = \"issuer.pem\"\nkey = \"issuer.key\"\n",
+        toml::Value::from(seeds),
+        if is_ipv6 { "bind-address = \"::\"\n" } else { "" },
+    )
+}
+
+pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
+    let authority = Authority::load(dir)?;
+    let issuers = authority.issuers();
+    Ok(Report::new(format!("{} on record for cluster {}", issuers.len(), authority.cluster_name()))
+        .lines(issuers.iter().map(line))
+        .field("issuers", issuers.iter().map(described).collect::<Vec<_>>()))
+}
+
+pub(crate) fn revoke(dir: &Path, what: &str) -> Result<Report, Failure> {
+    let authority = Authority::load(dir)?;
+    let is_meant = |issuer: &IssuerInfo| issuer.name == what || issuer.serial.eq_ignore_ascii_case(what);
+    let meant = || authority.issuers().into_iter().filter(is_meant).collect::<Vec<_>>();
+    if meant().is_empty() {
+        let (what, dir) = (crate::shown::quoted(what), dir_option(dir));
+        return Err(Failure::new(format!(
+            "issuer {what}: none has that name or serial number; see phalanx issuer list{dir}"
+        )));
+    }
+    for issuer in meant() {
+        authority.revoke_issuer(&issuer.serial)?;
+        // Its agent's certificate was made with it, and lay beside its key.
+        let (node, issued) = (Some(node_of(&issuer.name)?), authority.issued());
+        for own in issued.iter().filter(|it| {
+            it.node_id == node && it.not_after == issuer.not_after && it.standing == Standing::Valid
+        }) {
+            authority.revoke_serial(&own.serial)?;
+        }
+    }
+    authority.write_to(dir)?;
+    let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, and must \
+                   enrol again with a new token";
+    Ok(Report::new(format!("revoked the issuer {what}, and its agent"))
+        .lines(meant().iter().map(line))
+        .warning(Some(warning.into()))
+        .field("revoked", meant().iter().map(described).collect::<Vec<_>>())
+        .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
+}
+
+fn line(issuer: &IssuerInfo) -> String {
+    let IssuerInfo { serial, standing, name, address, .. } = issuer;
+    format!("  {serial}  {standing:<7}  until {}  {name} at {address}", utc(issuer.not_after))
+}
+
+fn described(issuer: &IssuerInfo) -> Value {
+    json!({
+        "name": issuer.name,
+        "serial": issuer.serial,
+        "address": issuer.address,
+        "not_after": utc(issuer.not_after),
+        "standing": issuer.standing.as_str(),
+        "under_old_root": issuer.under_old_root,
+    })
+}

@@ -1,0 +1,104 @@
+//! The `token` command: creates, lists and revokes tokens.
+
+use std::path::Path;
+
+use phalanx::{Authority, NodeId, TokenInfo, TokenTerms};
+use serde_json::{Value, json};
+
+use crate::{
+    options::{TokenCommand, TokenOptions},
+    report::{Failure, Report, dir_option, utc},
+};
+
+pub(crate) fn run(options: &TokenOptions) -> Result<Report, Failure> {
+    match &options.command {
+        None => create(options),
+        Some(TokenCommand::List { home }) => list(&home.dir),
+        Some(TokenCommand::Revoke { what, with_nodes, home }) => revoke(&home.dir, what, *with_nodes),
+    }
+}
+
+fn create(options: &TokenOptions) -> Result<Report, Failure> {
+    let name = NodeId::new(options.group.as_deref().or(options.id.as_deref()).unwrap_or_default())?;
+    let terms = if options.group.is_some() {
+        TokenTerms::for_group(name, options.uses)
+    } else {
+        TokenTerms::for_node(name)
+    };
+    let terms = options.zone.iter().fold(terms.valid_for(options.lifetime), TokenTerms::in_zone);
+    let terms = options.issuer.iter().fold(terms, TokenTerms::at_issuer);
+    let authority = Authority::load(&options.home.dir)?;
+    let token = authority.create_token(&terms)?;
+    authority.write_to(&options.home.dir)?; // on record before anybody has it, so that it can be revoked
+    let info = token.info();
+    let report = Report::new(format!("made a token for {}", for_whom(info)))
+        .line(format!("  serial number {}, valid until {}", info.serial, utc(info.not_after)))
+        .next("phalanx agent --config /etc/phalanx/agent.toml --token-file FILE   (on the new host, with the token in FILE)")
+        .field("serial", info.serial.as_str())
+        .field("not_after", utc(info.not_after))
+        .field("terms", described(info));
+    Ok(match &options.out {
+        Some(out) => {
+            token.write_to(out)?;
+            report
+                .line(format!("  in {}; whoever has it can enrol", out.display()))
+                .field("file", out.display().to_string())
+        }
+        None => report.field("token", token.reveal()).product(token.reveal()),
+    })
+}
+
+fn list(dir: &Path) -> Result<Report, Failure> {
+    let authority = Authority::load(dir)?;
+    let tokens = authority.tokens();
+    Ok(Report::new(format!("{} on record for cluster {}", tokens.len(), authority.cluster_name()))
+        .lines(tokens.iter().map(line))
+        .field("tokens", tokens.iter().map(described).collect::<Vec<_>>()))
+}
+
+fn revoke(dir: &Path, what: &str, with_nodes: bool) -> Result<Report, Failure> {
+    let authority = Authority::load(dir)?;
+    let named = authority.tokens().into_iter().filter(|token| token.name.as_str() == what);
+    let mut serials: Vec<_> = named.map(|token| token.serial).collect();
+    if serials.is_empty() {
+        serials.push(what.into());
+    }
+    let before = authority.tokens();
+    for serial in &serials {
+        if with_nodes { authority.revoke_token_with_nodes(serial) } else { authority.revoke_token(serial) }?;
+    }
+    authority.write_to(dir)?;
+    let mut revoked = authority.tokens();
+    revoked.retain(|token| serials.contains(&token.serial) || !before.contains(token));
+    let nodes = if with_nodes { "are revoked too" } else { "stay; --with-nodes revokes them" };
+    Ok(Report::new(format!("revoked {what}; the nodes that have enrolled with it {nodes}"))
+        .lines(revoked.iter().map(line))
+        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
+        .field("with_nodes", with_nodes)
+        .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
+}
+
+fn line(token: &TokenInfo) -> String {
+    format!("  {}  {:<7}  until {}  {}", token.serial, token.standing, utc(token.not_after), for_whom(token))
+}
+
+fn for_whom(token: &TokenInfo) -> String {
+    let zone = token.zone.as_ref().map(|zone| format!(" in zone {zone}")).unwrap_or_default();
+    if token.is_group {
+        format!("up to {} nodes of group {}{zone} at each issuer", token.uses, token.name)
+    } else {
+        format!("{}{zone}", token.name)
+    }
+}
+
+fn described(token: &TokenInfo) -> Value {
+    json!({
+        "serial": token.serial,
+        "node_id": (!token.is_group).then_some(token.name.as_str()),
+        "group": token.is_group.then_some(token.name.as_str()),
+        "zone": token.zone,
+        "uses": token.uses,
+        "not_after": utc(token.not_after),
+        "standing": token.standing.as_str(),
+    })
+}
