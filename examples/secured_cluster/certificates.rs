@@ -16,7 +16,7 @@ const AUTHORITY: &str = "authority";
 
 pub(crate) struct Certificates {
     dir: PathBuf,
-    authority: Authority,
+    pub(crate) authority: Authority,
 }
 
 impl Certificates {

@@ -11,6 +11,7 @@
 //! (`fleet.rs`, `notes.rs`, `report.rs`, `options.rs`) starts processes, hears them and prints.
 
 mod certificates;
+mod enrolment;
 mod fleet;
 mod node;
 mod notes;

@@ -31,10 +31,12 @@ pub(crate) enum Check {
     Stranger,
     Impostor,
     Whole,
+    Enrolled,
+    TokenUsed,
 }
 
 impl Check {
-    const ALL: [(Self, &str); 14] = [
+    const ALL: [(Self, &str); 16] = [
         (Self::Joined, "every node joins, and all agree on who is alive"),
         (Self::Health, "a health record arrives everywhere"),
         (Self::CircuitBreaker, "a circuit-breaker record arrives everywhere"),
@@ -49,6 +51,8 @@ impl Check {
         (Self::Stranger, "a stranger with a certificate of another authority is refused by the members"),
         (Self::Impostor, "an impostor whose certificate names another node is refused"),
         (Self::Whole, "the cluster is whole afterwards, and still spreads news"),
+        (Self::Enrolled, "a new host with nothing but a token gets a certificate, and joins"),
+        (Self::TokenUsed, "the used token is refused"),
     ];
 }
 

@@ -1,5 +1,5 @@
 //! The acts of a cluster's life: joining, sharing state, a crash, a return, a goodbye. The intruders are in
-//! `trials`.
+//! `trials`, and a new host in `enrolment`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -69,6 +69,7 @@ impl Story {
         self.crash_and_return().await?;
         self.leave().await;
         self.trials(&certificates).await?;
+        self.enrolment(&certificates).await?;
         self.end().await;
         Ok(())
     }

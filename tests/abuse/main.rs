@@ -15,6 +15,7 @@ mod files;
 #[path = "../common/flood.rs"]
 mod flood;
 mod home;
+mod issuer;
 mod lies;
 #[path = "../common/lines.rs"]
 mod lines;

@@ -33,7 +33,7 @@ fn tests_in(path: &str) -> BTreeSet<String> {
 
 /// The tests of this target that are named by a case.
 fn own() -> BTreeSet<String> {
-    let files = ["callers", "device", "files", "home", "lies", "messages", "quic", "tls"];
+    let files = ["callers", "device", "files", "home", "issuer", "lies", "messages", "quic", "tls"];
     files.iter().flat_map(|file| tests_in(&format!("tests/abuse/{file}.rs"))).collect()
 }
 

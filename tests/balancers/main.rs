@@ -20,10 +20,13 @@ mod drained;
 mod fleet;
 mod floor;
 mod http;
+#[path = "../common/issuers.rs"]
+mod issuers;
 mod limits;
 mod network;
 mod own_files;
 mod programs;
+mod renewal;
 mod settings;
 mod stick_tables;
 mod story;

@@ -15,11 +15,15 @@ mod certificates;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;
+mod enrolment;
 mod files;
+#[path = "../common/issuers.rs"]
+mod issuers;
 mod kills;
 #[path = "../common/mint.rs"]
 mod mint;
 mod mistakes;
+mod names;
 mod network;
 mod openssl;
 mod orders;

@@ -327,3 +327,36 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
         .await;
     }
 }
+
+#[tokio::test]
+#[ignore = "needs the released program"]
+async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolled_ones() {
+    let Some([old, new]) = programs() else { return };
+    let desk = Desk::new();
+    run(&desk, &old, "ca init edge", 0);
+    run(&desk, &old, "node issue lb-1 --out lb-1", 0);
+    let released = start(&desk, &old, "lb-1", None).await;
+    assert!(
+        run(&desk, &new, "issuer create fra --address a.example:1 --out fra", 3).contains("ca allow-issuers")
+    );
+    run(&desk, &new, "ca allow-issuers", 0);
+    fs::copy(desk.path("ca/ca.pem"), desk.path("lb-1/ca.pem")).unwrap();
+    run(&desk, &old, "reload", 0);
+
+    let issuer = desk.issuer("fra", &[&released], "lifetime = '8s'").await;
+    let enrolled = desk.enrolled("lb-4").await;
+    let nodes = ["lb-1", "lb-4", "issuer-fra"];
+    let all_see_all =
+        || [&released, &issuer, &enrolled].iter().all(|agent| desk.status(agent, &nodes) == ["alive"; 3]);
+    until("all see all", all_see_all).await;
+    until("the first certificate has expired", || desk.counter(&enrolled, "identity", "renewals") >= 3).await;
+    until("all still see all", all_see_all).await;
+    assert_eq!(desk.counter(&released, "gossip", "deaths"), 0);
+
+    // The released command keeps the entry for an id, and the released node takes the list that has it.
+    run(&desk, &new, "node revoke lb-4", 0);
+    run(&desk, &old, "crl publish --out fra/crl.pem", 0);
+    desk.ok(&issuer, &["reload"]);
+    until("the list spreads", || desk.counter(&released, "gossip", "lists_taken") > 0).await;
+    until("the revoked node ends everywhere", || desk.status(&released, &["lb-4"]) != ["alive"]).await;
+}

@@ -1,0 +1,101 @@
+//! Runs issuers and enrolled agents as the manual does: by the commands, with the configurations that those write.
+
+#![allow(dead_code, reason = "not every test binary uses all of it")]
+
+use std::{fs, io::Write as _, net::UdpSocket, process::Command};
+
+use crate::{
+    agents::{Agent, Desk, outcome},
+    common::until,
+};
+
+/// A free UDP port below those that the system hands out, so that it stays free while its issuer is down.
+pub(crate) fn issuer_address() -> String {
+    let candidates = std::iter::repeat_with(|| format!("127.0.0.1:{}", fastrand::u16(12_000..30_000)));
+    candidates.take(100).find(|address| UdpSocket::bind(address).is_ok()).unwrap()
+}
+
+impl Desk {
+    /// Runs a command that needs no agent, asserts its exit code, and returns all output.
+    #[track_caller]
+    pub(crate) fn line(&self, line: &str, code: i32) -> String {
+        let ran = outcome(&self.command(&line.split(' ').collect::<Vec<_>>()).output().unwrap());
+        assert_eq!(ran.code, Some(code), "{line}\n{}{}", ran.out, ran.err);
+        assert!(!ran.err.contains("phalanx-token-1."), "{line} shows a token");
+        ran.out + &ran.err
+    }
+
+    pub(crate) fn append(&self, file: &str, text: &str) {
+        fs::File::options().append(true).open(self.path(file)).unwrap().write_all(text.as_bytes()).unwrap();
+    }
+
+    /// Creates an issuer in the directory `name`, with `settings` in its table, and starts its agent.
+    pub(crate) async fn issuer(&self, name: &str, seeds: &[&Agent], settings: &str) -> Agent {
+        let seeds: Vec<_> = seeds.iter().map(|seed| format!(" --seed {}", seed.address)).collect();
+        self.line(
+            &format!("issuer create {name} --address {} --out {name}{}", issuer_address(), seeds.concat()),
+            0,
+        );
+        self.append(&format!("{name}/agent.toml"), settings);
+        self.start_in(name, &[], &issuer_address()).await
+    }
+
+    /// The command of the agent in the directory `name`.
+    pub(crate) fn agent_in(&self, name: &str, more: &[&str], address: &str) -> Command {
+        let line = format!("agent --config {name}/agent.toml --socket {name}.sock --ready-file {name}.ready");
+        let mut command = self.command(&[&line.split(' ').collect::<Vec<_>>(), more].concat());
+        let (ip, port) = address.split_once(':').unwrap();
+        command.env("PHALANX_BIND_ADDRESS", ip).env("PHALANX_BIND_PORT", port);
+        command
+    }
+
+    pub(crate) fn spawn_in(&self, name: &str, more: &[&str], address: &str) -> Agent {
+        let _ = fs::remove_file(self.path(&format!("{name}.ready")));
+        let log =
+            fs::File::options().append(true).create(true).open(self.path(&format!("{name}.log"))).unwrap();
+        let child = self.agent_in(name, more, address).stderr(log).spawn().unwrap();
+        Agent {
+            name: name.into(),
+            child,
+            address: address.into(),
+            socket: self.path(&format!("{name}.sock")),
+        }
+    }
+
+    /// Starts the agent in the directory `name`, and waits until it serves.
+    pub(crate) async fn start_in(&self, name: &str, more: &[&str], address: &str) -> Agent {
+        let (mut agent, ready) = (self.spawn_in(name, more, address), self.path(&format!("{name}.ready")));
+        until(&format!("{name} serves"), || {
+            assert!(agent.child.try_wait().unwrap().is_none(), "it ended:\n{}", self.log(name));
+            ready.exists()
+        })
+        .await;
+        agent.address = fs::read_to_string(ready).unwrap().split_whitespace().nth(1).unwrap().into();
+        agent
+    }
+
+    /// Makes a token for a node, and starts the node's agent with nothing else.
+    pub(crate) async fn enrolled(&self, name: &str) -> Agent {
+        self.line(&format!("token {name} --out {name}.token"), 0);
+        self.start_in(name, &["--token-file", &format!("{name}.token")], "127.0.0.1:0").await
+    }
+
+    /// Publishes the revocation list at one agent.
+    pub(crate) fn publish_at(&self, agent: &Agent) {
+        self.line(&format!("crl publish --out {}/crl.pem", agent.name), 0);
+        self.ok(agent, &["reload"]);
+    }
+
+    pub(crate) fn counter(&self, agent: &Agent, part: &str, name: &str) -> u64 {
+        agent.connect().ask(&serde_json::json!({ "command": "stats" }))["stats"][part][name]
+            .as_u64()
+            .unwrap_or_else(|| panic!("{part}.{name}:\n{}", self.log(&agent.name)))
+    }
+}
+
+impl Agent {
+    pub(crate) fn kill(&mut self) {
+        self.child.kill().unwrap();
+        self.child.wait().unwrap();
+    }
+}
