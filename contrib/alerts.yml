@@ -95,10 +95,10 @@ groups:
         expr: increase(phalanx_identity_failed_renewals_total[1h]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.node_id }} cannot load its new certificate"
+          summary: "{{ $labels.node_id }} cannot get or load a new certificate"
           description: >-
-            The old one stays in use until it expires. The log says what is wrong with the files; `phalanx inspect FILE` shows
-            what is in them.
+            The old one stays in use until it expires. The log says why no issuer renews it, or what is wrong with the files;
+            `phalanx inspect FILE` shows what is in them.
 
       - alert: PhalanxRevocationListStale
         expr: phalanx_revocation_lists_stale > 0
