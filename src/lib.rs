@@ -145,6 +145,7 @@ pub use self::{
     types::{
         error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
         event::{ClusterEvent, EventData, EventKind},
+        grants::Grants,
         node::{ClusterView, LastProbe, NodeId, NodeInfo, NodeStatus, ProbeOutcome, Status},
         provider::{Applied, SeedSource, StateProvider},
         state::{

@@ -17,6 +17,7 @@ use super::{
     crypto::is_signed_by,
     x509::{self, Facts, unix_time},
 };
+use crate::Grants;
 
 /// The most intermediate authorities learned from peers: far more than a cluster has.
 pub(super) const SHOWN_MAX: usize = 64;
@@ -69,6 +70,8 @@ pub(super) struct ValidPath {
     pub(super) end: SystemTime,
     /// No other path can expire later.
     pub(super) is_longest: bool,
+    /// The grants that the leaf and all intermediates of this path have.
+    pub(super) grants: Grants,
 }
 
 impl Authorities {
@@ -171,8 +174,15 @@ impl Authorities {
         let end = on_path.iter().map(|facts| facts.not_after).fold(root.not_after, SystemTime::min);
         // Expiry does not matter for claims, so any path will do.
         let is_longest = end == on_path[0].not_after || rules.now.is_none();
-        Ok(ValidPath { leaf: on_path.swap_remove(0), end, is_longest })
+        let grants = grants_of_path(&on_path, root);
+        Ok(ValidPath { leaf: on_path.swap_remove(0), end, is_longest, grants })
     }
+}
+
+fn grants_of_path(path: &[Facts], anchor: &Facts) -> Grants {
+    // An intermediate needs the grant even where it acts as a root, or nodes that have its root would decide otherwise.
+    let most = if anchor.subject == anchor.issuer { Grants::operator() } else { anchor.grants.clone() };
+    path.iter().fold(most, |grants, certificate| grants.intersection(&certificate.grants))
 }
 
 /// Applies every list of the issuer, whatever distribution points the list and the certificate name.

@@ -1,6 +1,6 @@
 //! Node identities and peer authentication: certificates, keys, trust roots and revocation lists. `trust` validates
-//! peers' chains, `signer` signs and verifies claims, `authority` issues certificates, and `enrolment` has tokens
-//! and issuers. Opens no socket.
+//! peers' chains, `rights` finds their grants, `signer` signs and verifies claims, `authority` issues certificates, and
+//! `enrolment` has tokens and issuers. Opens no socket.
 
 mod authorities;
 #[cfg(feature = "authority")]
@@ -21,10 +21,12 @@ mod marks;
 mod mode;
 mod name_rule;
 mod pem;
+mod rights;
 mod signer;
 pub(crate) mod spiffe;
 mod term;
 mod trust;
+mod units;
 mod x509;
 
 use std::{
@@ -500,7 +502,7 @@ impl Identity {
         &self.crls
     }
 
-    /// A warning for each list whose issuer is unknown.
+    /// A warning for each list whose issuer is unknown, and for grants without effect.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let signers = self.signer_facts();
         // The issuers of enrolled nodes are expected to be unknown, until one of their nodes connects.
@@ -513,7 +515,7 @@ impl Identity {
                  authority; leave it out if that is no longer trusted"
             )
         };
-        strange.map(warning).collect()
+        strange.map(warning).chain(self.grants_warning()).collect()
     }
 
     /// The known issuers of revocation lists: those in the CA file, in the own chain, and presented by peers.

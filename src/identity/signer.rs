@@ -18,7 +18,7 @@ use super::{
     term,
     x509::{self, Facts},
 };
-use crate::{Error, NodeId};
+use crate::{Error, NodeId, types::grants::SignerRights};
 
 /// The longest signature, in bytes, its scheme included: RSA of 8192 bits.
 const SIGNATURE_LEN_MAX: usize = 2 + 1024;
@@ -141,6 +141,20 @@ impl Trust {
         self.judge(&chain, Role::Writer, ANY_TIME).is_ok_and(|peer| peer.node.as_ref() == Some(node))
     }
 
+    /// The rights of a chain that `has_issued` accepts. Only `is_revoked` depends on the revocation lists, and a missing
+    /// list revokes nothing.
+    pub(crate) fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
+        let chain = decode_chain(chain).filter(|_| self.has_issued(node, chain))?;
+        let (leaf, grants) = (x509::facts(&chain[0]).ok()?, self.grants_of(&chain));
+        let end_ms = x509::unix_time(leaf.not_after).as_secs().saturating_mul(1_000);
+        Some(SignerRights {
+            is_revoked: grants.is_revoked(),
+            grants: grants.all,
+            serial: leaf.serial,
+            end_ms,
+        })
+    }
+
     /// Whether `chain` names `node` or is shared, but leads to no trusted root.
     pub(crate) fn is_of_unknown_root(&self, node: &NodeId, chain: &[u8]) -> bool {
         let Some(chain) = decode_chain(chain) else { return false };
@@ -191,7 +205,7 @@ fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8])
     algorithm.is_some_and(|algorithm| leaf.verify_signature(*algorithm, message, signature).is_ok())
 }
 
-fn encode_chain(chain: &[CertificateDer<'_>]) -> Bytes {
+pub(super) fn encode_chain(chain: &[CertificateDer<'_>]) -> Bytes {
     let mut bytes = BytesMut::with_capacity(encoded_len(chain));
     for certificate in chain {
         // An identity's chain is checked at loading to be no longer than `CHAIN_LEN_MAX`.

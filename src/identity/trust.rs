@@ -17,6 +17,7 @@ use super::{
     crypto::{algorithm, provider},
     file::fault,
     name_rule::NameRule,
+    rights::ChainGrants,
     x509::{self, Facts},
 };
 use crate::{Error, NodeId};
@@ -171,6 +172,11 @@ impl Trust {
         let SpiffeName { cluster, zone, node } =
             self.check_name(&name).map_err(|refusal| refusal.of(name.as_ref().ok()))?;
         Ok(Peer { cluster, zone, node, not_after, serial: leaf.serial })
+    }
+
+    /// The effective grants of a validated chain.
+    pub(super) fn grants_of(&self, chain: &[CertificateDer<'_>]) -> ChainGrants {
+        ChainGrants::of(chain, &self.authorities, &self.lists)
     }
 
     /// Validates everything of a chain but its name, which only goes into messages.

@@ -1,5 +1,5 @@
 //! Parses the fields of certificates and revocation lists that webpki does not expose. Apart from its name, a peer's
-//! certificate is parsed here only after webpki has verified a trusted signature on it.
+//! chain is parsed here only after webpki has verified a trusted signature on its leaf.
 
 use std::{
     fmt::Write,
@@ -18,7 +18,8 @@ use x509_parser::{
     x509::{SubjectPublicKeyInfo, X509Name, X509Version},
 };
 
-use super::marks::SubjectMarks;
+use super::{marks::SubjectMarks, units::grants_in};
+use crate::Grants;
 
 /// The parsed fields of a certificate.
 #[derive(Clone, Debug)]
@@ -53,6 +54,8 @@ pub(super) struct Facts {
     pub(super) signed: Vec<u8>,
     pub(super) signature: Vec<u8>,
     pub(super) marks: SubjectMarks,
+    /// The grants that its subject names, whether or not its issuers have them.
+    pub(super) grants: Grants,
 }
 
 pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
@@ -85,6 +88,7 @@ pub(super) fn facts(der: &CertificateDer<'_>) -> Result<Facts, String> {
         signed: certificate.tbs_certificate.as_ref().to_vec(),
         signature: certificate.signature_value.data.to_vec(),
         marks: SubjectMarks::of(certificate.subject()),
+        grants: grants_in(certificate.subject()),
     })
 }
 

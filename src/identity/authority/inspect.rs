@@ -19,7 +19,7 @@ use x509_parser::{
 
 use super::request::key_of;
 use crate::{
-    Error,
+    Error, Grants,
     identity::{
         SpiffeName, digest,
         enrolment::token::Token,
@@ -87,6 +87,8 @@ pub struct InspectedCertificate {
     pub fingerprint: String,
     /// A defect for which nodes would refuse it under any issuer.
     pub fault: Option<String>,
+    /// The grants that its subject names. Each is effective only if every intermediate above has it too.
+    pub grants: Grants,
 }
 
 /// A revocation list.
@@ -196,6 +198,7 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
         public_key: sha256(certificate.public_key().raw),
         fingerprint: sha256(der),
         fault,
+        grants: facts.grants,
     })
 }
 

@@ -11,7 +11,7 @@ use super::{
     root::{Revocations, Root},
 };
 use crate::{
-    Error, NodeId,
+    Error, Grants, NodeId,
     identity::{
         ALLOW_ISSUERS,
         crl::{entry_of_node, entry_of_nodes_of},
@@ -64,6 +64,30 @@ impl Authority {
     /// # Examples
     /// See [`Token`].
     pub fn create_issuer(&self, name: &str, address: &str, validity: Validity) -> Result<Issuer, Error> {
+        self.create_issuer_granted(name, address, validity, &Grants::default())
+    }
+
+    /// Like [`Authority::create_issuer`], for an issuer that can enrol and renew nodes with those grants. Its key can give
+    /// them to anybody until the issuer is revoked, even after it has expired.
+    ///
+    /// # Errors
+    /// Fails like that function, and if there are more than 32 grants.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, Grants, NodeId, TokenTerms, Validity};
+    /// let (authority, drains) = (Authority::generate("edge")?, Grants::writes("drain")?);
+    /// authority.create_issuer_granted("ops", "issuer.example:7947", Validity::days(400), &drains)?;
+    /// authority.create_token(&TokenTerms::for_node(NodeId::new("deploy")?).with_grants(drains))?;
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn create_issuer_granted(
+        &self,
+        name: &str,
+        address: &str,
+        validity: Validity,
+        grants: &Grants,
+    ) -> Result<Issuer, Error> {
         if let Some(text) = zone_fault(name) {
             return Err(fault("the issuer's name", text, "use 1 to 64 of A-Z a-z 0-9 . _ -"));
         }
@@ -87,9 +111,9 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = new_key()?;
-        let issuer = Issuer::new(self.current.certify(&params, &key)?, key, "the new issuer")?;
+        let issuer = Issuer::new(self.current.certify(&params, &key, grants)?, key, "the new issuer")?;
         // The root revokes its nodes, so this list stays empty. It satisfies `tls.crl-required`.
-        let list = Revocations::sign(issuer.signer(), 0, Vec::new())?.list;
+        let list = Revocations::sign(&issuer.signer(), 0, Vec::new())?.list;
         let der = issuer.certificate().clone();
         let pem = [pem::certificates_pem([&der]), pem::lists_pem([&list[..]])].concat();
         self.ledger().add_other(ISSUERS, serial, OtherRecord { der, pem });
@@ -162,7 +186,8 @@ impl Authority {
     /// Makes a token, with which a host gets its first certificate from an issuer.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the terms are invalid, or no valid issuer is on record.
+    /// [`Error::Identity`] if the terms are invalid, or no valid issuer on record has the grants. Like
+    /// [`Authority::issue`], it refuses to demote a node or a group.
     ///
     /// # Examples
     /// See [`Token`].
@@ -171,10 +196,13 @@ impl Authority {
         let issuers = self.issuers_for(terms)?;
         let mut since = seconds(now);
         if let Some(node) = terms.node_id() {
+            self.refuse_demotion(node, terms.grants())?;
             // A revocation in this very second must not end the new token.
             let revoked = self.roots().filter_map(|root| root.revoked_at(&entry_of_node(node.as_str())));
             since = revoked.map(|at| at + 1).fold(since, i64::max);
             marks.push(("issuer", issuers[0].serial.clone()));
+        } else {
+            self.refuse_group_demotion(terms.name(), terms.grants())?;
         }
         marks.push(("since", since.to_string()));
         let end = now.checked_add(terms.lifetime()).unwrap_or(self.current.not_after);
@@ -184,7 +212,7 @@ impl Authority {
         let name = format!("spiffe://{}/token/{serial}", self.cluster);
         let (params, key) =
             (of_leaf(params, &name, subject, &[ExtendedKeyUsagePurpose::ClientAuth])?, new_key()?);
-        let der = self.current.certify(&params, &key)?;
+        let der = self.current.certify(&params, &key, terms.grants())?;
         let pins = self.roots().filter_map(|root| pin_of(&root.certificate)).collect();
         let addresses = issuers.into_iter().map(|issuer| issuer.address).collect();
         let token = Token::new(der.clone(), key.serialize_der(), pins, addresses)?;
@@ -208,7 +236,7 @@ impl Authority {
                 "no valid one has that name",
                 "see phalanx issuer list",
             )),
-            _ => Ok(issuers),
+            _ => with_grants_of(terms, issuers),
         }
     }
 
@@ -299,4 +327,17 @@ impl Authority {
     fn root_named(&self, name: &[u8]) -> Option<&Root> {
         self.roots().find(|root| root.is_named(name))
     }
+}
+
+/// Keeps the issuers that have a token's grants. The issuer that the terms name must be among them.
+fn with_grants_of(terms: &TokenTerms, mut issuers: Vec<IssuerInfo>) -> Result<Vec<IssuerInfo>, Error> {
+    let grants = terms.grants();
+    issuers.retain(|issuer| issuer.grants.covers(grants));
+    let text = match (issuers.first(), terms.issuer()) {
+        (None, _) => format!("no valid issuer may grant {grants}"),
+        (Some(first), Some(name)) if first.name != name => format!("issuer {name} may not grant {grants}"),
+        _ => return Ok(issuers),
+    };
+    let remedy = "use one from phalanx issuer create --grant, or issue the certificate here: phalanx node issue --grant";
+    Err(fault("token", text, remedy))
 }

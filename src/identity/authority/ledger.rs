@@ -12,7 +12,7 @@ use rustls::pki_types::CertificateDer;
 
 use super::make::{Validity, seconds};
 use crate::{
-    Error, NodeId,
+    Error, Grants, NodeId,
     identity::{
         SpiffeName,
         file::{self, Draft, PEM_LEN_MAX, fault, named},
@@ -42,6 +42,8 @@ pub struct Issued {
     pub standing: Standing,
     /// Whether the root that signed it is the one that a rotation is about to drop.
     pub under_old_root: bool,
+    /// Its grants.
+    pub grants: Grants,
 }
 
 /// The status of an issued certificate.
@@ -94,6 +96,7 @@ pub(super) struct Leaf {
     pub(super) issuer: Vec<u8>,
     pub(super) not_before: SystemTime,
     pub(super) not_after: SystemTime,
+    pub(super) grants: Grants,
 }
 
 impl Leaf {
@@ -102,8 +105,8 @@ impl Leaf {
         let facts = x509::facts(&der)?;
         let raw_serial =
             webpki::EndEntityCert::try_from(&der).map_err(|error| error.to_string())?.serial().to_vec();
-        let x509::Facts { serial, issuer, not_before, not_after, .. } = facts;
-        Ok(Self { der, name, serial, raw_serial, issuer, not_before, not_after })
+        let x509::Facts { serial, issuer, not_before, not_after, grants, .. } = facts;
+        Ok(Self { der, name, serial, raw_serial, issuer, not_before, not_after, grants })
     }
 }
 
@@ -114,6 +117,8 @@ pub(super) struct IssueLedger {
     leaves: BTreeMap<String, Leaf>,
     /// Zones for nodes' next certificates, overriding those of their newest ones.
     zones: BTreeMap<NodeId, Option<String>>,
+    /// Grants for nodes' next certificates.
+    grants: BTreeMap<NodeId, Grants>,
     /// The certificates of issuers and tokens, by directory and serial number.
     others: BTreeMap<(&'static str, String), OtherRecord>,
 }
@@ -171,6 +176,9 @@ impl IssueLedger {
     }
 
     pub(super) fn add(&mut self, leaf: Leaf) {
+        if let Some(node) = &leaf.name.node {
+            self.grants.remove(node);
+        }
         self.leaves.insert(leaf.serial.clone(), leaf);
     }
 
@@ -192,6 +200,14 @@ impl IssueLedger {
 
     pub(super) fn pin_zone(&mut self, node: NodeId, zone: Option<String>) {
         self.zones.insert(node, zone);
+    }
+
+    pub(super) fn grant_next(&mut self, node: NodeId, grants: Grants) {
+        self.grants.insert(node, grants);
+    }
+
+    pub(super) fn next_grants(&self, node: &NodeId) -> Option<Grants> {
+        self.grants.get(node).cloned()
     }
 
     /// The newest certificate of a node: the one that begins last.

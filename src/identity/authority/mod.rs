@@ -1,10 +1,12 @@
 //! A private certificate authority that issues, renews and revokes identities. Running nodes never need it.
 
 mod format;
+mod granting;
 mod inspect;
 mod issuers;
 mod ledger;
 pub(super) mod make;
+pub(super) mod names;
 pub(super) mod request;
 mod root;
 mod rotate;
@@ -41,7 +43,7 @@ use super::{
     x509,
 };
 use crate::{
-    Error, NodeId,
+    Error, Grants, NodeId,
     util::{clock, shown},
 };
 
@@ -167,7 +169,8 @@ impl Authority {
     /// The lifetime is randomly up to a tenth shorter, so that a fleet issued together does not expire together.
     ///
     /// # Errors
-    /// [`Error::Identity`] if the authority itself has expired, or the system has no randomness.
+    /// [`Error::Identity`] if the authority itself has expired, or the system has no randomness. It also refuses to demote
+    /// a node: first [revoke](Authority::revoke_node) earlier certificates and tokens that have more [`Grants`].
     ///
     /// # Examples
     /// See [`Authority`].
@@ -237,7 +240,8 @@ impl Authority {
 
     /// Certifies the key of a signing request (PKCS #10, PEM) for `node`, for about 90 days.
     ///
-    /// Only the request's key and signature are used. The names and extensions that it asks for are ignored.
+    /// Only the request's key and signature are used. The names and extensions that it asks for are ignored. The node keeps
+    /// the grants of its newest certificate, unless that is revoked.
     ///
     /// # Errors
     /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the request is unreadable or not signed by its
@@ -306,8 +310,9 @@ impl Authority {
         let key = request::requested_key(pem, what)?;
         let name = self.name(Some(node.clone()));
         let replaced = self.ledger().newest(&name).cloned();
+        let grants = self.next_grants(Some(node), replaced.as_ref());
         let validity = replaced.map_or(validity, |leaf| self.after(&leaf, validity));
-        self.certify(&key, &name, validity)
+        self.certify(&key, &name, validity, &grants)
     }
 
     /// A period of `days` from now, randomly up to a tenth shorter and capped at the authority's own expiry.
@@ -367,8 +372,12 @@ impl Authority {
 
     /// Issues an identity for any name. Tests use it for names that peers must refuse.
     pub(crate) fn issue_as(&self, name: &SpiffeName, validity: Validity) -> Result<Identity, Error> {
+        self.issue_with(name, validity, &self.next_grants(name.node.as_ref(), None))
+    }
+
+    fn issue_with(&self, name: &SpiffeName, validity: Validity, grants: &Grants) -> Result<Identity, Error> {
         let key = new_key()?;
-        let certificate = self.certify(&key, name, validity)?;
+        let certificate = self.certify(&key, name, validity, grants)?;
         let secret = PrivateKeyDer::Pkcs8(key.serialize_der().into());
         let labels = Labels {
             ca: "the authority's certificate".into(),
@@ -391,12 +400,16 @@ impl Authority {
         key: &impl PublicKeyData,
         name: &SpiffeName,
         validity: Validity,
+        grants: &Grants,
     ) -> Result<Certificate, Error> {
+        if let Some(node) = &name.node {
+            self.refuse_demotion(node, grants)?;
+        }
         let validity = self.ledger().with_unique_start(name, validity);
         let mut params = parameters(validity)?;
         params.not_after = moment(self.within_life(validity)?.not_after)?;
         let params = make::of_node(params, name, DistinguishedName::new())?;
-        let der = self.current.certify(&params, key)?;
+        let der = self.current.certify(&params, key, grants)?;
         let leaf = Leaf::read(der)
             .map_err(|text| fault(format!("the certificate of {name}"), text, "choose another name"))?;
         self.ledger().add(leaf.clone());
@@ -414,7 +427,7 @@ impl Authority {
 /// Renewing, from the record of what was issued.
 impl Authority {
     /// Issues a new identity to a node that has one: a new key, a new serial number, for about 90 days. The
-    /// old certificate stays valid until it expires.
+    /// old certificate stays valid until it expires. The new one has the same grants.
     ///
     /// # Errors
     /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the node has no certificate on record or its
@@ -443,7 +456,8 @@ impl Authority {
     /// ```
     pub fn renew_for(&self, node: &NodeId, validity: Validity) -> Result<Identity, Error> {
         let leaf = self.renewable(node)?;
-        self.issue_for(node, self.after(&leaf, validity))
+        let grants = self.next_grants(Some(node), Some(&leaf));
+        self.issue_with(&self.name(Some(node.clone())), self.after(&leaf, validity), &grants)
     }
 
     /// Like [`Authority::renew_for`], but keeps the node's key. Prefer a new key where it can be replaced.
@@ -466,7 +480,8 @@ impl Authority {
         let info = x509::key_info(&leaf.der).map_err(|text| fault(what(), text, "issue a new one"))?;
         let key = SubjectPublicKeyInfo::from_der(&info)
             .map_err(|error| fault(what(), error.to_string(), "renew it with a new key"))?;
-        self.certify(&key, &self.name(Some(node.clone())), self.after(&leaf, validity))
+        let grants = self.next_grants(Some(node), Some(&leaf));
+        self.certify(&key, &self.name(Some(node.clone())), self.after(&leaf, validity), &grants)
     }
 
     /// The newest certificate of a node, if it is not revoked.
@@ -513,6 +528,7 @@ impl Authority {
             not_after: leaf.not_after,
             standing,
             under_old_root,
+            grants: leaf.grants.clone(),
         }
     }
 
@@ -617,6 +633,8 @@ impl Authority {
     /// Revokes all valid certificates on record for a node, under either root, and returns them. If a token on record
     /// can have enrolled the node, this also [revokes its id](Authority::revoke_id).
     ///
+    /// Expired certificates are revoked too if they have a grant, because their keys can backdate orders.
+    ///
     /// # Errors
     /// [`Error::Identity`] if neither a certificate nor a token for the node is on record. Nothing was revoked then.
     ///
@@ -632,8 +650,9 @@ impl Authority {
             let remedy = "check the id, or revoke by its certificate: phalanx node revoke --cert FILE";
             return Err(fault(format!("node {node}"), NO_RECORD, remedy));
         }
-        let known: Vec<_> =
-            known.into_iter().filter(|leaf| self.standing(leaf).0 == Standing::Valid).collect();
+        let is_usable =
+            |leaf: &Leaf| self.standing(leaf).0 == Standing::Valid || self.has_grants_in_force(leaf);
+        let known: Vec<_> = known.into_iter().filter(is_usable).collect();
         for root in self.roots() {
             let own = known.iter().filter(|leaf| root.is_named(&leaf.issuer));
             root.revoke(&own.map(|leaf| leaf.raw_serial.clone()).collect::<Vec<_>>())?;

@@ -15,9 +15,10 @@ use x509_parser::{asn1_rs::Tag, x509::X509Name};
 use super::{
     Validity,
     make::{AUTHORITY_LIFE, DAY, distinguished_name, moment, new_key, parameters, refused, seconds, uri},
+    names::NamedSigner,
 };
 use crate::{
-    Error,
+    Error, Grants,
     identity::{
         crl::{self, RevocationList},
         crypto::provider,
@@ -42,7 +43,8 @@ pub(super) struct Root {
 pub(super) struct Revocations {
     pub(super) list: CertificateRevocationListDer<'static>,
     pub(super) number: u64,
-    /// Serial numbers, as DER has them, with the time of revocation in seconds since 1970.
+    /// Serial numbers, as DER has them, with the time of revocation in seconds since 1970. Entries stay after their
+    /// certificates expire, because an expired key with a grant can backdate orders.
     pub(super) revoked: Vec<(Vec<u8>, i64)>,
 }
 
@@ -73,12 +75,12 @@ impl Root {
     fn assemble(
         certificate: CertificateDer<'static>,
         key: KeyPair,
-        revocations: impl FnOnce(&Issuer<'static, KeyPair>) -> Result<Revocations, Error>,
+        revocations: impl FnOnce(&NamedSigner<'_>) -> Result<Revocations, Error>,
     ) -> Result<Self, Error> {
         let facts = x509::facts(&certificate)
             .map_err(|text| fault("the authority's certificate", text, "make a new authority"))?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the authority"))?;
-        let revocations = Mutex::new(revocations(&issuer)?);
+        let revocations = Mutex::new(revocations(&NamedSigner { issuer: &issuer, name: &facts.subject })?);
         let (not_after, subject) = (facts.not_after, facts.subject);
         Ok(Self { certificate, not_after, subject, issuer, revocations })
     }
@@ -87,9 +89,13 @@ impl Root {
         &self,
         params: &CertificateParams,
         key: &impl PublicKeyData,
+        grants: &Grants,
     ) -> Result<CertificateDer<'static>, Error> {
-        let leaf = params.signed_by(key, &self.issuer).map_err(refused("issue a certificate"))?;
-        Ok(leaf.der().clone())
+        self.signer().certify(params, key, grants)
+    }
+
+    fn signer(&self) -> NamedSigner<'_> {
+        NamedSigner { issuer: &self.issuer, name: &self.subject }
     }
 
     /// Signs the root's certificate again, with the same key, name and validity, and with room for issuers below it.
@@ -169,7 +175,7 @@ impl Root {
         }
         let grown = revoked.len() > revocations.revoked.len();
         if grown {
-            *revocations = Revocations::sign(&self.issuer, revocations.number, revoked)?;
+            *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
         }
         Ok(grown)
     }
@@ -185,14 +191,14 @@ impl Root {
         let mut revocations = self.revocations();
         let others = revocations.revoked.iter().filter(|(other, _)| other != serial);
         let revoked = others.cloned().chain([(serial.to_vec(), at)]).collect();
-        *revocations = Revocations::sign(&self.issuer, revocations.number, revoked)?;
+        *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
         Ok(())
     }
 
     /// Signs the same list again with a greater number.
     pub(super) fn refresh(&self) -> Result<(), Error> {
         let mut revocations = self.revocations();
-        *revocations = Revocations::sign(&self.issuer, revocations.number, revocations.revoked.clone())?;
+        *revocations = Revocations::sign(&self.signer(), revocations.number, revocations.revoked.clone())?;
         Ok(())
     }
 }
@@ -200,7 +206,7 @@ impl Root {
 impl Revocations {
     /// Signs a list that is newer than `previous`.
     pub(super) fn sign(
-        issuer: &Issuer<'static, KeyPair>,
+        signer: &NamedSigner<'_>,
         previous: u64,
         revoked: Vec<(Vec<u8>, i64)>,
     ) -> Result<Self, Error> {
@@ -224,9 +230,9 @@ impl Revocations {
             revoked_certs,
             key_identifier_method: KeyIdMethod::Sha256,
         }
-        .signed_by(issuer)
+        .signed_by(signer.issuer)
         .map_err(refused("sign the revocation list"))?;
-        Ok(Self { list: list.der().clone(), number, revoked })
+        Ok(Self { list: signer.name_list(list.der())?, number, revoked })
     }
 
     fn read(list: CertificateRevocationListDer<'static>, what: &str) -> Result<Self, Error> {

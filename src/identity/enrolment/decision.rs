@@ -1,5 +1,5 @@
-//! Decides an issuer's requests. Name, zone and origin come from the client's certificate; only a key comes from the
-//! request, and only with a token.
+//! Decides an issuer's requests. Name, zone, grants and origin come from the client's certificate; only a key comes from
+//! the request, and only with a token.
 
 use std::time::SystemTime;
 
@@ -12,7 +12,7 @@ use super::{
     uses::TokenUses,
 };
 use crate::{
-    Error, NodeId,
+    Error, Grants, NodeId,
     identity::{
         authority::{
             make::{BACKDATED, new_key, seconds},
@@ -75,7 +75,9 @@ impl Issuer {
         if self.info().not_after < now {
             return Err(format!("it expired at {}", x509::written(self.info().not_after)));
         }
-        let chain = self.certify(&key, &name, enrolled, now).map_err(|error| error.to_string())?;
+        let chain = self
+            .certify(&key, &name, enrolled, &Grants::default(), now)
+            .map_err(|error| error.to_string())?;
         let refused =
             |rejection: Rejection| format!("peers would refuse its certificates: {}", rejection.reason);
         trust.judge(&chain, Role::Dialler, unix_time(now)).map(drop).map_err(refused)
@@ -96,13 +98,26 @@ impl Issuer {
                 rejection.reason
             })
         })?;
-        match TokenInfo::read(&chain[0]) {
-            Ok((token, facts)) => {
-                self.check_token(trust, &token, &facts, now).map_err(Denied::Final)?;
-                self.enrol(trust, uses, &token, csr, now)
-            }
-            Err(_) => self.renew(trust, &chain[0], (&path.leaf, path.end), now),
+        if let Ok((token, facts)) = TokenInfo::read(&chain[0]) {
+            self.check_token(trust, &token, &facts, now).map_err(Denied::Final)?;
+            self.check_grants(&token.grants)?;
+            return self.enrol(trust, uses, &token, csr, now);
         }
+        // The leaf's own grants would let an issuer without them make an operator, by a renewal here.
+        let grants = trust.grants_of(chain).unrevoked.unwrap_or_default();
+        self.check_grants(&grants)?;
+        self.renew(trust, &chain[0], (&path.leaf, path.end), &grants, now)
+    }
+
+    /// Refuses a client that would lose a grant here, so that it asks another issuer.
+    fn check_grants(&self, wanted: &Grants) -> Result<(), Denied> {
+        let own = &self.info().grants;
+        if own.covers(wanted) {
+            return Ok(());
+        }
+        Err(Denied::Final(format!(
+            "it needs an issuer that may grant {wanted}, and this one may grant {own}"
+        )))
     }
 
     fn check_token(
@@ -143,7 +158,7 @@ impl Issuer {
         let enrolled = Enrolled { node: node.as_str(), token: &token.serial, since: seconds(token.since) };
         let name =
             SpiffeName { cluster: token.cluster.clone(), zone: token.zone.clone(), node: Some(node.clone()) };
-        let chain = accepted(trust, self.certify(&key, &name, enrolled, now)?, now)?;
+        let chain = accepted(trust, self.certify(&key, &name, enrolled, &token.grants, now)?, now)?;
         match uses.take(token, key.der_bytes()) {
             Ok(true) => Ok(Granted { chain, node, token: Some(token.serial.clone()) }),
             Ok(false) if token.is_group => {
@@ -164,6 +179,7 @@ impl Issuer {
         trust: &Trust,
         leaf: &CertificateDer<'_>,
         (facts, end): (&Facts, SystemTime),
+        grants: &Grants,
         now: SystemTime,
     ) -> Result<Granted, Denied> {
         let refuse = |text: &str| Denied::Final(text.into());
@@ -188,7 +204,7 @@ impl Issuer {
         let key = x509::key_info(leaf).ok().and_then(|key| SubjectPublicKeyInfo::from_der(&key).ok());
         let key = key.ok_or_else(|| refuse("its key is of a kind that cannot be certified"))?;
         Ok(Granted {
-            chain: accepted(trust, self.certify(&key, &name, enrolled, now)?, now)?,
+            chain: accepted(trust, self.certify(&key, &name, enrolled, grants, now)?, now)?,
             node,
             token: None,
         })

@@ -15,10 +15,13 @@ use rustls::{
 };
 
 use crate::{
-    Error, Standing, Validity,
+    Error, Grants, Standing, Validity,
     identity::{
         authorities::has_issued,
-        authority::make::{BACKDATED, DAY, key_pair, new_key, of_leaf, of_node, parameters, refused},
+        authority::{
+            make::{BACKDATED, DAY, key_pair, new_key, of_leaf, of_node, parameters, refused},
+            names::NamedSigner,
+        },
         file::{self, Draft, PEM_LEN_MAX, fault, named},
         key::Key,
         marks::{Enrolled, SubjectMarks},
@@ -83,6 +86,8 @@ pub struct IssuerInfo {
     pub standing: Standing,
     /// Whether the root that signed it is the one that a rotation is about to drop.
     pub under_old_root: bool,
+    /// The grants that it can give to nodes.
+    pub grants: Grants,
 }
 
 impl IssuerInfo {
@@ -103,6 +108,7 @@ impl IssuerInfo {
             not_after: facts.not_after,
             standing: Standing::Valid,
             under_old_root: false,
+            grants: facts.grants.clone(),
         };
         Ok((info, facts))
     }
@@ -208,8 +214,8 @@ impl Issuer {
         &self.certificate
     }
 
-    pub(in crate::identity) fn signer(&self) -> &rcgen::Issuer<'static, KeyPair> {
-        &self.signer
+    pub(in crate::identity) fn signer(&self) -> NamedSigner<'_> {
+        NamedSigner { issuer: &self.signer, name: &self.facts.subject }
     }
 
     /// A new key for the issuer's port, because TLS takes no authority's certificate as a server's. Its chain ends in the
@@ -229,7 +235,7 @@ impl Issuer {
             (parameters(Validity::between(self.facts.not_before, self.facts.not_after))?, new_key()?);
         let uri = format!("spiffe://{cluster}/issuer/{name}");
         let params = of_leaf(params, &uri, DistinguishedName::new(), &[ExtendedKeyUsagePurpose::ServerAuth])?;
-        let mut chain = self.sign(&params, &key)?;
+        let mut chain = self.sign(&params, &key, &Grants::default())?;
         chain.push(root.clone());
         let key = Key::of_bytes(PrivateKeyDer::Pkcs8(key.serialize_der().into()), "the issuer's key")?;
         Ok(Arc::new(CertifiedKey::new(chain, Arc::clone(key.signing()))))
@@ -241,6 +247,7 @@ impl Issuer {
         key: &impl PublicKeyData,
         name: &SpiffeName,
         Enrolled { node, token, since }: Enrolled<'_>,
+        grants: &Grants,
         now: SystemTime,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
         // Nodes plan their renewal by the whole period, so only a small part of it may lie in the past.
@@ -252,16 +259,16 @@ impl Issuer {
             &mut subject,
             &[("node", node.into()), ("token", token.into()), ("since", since.to_string())],
         );
-        self.sign(&of_node(parameters(Validity::between(begin, end))?, name, subject)?, key)
+        self.sign(&of_node(parameters(Validity::between(begin, end))?, name, subject)?, key, grants)
     }
 
     fn sign(
         &self,
         params: &CertificateParams,
         key: &impl PublicKeyData,
+        grants: &Grants,
     ) -> Result<Vec<CertificateDer<'static>>, Error> {
-        let leaf = params.signed_by(key, &self.signer).map_err(refused("issue a certificate"))?;
-        Ok(vec![leaf.der().clone(), self.certificate.clone()])
+        Ok(vec![self.signer().certify(params, key, grants)?, self.certificate.clone()])
     }
 }
 

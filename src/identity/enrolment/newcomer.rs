@@ -217,6 +217,9 @@ impl Newcomer {
         if identity.own.name != name || !identity.is_enrolled() {
             return Err(wrong("it certifies another node than the token names"));
         }
+        if identity.grants() != info.grants {
+            return Err(wrong("it has other grants than the token"));
+        }
         Ok(identity)
     }
 }

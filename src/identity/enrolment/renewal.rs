@@ -45,7 +45,7 @@ impl Identity {
         Applicant { certified, cluster: self.cluster_name().into(), roots: ExpectedRoots::Of(self.clone()) }
     }
 
-    /// This identity with an issuer's new chain, which must certify the same key, name and origin.
+    /// This identity with an issuer's new chain, which must certify the same key, name, origin and grants.
     pub(crate) fn with_chain(&self, chain: &[Bytes]) -> Result<Self, Error> {
         let labels = Labels { cert: "the issuer's answer".into(), ..Labels::of_texts() };
         let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
@@ -56,7 +56,11 @@ impl Identity {
         if own.name != self.own.name || new.marks.enrolled() != old.marks.enrolled() {
             return Err(wrong("it certifies another node"));
         }
-        Ok(Self { own: Arc::new(own), ..self.clone() })
+        let renewed = Self { own: Arc::new(own), ..self.clone() };
+        if renewed.grants() != self.grants() {
+            return Err(wrong("it changes the node's grants"));
+        }
+        Ok(renewed)
     }
 
     /// Replaces the certificate's file, unless it is one of the `others` too.

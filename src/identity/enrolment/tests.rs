@@ -15,8 +15,12 @@ use super::{
     uses::TokenUses,
 };
 use crate::{
-    Authority, Identity, Issuer, NodeId, Shown, Token, TokenTerms, Validity,
-    identity::{FilePaths, Policy, Role, Trust, authority::make::DAY, x509::unix_time},
+    Authority, Grants, Identity, Issuer, NodeId, Shown, Token, TokenTerms, Validity,
+    identity::{
+        FilePaths, Policy, Role, Signer, Trust,
+        authority::make::{DAY, key_pair},
+        x509::{self, unix_time},
+    },
     util::{clock::wall_now, shown},
 };
 
@@ -43,9 +47,16 @@ struct Office {
 
 impl Office {
     fn new() -> Self {
+        Self::granting(&Grants::default())
+    }
+
+    /// Only the first issuer has the grants.
+    fn granting(grants: &Grants) -> Self {
         let (authority, dir) = (Authority::generate("edge").unwrap(), tempfile::tempdir().unwrap());
-        let issuers = ["fra", "lon"].map(|name| {
-            authority.create_issuer(name, &format!("{name}.example:7947"), Validity::days(400)).unwrap()
+        let issuers = [("fra", grants), ("lon", &Grants::default())].map(|(name, grants)| {
+            authority
+                .create_issuer_granted(name, &format!("{name}.example:7947"), Validity::days(400), grants)
+                .unwrap()
         });
         Self { authority, issuers, dir: dir.path().into(), _kept: Some(dir) }
     }
@@ -95,6 +106,19 @@ impl Office {
             (bytes(member.roots()), member.lists().into_iter().map(|list| list.der).collect::<Vec<_>>());
         let answer = Enrolment { chain: &chain, roots: &roots, lists: &lists, seeds: &[] };
         Ok(newcomer.complete(&answer, Policy::default(), wall_now()).unwrap())
+    }
+
+    fn operator(&self) -> (Token, Identity) {
+        let terms = TokenTerms::for_node(id("ops")).with_grants(Grants::operator());
+        let token = self.authority.create_token(&terms).unwrap();
+        (token.clone(), self.enrol(0, &token, "ops").unwrap())
+    }
+
+    /// Signs a node's certificate again with any grants, as the holder of an issuer's key can.
+    fn recertify(&self, issuer: usize, node: &Identity, grants: &Grants) -> Vec<Bytes> {
+        let (key, facts) = (key_pair(node.key(), "key").unwrap(), x509::facts(&node.chain()[0]).unwrap());
+        let enrolled = facts.marks.enrolled().unwrap();
+        bytes(&self.issuers[issuer].certify(&key, &node.own.name, enrolled, grants, wall_now()).unwrap())
     }
 
     fn renew(&self, issuer: usize, node: &Identity, later: Duration) -> Result<Identity, String> {
@@ -355,5 +379,72 @@ mod slow {
                 return assert!(step > 20, "only {step} steps");
             }
         }
+    }
+}
+
+#[test]
+fn only_an_issuer_that_has_the_grants_enrols_and_renews_with_them() {
+    // The most and the longest that a certificate can have.
+    let grants: Grants = (0..32).map(|at| Grants::writes(&format!("{at:064}")).unwrap()).collect();
+    let office = Office::granting(&grants);
+    let terms = TokenTerms::for_group(id("ops"), 2).with_grants(grants.clone());
+    let token = office.authority.create_token(&terms).unwrap();
+    assert_eq!(token.addresses, ["fra.example:7947"]);
+    refused(office.enrol(1, &token, "a"), "this one may grant none");
+    let node = office.enrol(0, &token, "a").unwrap();
+    refused(office.renew(1, &node, DAY), "this one may grant none");
+    assert_eq!(office.renew(0, &node, DAY).unwrap().grants(), grants);
+    assert!(office.enrol(0, &office.token("lb-4"), "b").unwrap().grants().is_empty());
+}
+
+#[test]
+fn a_token_is_refused_if_its_issuer_lacks_the_grant() {
+    let drains = Grants::writes("drain").unwrap();
+    let (office, terms) = (Office::granting(&drains), TokenTerms::for_node(id("ops")).with_grants(drains));
+    let make = |terms| office.authority.create_token(&terms).map_err(|error| error.to_string());
+    refused(make(terms.clone().with_grants(Grants::operator())), "no valid issuer may grant operator");
+    refused(make(terms.clone().at_issuer("lon")), "issuer lon may not grant writes:drain");
+    office.enrol(0, &make(terms.in_zone("lon")).unwrap(), "a").unwrap();
+}
+
+#[test]
+fn a_renewal_does_not_make_a_grant_effective_that_an_ungranted_issuer_wrote() {
+    let office = Office::granting(&Grants::operator());
+    let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
+    let forged = node.with_chain(&office.recertify(1, &node, &Grants::operator())).unwrap();
+    assert!(office.admits(&forged) && forged.grants().is_empty());
+    assert!(office.renew(0, &forged, DAY).unwrap().grants().is_empty());
+}
+
+#[test]
+fn a_node_refuses_an_answer_that_drops_its_grants() {
+    let office = Office::granting(&Grants::operator());
+    let (token, node) = office.operator();
+    let chain = office.recertify(0, &node, &Grants::default());
+    refused(node.with_chain(&chain).map_err(|error| error.to_string()), "changes the node's grants");
+    let newcomer = Newcomer::new(token, files(&office.dir.join("ops")), wall_now()).unwrap();
+    let answer = Enrolment { chain: &chain, roots: &[], lists: &[], seeds: &[] };
+    let completed = newcomer.complete(&answer, Policy::default(), wall_now());
+    refused(completed.map_err(|error| error.to_string()), "other grants than the token");
+}
+
+#[test]
+fn an_enrolled_signer_is_revoked_with_its_id_its_token_or_its_issuer() {
+    let revocations: [fn(&Office, &Token) -> _; 3] = [
+        |office, _| office.authority.revoke_id(&id("ops")),
+        |office, token| office.authority.revoke_token_with_nodes(&token.info().serial),
+        |office, _| office.authority.revoke_issuer(&office.issuers[0].info().serial),
+    ];
+    for revoke in revocations {
+        let office = Office::granting(&Grants::operator());
+        let (token, node) = office.operator();
+        let judged = || {
+            let trust = Trust::new(&office.member(), Policy::default()).unwrap();
+            let rights = trust.judge_signer(&id("ops"), &Signer::new(&node).chain()).unwrap();
+            (rights.grants, rights.is_revoked, office.authority.operators().len())
+        };
+        assert_eq!(judged(), (Grants::operator(), false, 1));
+        revoke(&office, &token).unwrap();
+        assert_eq!(judged(), (Grants::operator(), true, 0));
     }
 }

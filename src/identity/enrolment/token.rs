@@ -18,7 +18,7 @@ use rustls::{
 use zeroize::Zeroizing;
 
 use crate::{
-    Error, NodeId, Standing,
+    Error, Grants, NodeId, Standing,
     identity::{
         crypto::digest,
         file::{self, fault, named},
@@ -93,6 +93,8 @@ pub struct TokenInfo {
     pub not_after: SystemTime,
     /// The status by [`Authority::tokens`](crate::Authority::tokens). Only the authority knows it; elsewhere it is `Valid`.
     pub standing: Standing,
+    /// The grants of its nodes.
+    pub grants: Grants,
     /// The serial number of the only issuer that takes it.
     pub(in crate::identity) issuer: Option<String>,
 }
@@ -116,12 +118,20 @@ pub struct TokenTerms {
     zone: Option<String>,
     issuer: Option<String>,
     lifetime: Duration,
+    grants: Grants,
 }
 
 impl TokenTerms {
     /// Terms for one node. The token yields one key, at one issuer.
     pub fn for_node(node: NodeId) -> Self {
-        Self { name: node, uses: None, zone: None, issuer: None, lifetime: Duration::from_secs(3_600) }
+        Self {
+            name: node,
+            uses: None,
+            zone: None,
+            issuer: None,
+            lifetime: Duration::from_secs(3_600),
+            grants: Grants::default(),
+        }
     }
 
     /// Terms for the nodes of an autoscaling group. The token works at every issuer, and each counts `uses` by itself.
@@ -142,6 +152,19 @@ impl TokenTerms {
     /// Sets how long the token enrols. Its nodes stay afterwards.
     pub fn valid_for(self, lifetime: Duration) -> Self {
         Self { lifetime, ..self }
+    }
+
+    /// Sets the grants of the token's nodes. Only issuers that have those grants enrol and renew them.
+    pub fn with_grants(self, grants: Grants) -> Self {
+        Self { grants, ..self }
+    }
+
+    pub(in crate::identity) fn grants(&self) -> &Grants {
+        &self.grants
+    }
+
+    pub(in crate::identity) fn name(&self) -> &NodeId {
+        &self.name
     }
 
     pub(in crate::identity) fn node_id(&self) -> Option<&NodeId> {
@@ -249,6 +272,7 @@ impl TokenInfo {
                 since: UNIX_EPOCH.checked_add(Duration::from_secs(mark("since")?.parse().ok()?))?,
                 not_after: facts.not_after,
                 standing: Standing::Valid,
+                grants: facts.grants.clone(),
                 issuer,
             })
         };

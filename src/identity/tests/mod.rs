@@ -7,6 +7,7 @@ mod authority;
 mod claims;
 mod commands;
 mod files;
+mod grants;
 mod keys;
 mod killed;
 mod paths;

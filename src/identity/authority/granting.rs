@@ -1,0 +1,147 @@
+//! The authority's rules for grants. A key can backdate orders after its certificate has expired, so a grant ends only
+//! by revocation.
+
+use std::collections::BTreeSet;
+
+use super::{
+    Authority,
+    ledger::{Leaf, Standing},
+    make::{LIFE_DAYS, seconds},
+};
+use crate::{
+    Error, Grants, Identity, NodeId,
+    identity::{
+        crl::{entry_of_node, entry_of_nodes_of},
+        enrolment::{issuer::IssuerInfo, token::TokenInfo},
+        file::fault,
+    },
+};
+
+/// Grants.
+impl Authority {
+    /// Like [`Authority::issue`], with grants in the certificate. Renewals keep them.
+    ///
+    /// # Errors
+    /// Fails like that function, and if there are more than 32 grants.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, Grants, NodeId};
+    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("ops-1")?);
+    /// authority.issue_granted(&id, &Grants::operator())?;
+    /// assert!(authority.renew(&id)?.grants().is_operator());
+    ///
+    /// assert!(authority.issue(&id).is_err()); // the earlier certificates could still give orders
+    /// authority.revoke_node(&id)?;
+    /// assert!(authority.issue(&id)?.grants().is_empty() && authority.operators().is_empty());
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn issue_granted(&self, node: &NodeId, grants: &Grants) -> Result<Identity, Error> {
+        self.issue_with(&self.name(Some(node.clone())), self.validity(LIFE_DAYS)?, grants)
+    }
+
+    /// Sets the grants of the node's next certificate, whether that is issued, renewed or signed from a request.
+    /// [`write_to`](Self::write_to) does not store them before that.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, Grants, NodeId, SigningRequest};
+    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("deploy")?);
+    /// authority.grant_next(&id, &Grants::writes("drain")?);
+    /// authority.sign_csr(&SigningRequest::generate(&id)?.csr_pem(), &id)?;
+    /// assert!(authority.issued()[0].grants.may_write("drain"));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn grant_next(&self, node: &NodeId, grants: &Grants) {
+        self.ledger().grant_next(node.clone(), grants.clone());
+    }
+
+    /// The nodes and groups that can be operators now, by a valid certificate or by a token and a valid issuer. The
+    /// authority knows neither which nodes run nor which tokens were used.
+    ///
+    /// Check this between a revocation and [`write_to`](Self::write_to): another operator must adopt a revoked one's orders.
+    ///
+    /// # Examples
+    /// See [`Authority::issue_granted`].
+    #[must_use]
+    pub fn operators(&self) -> BTreeSet<NodeId> {
+        let (mut issued, mut tokens, issuers) = (self.issued(), self.tokens(), self.issuers());
+        issued.retain(|leaf| leaf.grants.is_operator() && leaf.standing == Standing::Valid);
+        tokens.retain(|token| {
+            let node = (!token.is_group).then_some(&token.name);
+            token.grants.is_operator()
+                && !self.has_revoked_enrolled(token, node)
+                && has_issuer(token, &issuers)
+        });
+        issued
+            .into_iter()
+            .filter_map(|leaf| leaf.node_id)
+            .chain(tokens.into_iter().map(|it| it.name))
+            .collect()
+    }
+
+    /// The grants of a node's next certificate: those that were set for it, or else those of the one that it renews.
+    pub(super) fn next_grants(&self, node: Option<&NodeId>, renewed: Option<&Leaf>) -> Grants {
+        let set = node.and_then(|node| self.ledger().next_grants(node));
+        // The list of a dropped root is gone, so its certificates may have been revoked.
+        let kept = renewed.filter(|leaf| self.has_grants_in_force(leaf));
+        set.or_else(|| kept.map(|leaf| leaf.grants.clone())).unwrap_or_default()
+    }
+
+    pub(super) fn has_grants_in_force(&self, leaf: &Leaf) -> bool {
+        !leaf.grants.is_empty() && matches!(self.standing(leaf).0, Standing::Valid | Standing::Expired)
+    }
+
+    /// Refuses grants that lack one which the node has by an unrevoked certificate or token.
+    pub(super) fn refuse_demotion(&self, node: &NodeId, grants: &Grants) -> Result<(), Error> {
+        let is_held = |leaf: &&Leaf| leaf.name.node.as_ref() == Some(node) && self.has_grants_in_force(leaf);
+        let issued: Grants = self.ledger().iter().filter(is_held).map(|leaf| leaf.grants.clone()).collect();
+        let enrolled = self.grants_of_tokens(|token| token.may_enrol(node), Some(node));
+        refuse_fewer(
+            &format!("node {node}"),
+            &issued.union(&enrolled),
+            grants,
+            &format!("node revoke {node}"),
+        )
+    }
+
+    /// Refuses grants that lack one which the nodes of the group have by an earlier token.
+    pub(super) fn refuse_group_demotion(&self, group: &NodeId, grants: &Grants) -> Result<(), Error> {
+        let held = self.grants_of_tokens(|token| token.is_group && token.name == *group, None);
+        refuse_fewer(&format!("group {group}"), &held, grants, &format!("token revoke {group} --with-nodes"))
+    }
+
+    fn grants_of_tokens(&self, is_meant: impl Fn(&TokenInfo) -> bool, node: Option<&NodeId>) -> Grants {
+        let tokens = self.tokens().into_iter().filter(is_meant);
+        tokens.filter(|token| !self.has_revoked_enrolled(token, node)).map(|token| token.grants).collect()
+    }
+
+    /// Whether all nodes of a token are revoked, or `node` among them. The token's own status does not affect its nodes.
+    fn has_revoked_enrolled(&self, token: &TokenInfo, node: Option<&NodeId>) -> bool {
+        self.roots().any(|root| {
+            let by_id = node.and_then(|node| root.revoked_at(&entry_of_node(node.as_str())));
+            root.is_revoked(&entry_of_nodes_of(&token.serial)) || by_id >= Some(seconds(token.since))
+        })
+    }
+}
+
+/// Whether a valid issuer can have certified a token's nodes. A node renews at its issuer's address first, so it is
+/// assumed to end with that issuer, unless that has a successor of its name.
+fn has_issuer(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
+    let own = issuers.iter().find(|issuer| Some(&issuer.serial) == token.issuer.as_ref());
+    issuers.iter().any(|issuer| {
+        issuer.standing == Standing::Valid
+            && issuer.grants.covers(&token.grants)
+            && own.is_none_or(|own| own.standing != Standing::Revoked || own.name == issuer.name)
+    })
+}
+
+fn refuse_fewer(what: &str, held: &Grants, new: &Grants, command: &str) -> Result<(), Error> {
+    if new.covers(held) {
+        return Ok(());
+    }
+    let text = format!(
+        "its earlier certificates or tokens grant {held}, even after they expire, and the new one would grant {new}"
+    );
+    Err(fault(what, text, format!("keep those grants with --grant, or revoke them first: phalanx {command}")))
+}

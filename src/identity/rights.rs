@@ -1,0 +1,111 @@
+//! Finds the effective grants of a chain: no authority grants more than it has. Reads no clock.
+//!
+//! A path grants the intersection over its certificates. A chain with several paths grants their union, because its
+//! holder could send each path alone.
+
+use std::{cell::RefCell, collections::BTreeSet, sync::Arc};
+
+use rustls::pki_types::CertificateDer;
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
+
+use super::{
+    Identity,
+    authorities::{Authorities, PathRules},
+    crl::RevocationList,
+    crypto::provider,
+    x509::{self, unix_time},
+};
+use crate::Grants;
+
+/// The grants of all paths of a chain that were valid at any time.
+#[derive(Default)]
+pub(super) struct ChainGrants {
+    pub(super) all: Grants,
+    /// The grants of the paths that no list revokes; `None` if there is no such path.
+    pub(super) unrevoked: Option<Grants>,
+}
+
+impl Identity {
+    /// The effective grants: those that the certificate and every intermediate above it have. A certificate that nodes
+    /// share has none. Expiry and revocation are ignored.
+    ///
+    /// # Examples
+    /// See [`Authority::issue_granted`](crate::Authority::issue_granted).
+    #[must_use]
+    pub fn grants(&self) -> Grants {
+        if self.node_id().is_none() || self.named_grants().is_empty() {
+            return Grants::default();
+        }
+        let authorities = Authorities::new(self.roots());
+        authorities.map(|trusted| ChainGrants::of(self.chain(), &trusted, &[]).all).unwrap_or_default()
+    }
+
+    /// A warning if the certificate names a grant that is not effective.
+    pub(super) fn grants_warning(&self) -> Option<String> {
+        let (named, effective) = (self.named_grants(), self.grants());
+        let reason = match self.node_id() {
+            Some(_) => "every intermediate authority above it needs the grant too; get it from one that has",
+            None => "a shared certificate grants nothing; give the node its own",
+        };
+        (named != effective).then(|| {
+            format!(
+                "a grant of the certificate has no effect (named: {named}; effective: {effective}): {reason}"
+            )
+        })
+    }
+
+    fn named_grants(&self) -> Grants {
+        x509::facts(&self.chain()[0]).map(|leaf| leaf.grants).unwrap_or_default()
+    }
+}
+
+impl ChainGrants {
+    /// Searches the paths of a chain. The caller checks the leaf's name and purpose.
+    pub(super) fn of(
+        chain: &[CertificateDer<'_>],
+        authorities: &Authorities,
+        lists: &[Arc<RevocationList>],
+    ) -> Self {
+        let Some((leaf, sent)) = chain.split_first() else { return Self::default() };
+        let (Ok(end), Ok(leaf)) = (EndEntityCert::try_from(leaf), x509::facts(leaf)) else {
+            return Self::default();
+        };
+        let mut issuers = authorities.with_intermediates(sent);
+        // webpki gives up after 100 signatures. The order of the chain must not decide which paths it has seen by then.
+        issuers.sort_by(|a, b| a[..].cmp(&b[..]));
+        let found = RefCell::new(Self::default());
+        let note = |path: &VerifiedPath<'_>| {
+            let check = |lists| authorities.check(path, &PathRules { now: None, lists, needs_list: false });
+            let (grants, mut found) = (check(&[])?.grants, found.borrow_mut());
+            found.all = found.all.union(&grants);
+            if check(lists).is_ok() {
+                found.unrevoked = Some(found.unrevoked.take().unwrap_or_default().union(&grants));
+            }
+            // An error makes webpki try further paths.
+            if found.unrevoked.as_ref() == Some(&leaf.grants) {
+                Ok(())
+            } else {
+                Err(webpki::Error::UnknownIssuer)
+            }
+        };
+        // A path that was ever valid was so when the last of its certificates began.
+        let starts = issuers.iter().filter_map(|issuer| Some(x509::facts(issuer).ok()?.not_before));
+        let times: BTreeSet<_> =
+            starts.filter(|start| *start > leaf.not_before).chain([leaf.not_before]).collect();
+        let (algorithms, anchors) = (provider().signature_verification_algorithms.all, authorities.anchors());
+        for time in times.into_iter().map(unix_time) {
+            for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
+                if end.verify_for_usage(algorithms, anchors, &issuers, time, usage, None, Some(&note)).is_ok()
+                {
+                    return found.take();
+                }
+            }
+        }
+        found.take()
+    }
+
+    /// Whether the lists revoke every path, or every path that has one of the grants.
+    pub(super) fn is_revoked(&self) -> bool {
+        self.unrevoked.as_ref() != Some(&self.all)
+    }
+}

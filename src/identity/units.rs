@@ -1,0 +1,32 @@
+//! Reads grants from the organisational units of a subject. Earlier releases ignore the subject, whereas they refuse a
+//! longer or a second URI.
+
+use x509_parser::{
+    asn1_rs::Tag,
+    x509::{AttributeTypeAndValue, X509Name},
+};
+
+use crate::Grants;
+
+pub(super) const PREFIX: &str = "phalanx:";
+
+/// The grants that a subject names, whether its units have one relative name each or share one, as Go writes them.
+pub(super) fn grants_in(subject: &X509Name<'_>) -> Grants {
+    let units = subject.iter_organizational_unit().filter_map(text_of);
+    Grants::of_words(units.filter_map(|unit| unit.strip_prefix(PREFIX).map(Into::into)))
+}
+
+/// Decodes a `DirectoryString` (RFC 5280 §4.1.2.4).
+fn text_of(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let width = match unit.attr_value().tag() {
+        Tag::T61String => 1, // Latin-1 in practice
+        Tag::BmpString => 2,
+        Tag::UniversalString => 4,
+        _ => return unit.as_str().ok().map(Into::into),
+    };
+    let decode = |bytes: &[u8]| {
+        let code = bytes.iter().fold(0, |code, byte| code << 8 | u32::from(*byte));
+        char::from_u32(code).filter(|_| bytes.len() == width)
+    };
+    unit.as_slice().chunks(width).map(decode).collect()
+}

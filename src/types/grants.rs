@@ -1,0 +1,220 @@
+//! The rights that a certificate gives its node, beyond membership.
+
+use std::{collections::BTreeSet, fmt, str::FromStr};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::error::Error;
+use crate::{util::shown, wire::limits::TYPE_LEN_MAX};
+
+const OPERATOR: &str = "operator";
+const WRITES: &str = "writes:";
+const NONE: &str = "none";
+
+/// The guarded types that a node may write: all as an `operator`, or one for each `writes:TYPE`. The default is none.
+///
+/// A certificate has each grant in its subject, as `OU=phalanx:operator` or `OU=phalanx:writes:TYPE`. The serialised
+/// form is a list of words. Deserialising skips unknown words, which a later version may send.
+///
+/// # Examples
+/// ```
+/// use phalanx::Grants;
+///
+/// let deploy = Grants::writes("drain")?.union(&"writes:backend".parse()?);
+/// assert_eq!(deploy.to_string(), "writes:backend, writes:drain");
+/// assert!(deploy.may_write("drain") && !deploy.may_write("lb-limit-rule"));
+/// assert!(Grants::operator().covers(&deploy));
+/// # Ok::<(), phalanx::Error>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Grants {
+    is_operator: bool,
+    /// Empty for an operator, so that equal rights compare equal.
+    types: BTreeSet<String>,
+}
+
+/// The rights of the certificate that signed a record.
+#[derive(Clone, Debug)]
+pub(crate) struct SignerRights {
+    /// The grants that the certificate and every intermediate above it have. Revocation does not change them.
+    pub(crate) grants: Grants,
+    /// In hexadecimal, without leading zeros.
+    pub(crate) serial: String,
+    /// The end of the certificate's own validity, in milliseconds since 1970.
+    pub(crate) end_ms: u64,
+    pub(crate) is_revoked: bool,
+}
+
+impl Grants {
+    /// The grant to write every type.
+    #[must_use]
+    pub fn operator() -> Self {
+        Self { is_operator: true, types: BTreeSet::new() }
+    }
+
+    /// The grant to write one type.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] unless the name has 1 to 64 bytes, no control character or comma, and no space at either end.
+    pub fn writes(type_name: &str) -> Result<Self, Error> {
+        // Commas separate grants in text, where the type "a, operator" would read as two.
+        let is_valid = (1..=TYPE_LEN_MAX).contains(&type_name.len())
+            && type_name.trim() == type_name
+            && !type_name.contains(|c: char| c.is_control() || c == ',');
+        if !is_valid {
+            let remedy = "use 1 to 64 bytes without control characters, commas, or spaces at either end";
+            return Err(invalid(&format!("{WRITES}{type_name}"), "its type's name is invalid", remedy));
+        }
+        Ok(Self { is_operator: false, types: [type_name.into()].into() })
+    }
+
+    /// The grants that either side has.
+    #[must_use]
+    pub fn union(&self, other: &Self) -> Self {
+        if self.is_operator || other.is_operator {
+            return Self::operator();
+        }
+        Self { is_operator: false, types: &self.types | &other.types }
+    }
+
+    /// Whether these grants allow everything that `other` allows.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        self.is_operator || !other.is_operator && self.types.is_superset(&other.types)
+    }
+
+    /// Whether the grant `operator` is among them.
+    #[must_use]
+    pub fn is_operator(&self) -> bool {
+        self.is_operator
+    }
+
+    /// Whether there is no grant, as for a plain member.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !self.is_operator && self.types.is_empty()
+    }
+
+    /// Whether they allow writing a guarded type of that name.
+    #[must_use]
+    pub fn may_write(&self, type_name: &str) -> bool {
+        self.is_operator || self.types.contains(type_name)
+    }
+
+    /// The grants that both sides cover.
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
+        match (self.is_operator, other.is_operator) {
+            (true, _) => other.clone(),
+            (_, true) => self.clone(),
+            _ => Self { is_operator: false, types: &self.types & &other.types },
+        }
+    }
+
+    pub(crate) fn words(&self) -> Vec<String> {
+        let types = self.types.iter().map(|name| format!("{WRITES}{name}"));
+        self.is_operator.then(|| OPERATOR.into()).into_iter().chain(types).collect()
+    }
+
+    /// Reads one grant from each word. An unknown word grants nothing.
+    pub(crate) fn of_words(words: impl IntoIterator<Item = String>) -> Self {
+        words.into_iter().filter_map(|word| Self::of_word(&word).ok()).collect()
+    }
+
+    fn of_word(word: &str) -> Result<Self, Error> {
+        match word.strip_prefix(WRITES) {
+            Some(type_name) => Self::writes(type_name),
+            None if word == OPERATOR => Ok(Self::operator()),
+            None => Err(invalid(word, "it is unknown", "use operator, or writes:TYPE")),
+        }
+    }
+}
+
+fn invalid(word: &str, fault: &str, remedy: &str) -> Error {
+    let what = format!("grant {}", shown::quoted(word));
+    Error::Identity { what, fault: fault.into(), remedy: remedy.into(), source: None }
+}
+
+/// Collects the union.
+impl FromIterator<Self> for Grants {
+    fn from_iter<I: IntoIterator<Item = Self>>(all: I) -> Self {
+        let mut types = BTreeSet::new();
+        for grants in all {
+            if grants.is_operator {
+                return grants;
+            }
+            types.extend(grants.types);
+        }
+        Self { is_operator: false, types }
+    }
+}
+
+impl fmt::Display for Grants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_empty() { f.pad(NONE) } else { f.pad(&self.words().join(", ")) }
+    }
+}
+
+/// Reads `none`, or grants that are separated by commas.
+impl FromStr for Grants {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        if text.trim() == NONE {
+            return Ok(Self::default());
+        }
+        let all: Result<Vec<_>, _> = text.split(',').map(|word| Self::of_word(word.trim())).collect();
+        all.map(Self::from_iter)
+    }
+}
+
+impl Serialize for Grants {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.words().serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Grants {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::<String>::deserialize(deserializer).map(Self::of_words)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALL: [&str; 5] = ["none", "writes:a", "writes:b", "writes:a, writes:b", "operator"];
+
+    #[test]
+    fn grants_combine_like_the_sets_of_types_that_they_allow() {
+        let all = ALL.map(|text| text.parse::<Grants>().unwrap());
+        let allowed = |grants: &Grants| -> BTreeSet<_> {
+            ["a", "b", "c"].into_iter().filter(|name| grants.may_write(name)).collect()
+        };
+        assert_eq!(all.each_ref().map(|grants| allowed(grants).len()), [0, 1, 1, 2, 3]);
+        for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
+            assert_eq!(allowed(&one.union(other)), &allowed(one) | &allowed(other));
+            assert_eq!(allowed(&one.intersection(other)), &allowed(one) & &allowed(other));
+            assert_eq!(one.covers(other), allowed(one).is_superset(&allowed(other)));
+            assert_eq!(Grants::from_iter([one.clone(), other.clone()]), one.union(other));
+        }
+    }
+
+    #[test]
+    fn grants_survive_text_and_serialisation_which_skips_unknown_words() {
+        for text in ALL {
+            let bytes = rmp_serde::to_vec(&text.parse::<Grants>().unwrap()).unwrap();
+            assert_eq!(rmp_serde::from_slice::<Grants>(&bytes).unwrap().to_string(), text);
+        }
+        let later = rmp_serde::to_vec(&["reads:a", "writes:b"]).unwrap();
+        assert_eq!(rmp_serde::from_slice::<Grants>(&later).unwrap().to_string(), "writes:b");
+    }
+
+    #[test]
+    fn malformed_grants_are_refused() {
+        for text in ["", "Operator", "operator, admin", "writes", "writes:", "writes: a", "writes:a\nb"] {
+            assert!(text.parse::<Grants>().is_err(), "{text:?}");
+        }
+        assert!(Grants::writes("a, operator").is_err() && Grants::writes(&"a".repeat(65)).is_err());
+    }
+}
