@@ -17,6 +17,7 @@ mod commands;
 mod common;
 mod enrolment;
 mod files;
+mod grants;
 #[path = "../common/issuers.rs"]
 mod issuers;
 mod kills;

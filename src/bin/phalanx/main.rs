@@ -114,7 +114,7 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         }
         CliCommand::Issuer(IssuerCommand::Create(new)) => issuer::create(&new),
         CliCommand::Issuer(IssuerCommand::List { home }) => issuer::list(&home.dir),
-        CliCommand::Issuer(IssuerCommand::Revoke { what, home }) => issuer::revoke(&home.dir, &what),
+        CliCommand::Issuer(IssuerCommand::Revoke { what, revoking }) => issuer::revoke(&revoking, &what),
         CliCommand::Token(options) => token::run(&options),
         CliCommand::Enrol { token_file, out } => enrol::enrol(token_file.as_deref(), &out.join("agent.toml")),
         CliCommand::Node(NodeCommand::Issue { id, out, terms, home }) => {
@@ -127,8 +127,8 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         CliCommand::Node(NodeCommand::Renew { id, out, terms, keep_key, home }) => {
             node::renew(&home.dir, &id, &out, &terms, keep_key)
         }
-        CliCommand::Node(NodeCommand::Revoke { what, cert, force, home }) => {
-            node::revoke(&home.dir, what.as_deref(), cert.as_deref(), force)
+        CliCommand::Node(NodeCommand::Revoke { what, cert, force, revoking }) => {
+            node::revoke(&revoking, what.as_deref(), cert.as_deref(), force)
         }
         CliCommand::Node(NodeCommand::List { home }) => node::list(&home.dir),
         CliCommand::Inspect { file } => inspect::inspect(&file),

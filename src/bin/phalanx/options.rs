@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
+use phalanx::Grants;
 
 /// Manage a phalanx cluster's certificates and, with the feature `agent`, run and control its nodes.
 #[derive(Debug, Parser)]
@@ -108,6 +109,15 @@ pub(crate) struct Home {
     pub(crate) dir: PathBuf,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct Revoking {
+    /// Revoke even if no operator is left to adopt the orders
+    #[arg(long)]
+    pub(crate) last_operator: bool,
+    #[command(flatten)]
+    pub(crate) home: Home,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Ca {
     /// Create a cluster's certificate authority
@@ -170,7 +180,7 @@ pub(crate) struct Seen {
     pub(crate) ask: Vec<String>,
 }
 
-/// Validity and zone of a new certificate.
+/// Validity, zone and grants of a new certificate.
 #[derive(Debug, Args)]
 pub(crate) struct Terms {
     /// Validity in days, randomly shortened by up to a tenth so that a fleet does not expire at once. A certificate
@@ -181,6 +191,10 @@ pub(crate) struct Terms {
     /// Restrict the node to this zone; renewals keep the restriction, and "" lifts it
     #[arg(long)]
     pub(crate) zone: Option<String>,
+    /// Let the node give orders: operator, or writes:TYPE for one type; may be repeated. Renewals keep the grants. To
+    /// take one away, revoke the node first
+    #[arg(long)]
+    pub(crate) grant: Vec<Grants>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -254,9 +268,9 @@ pub(crate) enum NodeCommand {
         #[arg(long, conflicts_with = "cert")]
         force: bool,
         #[command(flatten)]
-        home: Home,
+        revoking: Revoking,
     },
-    /// List issued certificates with node, serial number, expiry and status
+    /// List issued certificates with node, serial number, expiry, status and grants
     List {
         #[command(flatten)]
         home: Home,
@@ -298,7 +312,7 @@ pub(crate) enum IssuerCommand {
         #[arg(value_name = "NAME|SERIAL")]
         what: String,
         #[command(flatten)]
-        home: Home,
+        revoking: Revoking,
     },
 }
 
@@ -318,6 +332,10 @@ pub(crate) struct NewIssuer {
     /// Validity in days. The default leaves a month for replacing it each year
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=3_650))]
     pub(crate) days: u32,
+    /// Let it enrol and renew nodes with this grant: operator, or writes:TYPE; may be repeated. Whoever has its key then
+    /// has the grant too
+    #[arg(long)]
+    pub(crate) grant: Vec<Grants>,
     #[command(flatten)]
     pub(crate) home: Home,
 }
@@ -345,6 +363,9 @@ pub(crate) struct TokenOptions {
     /// The only issuer that takes a token for one node. Default: the one named like the zone, else the newest
     #[arg(long, value_name = "NAME", conflicts_with = "group")]
     pub(crate) issuer: Option<String>,
+    /// Let its nodes give orders: operator, or writes:TYPE for one type; may be repeated. The issuer needs the grant too
+    #[arg(long)]
+    pub(crate) grant: Vec<Grants>,
     /// Write the token to a file that only you can read. Default: standard output
     #[arg(long, value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
@@ -368,7 +389,7 @@ pub(crate) enum TokenCommand {
         #[arg(long)]
         with_nodes: bool,
         #[command(flatten)]
-        home: Home,
+        revoking: Revoking,
     },
 }
 

@@ -31,7 +31,7 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
 
 fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
     let InspectedCertificate { name, subject, issuer, serial, not_before, not_after, .. } = found;
-    let InspectedCertificate { is_authority, key, public_key, fingerprint, fault, .. } = found;
+    let InspectedCertificate { is_authority, key, public_key, fingerprint, fault, grants, .. } = found;
     let (not_before, not_after) = (utc(*not_before), utc(*not_after));
     let whose = match name.as_deref().and_then(|name| name.split('/').nth(3)) {
         _ if *is_authority => "an authority's certificate",
@@ -49,11 +49,12 @@ fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
         format!("    public key   {public_key}"),
         format!("    fingerprint  {fingerprint}"),
     ];
+    lines.extend((!grants.is_empty()).then(|| format!("    grants       {grants}")));
     lines.extend(fault.as_ref().map(|fault| format!("    fault        {fault}; no node would admit it")));
     let item = json!({
         "kind": "certificate", "name": name, "subject": subject, "issuer": issuer, "serial": serial,
         "not_before": not_before, "not_after": not_after, "is_authority": is_authority, "key": key,
-        "public_key_sha256": public_key, "sha256": fingerprint, "fault": fault,
+        "public_key_sha256": public_key, "sha256": fingerprint, "fault": fault, "grants": grants,
     });
     (lines, item)
 }

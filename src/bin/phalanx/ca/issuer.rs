@@ -5,9 +5,12 @@ use std::{net::SocketAddr, path::Path};
 use phalanx::{Authority, IssuerInfo, NodeId, Standing, Validity};
 use serde_json::{Value, json};
 
-use super::enrol::{NODE_SETTINGS, write_new};
+use super::{
+    enrol::{NODE_SETTINGS, write_new},
+    grants::{OperatorsBefore, adoption, suffix},
+};
 use crate::{
-    options::NewIssuer,
+    options::{NewIssuer, Revoking},
     report::{Failure, Report, dir_option, shell, utc},
 };
 
@@ -25,7 +28,8 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
     }
     let (authority, validity) = (Authority::load(&home.dir)?, Validity::days(new.days));
     let seeds = if new.seed.is_empty() { agents_of_others(&authority, name) } else { new.seed.clone() };
-    let issuer = authority.create_issuer(name, address, validity)?;
+    let grants = new.grant.iter().cloned().collect();
+    let issuer = authority.create_issuer_granted(name, address, validity, &grants)?;
     // From the root, so that the only issuer can start after its nodes' certificates have expired.
     let identity = authority.issue_for(&node_of(name)?, validity)?;
     authority.write_to(&home.dir)?;
@@ -34,7 +38,9 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
     issuer.write_to(out)?;
     write_new(&out.join("agent.toml"), &settings(address, seeds))?;
     let info = issuer.info();
-    Ok(Report::new(format!("made the issuer {name} at {address}, valid until {}", utc(info.not_after)))
+    let done = format!("made the issuer {name} at {address}, valid until {}", utc(info.not_after));
+    Ok(Report::new(done + &suffix(&grants))
+        .warning(lost_grants(&authority, info))
         .line(format!("  in {}", out.display()))
         .line("  issuer.key  its key: whoever has it can be any node, so keep it away from the edge")
         .line("  agent.toml  the configuration of its agent, which uses the other files")
@@ -45,6 +51,19 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
         .next(format!("phalanx token lb-1 --out token{}", dir_option(&home.dir)))
         .field("dir", out.display().to_string())
         .field("issuer", described(info)))
+}
+
+/// A warning if a predecessor has more grants. A refusal would force its revocation before its nodes have moved.
+fn lost_grants(authority: &Authority, new: &IssuerInfo) -> Option<String> {
+    let IssuerInfo { serial, grants, .. } = authority.issuers().into_iter().find(|old| {
+        old.name == new.name
+            && matches!(old.standing, Standing::Valid | Standing::Expired)
+            && !new.grants.covers(&old.grants)
+    })?;
+    Some(format!(
+        "its predecessor may grant {grants}, and this issuer renews no such node; the old key keeps that right even \
+         after it expires, until you run phalanx issuer revoke {serial}"
+    ))
 }
 
 fn node_of(issuer: &str) -> Result<NodeId, phalanx::Error> {
@@ -80,8 +99,10 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
         .field("issuers", issuers.iter().map(described).collect::<Vec<_>>()))
 }
 
-pub(crate) fn revoke(dir: &Path, what: &str) -> Result<Report, Failure> {
+pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure> {
+    let dir = &revoking.home.dir;
     let authority = Authority::load(dir)?;
+    let operators = OperatorsBefore::of(&authority);
     let is_meant = |issuer: &IssuerInfo| issuer.name == what || issuer.serial.eq_ignore_ascii_case(what);
     let meant = || authority.issuers().into_iter().filter(is_meant).collect::<Vec<_>>();
     if meant().is_empty() {
@@ -100,19 +121,21 @@ pub(crate) fn revoke(dir: &Path, what: &str) -> Result<Report, Failure> {
             authority.revoke_serial(&own.serial)?;
         }
     }
-    authority.write_to(dir)?;
+    operators.store(&authority, revoking)?;
     let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, and must \
                    enrol again with a new token";
+    let adoption = adoption(&authority, meant().iter().map(|issuer| &issuer.grants));
     Ok(Report::new(format!("revoked the issuer {what}, and its agent"))
         .lines(meant().iter().map(line))
-        .warning(Some(warning.into()))
+        .warning(Some(adoption.map_or_else(|| warning.into(), |adoption| format!("{warning}; {adoption}"))))
         .field("revoked", meant().iter().map(described).collect::<Vec<_>>())
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
 }
 
 fn line(issuer: &IssuerInfo) -> String {
     let IssuerInfo { serial, standing, name, address, .. } = issuer;
-    format!("  {serial}  {standing:<7}  until {}  {name} at {address}", utc(issuer.not_after))
+    let grants = suffix(&issuer.grants);
+    format!("  {serial}  {standing:<7}  until {}  {name} at {address}{grants}", utc(issuer.not_after))
 }
 
 fn described(issuer: &IssuerInfo) -> Value {
@@ -123,5 +146,6 @@ fn described(issuer: &IssuerInfo) -> Value {
         "not_after": utc(issuer.not_after),
         "standing": issuer.standing.as_str(),
         "under_old_root": issuer.under_old_root,
+        "grants": issuer.grants,
     })
 }

@@ -3,6 +3,7 @@
 pub(crate) mod ask;
 pub(crate) mod authority;
 pub(crate) mod enrol;
+mod grants;
 pub(crate) mod inspect;
 pub(crate) mod issuer;
 pub(crate) mod node;

@@ -2,11 +2,14 @@
 
 use std::{path::Path, time::SystemTime};
 
-use phalanx::{Authority, Inspected, InspectedRequest, Issued, NodeId, SigningRequest, Standing, Validity};
+use phalanx::{
+    Authority, Grants, Inspected, InspectedRequest, Issued, NodeId, SigningRequest, Standing, Validity,
+};
 use serde_json::{Value, json};
 
+use super::grants::{OperatorsBefore, adoption, suffix};
 use crate::{
-    options::Terms,
+    options::{Revoking, Terms},
     report::{Failure, Report, dir_option, shell, utc},
 };
 
@@ -16,10 +19,13 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
     let in_force = |leaf: &Issued| leaf.node_id.as_ref() == Some(&id) && leaf.standing == Standing::Valid;
     if let Some(leaf) = authority.issued().iter().find(|leaf| in_force(leaf)) {
         let (serial, out, dir) = (&leaf.serial, shell(out), dir_option(dir));
+        let grants: Vec<_> =
+            terms.grant.iter().map(|it| format!(" --grant {}", shell(it.to_string().as_ref()))).collect();
         return Err(Failure::new(format!(
             "node {id}: it has a certificate already ({serial}, valid until {}); to replace it: phalanx \
-                 node renew {id} --out {out}{dir}; two nodes may not share an id",
-            utc(leaf.not_after)
+                 node renew {id}{} --out {out}{dir}; two nodes may not share an id",
+            utc(leaf.not_after),
+            grants.concat()
         )));
     }
     let key = out.join("key.pem");
@@ -38,10 +44,13 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
     Ok(report.next(to_node(out)).next("phalanx doctor --config FILE   (on the node, before it starts)"))
 }
 
-/// Pins the requested zone, and returns the validity of the node's next certificate.
+/// Sets the requested zone and grants, and returns the validity of the node's next certificate.
 fn agree(authority: &Authority, id: &NodeId, terms: &Terms) -> Result<Validity, phalanx::Error> {
     if let Some(zone) = &terms.zone {
         authority.pin_zone(id, Some(zone.as_str()).filter(|zone| !zone.is_empty()))?;
+    }
+    if !terms.grant.is_empty() {
+        authority.grant_next(id, &terms.grant.iter().cloned().collect());
     }
     authority.validity(terms.days)
 }
@@ -130,12 +139,14 @@ pub(crate) fn renew(
 }
 
 pub(crate) fn revoke(
-    dir: &Path,
+    revoking: &Revoking,
     what: Option<&str>,
     cert: Option<&Path>,
     force: bool,
 ) -> Result<Report, Failure> {
+    let dir = &revoking.home.dir;
     let authority = Authority::load(dir)?;
+    let operators = OperatorsBefore::of(&authority);
     let id = what.filter(|_| cert.is_none()).and_then(|what| NodeId::new(what).ok());
     let enrolled = id.filter(|id| force || authority.tokens().iter().any(|token| token.may_enrol(id)));
     let revoked = match (what, cert) {
@@ -159,7 +170,7 @@ pub(crate) fn revoke(
         (None, None) => Vec::new(), // clap asks for one of the two
     };
     enrolled.as_ref().map_or(Ok(()), |id| authority.revoke_id(id))?;
-    authority.write_to(dir)?;
+    operators.store(&authority, revoking)?;
     let report = match revoked.len() {
         _ if enrolled.is_some() => Report::new(format!(
             "revoked {}: its certificates, their renewals and its tokens; a new token readmits the id",
@@ -171,9 +182,29 @@ pub(crate) fn revoke(
     };
     Ok(report
         .lines(revoked.iter().map(|leaf| format!("  {}  {}", leaf.serial, of_whom(leaf))))
+        .warning(advice(&authority, &revoked, enrolled.as_ref()))
         .field("revoked_id", enrolled.as_ref().map(NodeId::as_str))
         .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
+}
+
+/// The advice after revoking certificates, or an enrolled id, with grants.
+fn advice(authority: &Authority, revoked: &[Issued], enrolled: Option<&NodeId>) -> Option<String> {
+    let mut tokens = authority.tokens();
+    tokens.retain(|token| enrolled.is_some_and(|id| token.may_enrol(id)));
+    let grants = revoked.iter().map(|leaf| &leaf.grants).chain(tokens.iter().map(|token| &token.grants));
+    let adoption = adoption(authority, grants)?;
+    let is_left = |other: &Issued| {
+        matches!(other.standing, Standing::Valid | Standing::Expired)
+            && !other.grants.is_empty()
+            && revoked.iter().any(|leaf| leaf.node_id == other.node_id)
+    };
+    Some(match authority.issued().into_iter().find(is_left).and_then(|other| other.node_id) {
+        Some(id) => {
+            format!("{id} keeps its grants by other certificates, until you revoke its id; {adoption}")
+        }
+        None => adoption,
+    })
 }
 
 fn looks_like_serial(text: &str) -> bool {
@@ -198,6 +229,7 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
 
 fn of_whom(leaf: &Issued) -> String {
     leaf.node_id.as_ref().map_or_else(|| "shared by nodes".into(), ToString::to_string)
+        + &suffix(&leaf.grants)
 }
 
 fn described(leaf: &Issued) -> Value {
@@ -209,6 +241,7 @@ fn described(leaf: &Issued) -> Value {
         "not_after": utc(leaf.not_after),
         "standing": leaf.standing.as_str(),
         "under_old_root": leaf.under_old_root,
+        "grants": leaf.grants,
     })
 }
 
@@ -219,6 +252,7 @@ struct Fresh<'a> {
     end: String,
     /// The reason why its expiry differs from the requested one.
     note: Option<String>,
+    grants: Grants,
 }
 
 impl<'a> Fresh<'a> {
@@ -239,12 +273,14 @@ impl<'a> Fresh<'a> {
         } else {
             None
         };
-        Self { id, serial: serial.to_owned(), end: utc(not_after), note }
+        let recorded = authority.issued().into_iter().find(|leaf| leaf.serial == serial);
+        let grants = recorded.map(|leaf| leaf.grants).unwrap_or_default();
+        Self { id, serial: serial.to_owned(), end: utc(not_after), note, grants }
     }
 
     fn report(&self, done: String, out: &Path) -> Report {
         let (serial, end) = (self.serial.as_str(), self.end.as_str());
-        Report::new(done)
+        Report::new(done + &suffix(&self.grants))
             .line(format!("  in {}", out.display()))
             .line(format!("  cert.pem   serial number {serial}, valid until {end}"))
             .lines(self.note.as_ref().map(|note| format!("             ({note})")))
@@ -254,6 +290,7 @@ impl<'a> Fresh<'a> {
             .field("serial", serial)
             .field("not_after", end)
             .field("note", self.note.clone())
+            .field("grants", json!(self.grants))
     }
 
     /// The failure for a certificate that is already on record, but whose files could not be written.

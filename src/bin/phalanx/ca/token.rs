@@ -5,8 +5,9 @@ use std::path::Path;
 use phalanx::{Authority, NodeId, TokenInfo, TokenTerms};
 use serde_json::{Value, json};
 
+use super::grants::{OperatorsBefore, adoption, suffix};
 use crate::{
-    options::{TokenCommand, TokenOptions},
+    options::{Revoking, TokenCommand, TokenOptions},
     report::{Failure, Report, dir_option, utc},
 };
 
@@ -14,7 +15,7 @@ pub(crate) fn run(options: &TokenOptions) -> Result<Report, Failure> {
     match &options.command {
         None => create(options),
         Some(TokenCommand::List { home }) => list(&home.dir),
-        Some(TokenCommand::Revoke { what, with_nodes, home }) => revoke(&home.dir, what, *with_nodes),
+        Some(TokenCommand::Revoke { what, with_nodes, revoking }) => revoke(revoking, what, *with_nodes),
     }
 }
 
@@ -27,6 +28,7 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     };
     let terms = options.zone.iter().fold(terms.valid_for(options.lifetime), TokenTerms::in_zone);
     let terms = options.issuer.iter().fold(terms, TokenTerms::at_issuer);
+    let terms = terms.with_grants(options.grant.iter().cloned().collect());
     let authority = Authority::load(&options.home.dir)?;
     let token = authority.create_token(&terms)?;
     authority.write_to(&options.home.dir)?; // on record before anybody has it, so that it can be revoked
@@ -56,8 +58,10 @@ fn list(dir: &Path) -> Result<Report, Failure> {
         .field("tokens", tokens.iter().map(described).collect::<Vec<_>>()))
 }
 
-fn revoke(dir: &Path, what: &str, with_nodes: bool) -> Result<Report, Failure> {
+fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, Failure> {
+    let dir = &revoking.home.dir;
     let authority = Authority::load(dir)?;
+    let operators = OperatorsBefore::of(&authority);
     let named = authority.tokens().into_iter().filter(|token| token.name.as_str() == what);
     let mut serials: Vec<_> = named.map(|token| token.serial).collect();
     if serials.is_empty() {
@@ -67,12 +71,13 @@ fn revoke(dir: &Path, what: &str, with_nodes: bool) -> Result<Report, Failure> {
     for serial in &serials {
         if with_nodes { authority.revoke_token_with_nodes(serial) } else { authority.revoke_token(serial) }?;
     }
-    authority.write_to(dir)?;
+    operators.store(&authority, revoking)?;
     let mut revoked = authority.tokens();
     revoked.retain(|token| serials.contains(&token.serial) || !before.contains(token));
     let nodes = if with_nodes { "are revoked too" } else { "stay; --with-nodes revokes them" };
     Ok(Report::new(format!("revoked {what}; the nodes that have enrolled with it {nodes}"))
         .lines(revoked.iter().map(line))
+        .warning(adoption(&authority, revoked.iter().map(|token| &token.grants)).filter(|_| with_nodes))
         .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
         .field("with_nodes", with_nodes)
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
@@ -84,10 +89,11 @@ fn line(token: &TokenInfo) -> String {
 
 fn for_whom(token: &TokenInfo) -> String {
     let zone = token.zone.as_ref().map(|zone| format!(" in zone {zone}")).unwrap_or_default();
+    let grants = suffix(&token.grants);
     if token.is_group {
-        format!("up to {} nodes of group {}{zone} at each issuer", token.uses, token.name)
+        format!("up to {} nodes of group {}{zone} at each issuer{grants}", token.uses, token.name)
     } else {
-        format!("{}{zone}", token.name)
+        format!("{}{zone}{grants}", token.name)
     }
 }
 
@@ -100,5 +106,6 @@ fn described(token: &TokenInfo) -> Value {
         "uses": token.uses,
         "not_after": utc(token.not_after),
         "standing": token.standing.as_str(),
+        "grants": token.grants,
     })
 }

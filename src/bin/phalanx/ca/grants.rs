@@ -1,0 +1,58 @@
+//! Shows grants in the output of the certificate commands, and keeps a revocation from ending the last operator.
+
+use std::collections::BTreeSet;
+
+use phalanx::{Authority, Grants, NodeId};
+
+use crate::{
+    options::Revoking,
+    report::{Failure, dir_option},
+};
+
+/// The operators on record before a revocation.
+pub(super) struct OperatorsBefore(BTreeSet<NodeId>);
+
+impl OperatorsBefore {
+    pub(super) fn of(authority: &Authority) -> Self {
+        Self(authority.operators())
+    }
+
+    /// Stores the authority's revocations, unless they end the last operator.
+    pub(super) fn store(self, authority: &Authority, revoking: &Revoking) -> Result<(), Failure> {
+        let dir = &revoking.home.dir;
+        if !self.0.is_empty() && authority.operators().is_empty() && !revoking.last_operator {
+            return Err(Failure::new(format!(
+                "this would revoke the last operator ({}), and nobody could adopt its orders; first make another and \
+                 start its agent: phalanx node issue ID --grant operator --out DIR{}; or add --last-operator; nothing \
+                 was revoked",
+                listed(&self.0),
+                dir_option(dir)
+            )));
+        }
+        Ok(authority.write_to(dir)?)
+    }
+}
+
+/// The advice after a revocation, if any of the revoked certificates has a grant.
+pub(super) fn adoption<'a>(
+    authority: &Authority,
+    mut revoked: impl Iterator<Item = &'a Grants>,
+) -> Option<String> {
+    revoked.any(|grants| !grants.is_empty()).then(|| {
+        format!(
+            "another operator's agent should be running when the list is distributed, because it adopts the orders of \
+             the revoked certificates; phalanx roles there lists them for review (operators on record: {})",
+            listed(&authority.operators())
+        )
+    })
+}
+
+/// The grants for the end of a line, or nothing.
+pub(super) fn suffix(grants: &Grants) -> String {
+    if grants.is_empty() { String::new() } else { format!(" (grants {grants})") }
+}
+
+fn listed(nodes: &BTreeSet<NodeId>) -> String {
+    let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
+    if names.is_empty() { "none".into() } else { names.join(", ") }
+}
