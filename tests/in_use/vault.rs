@@ -9,7 +9,7 @@ mod slow {
         process::{Child, Command},
     };
 
-    use phalanx::Identity;
+    use phalanx::{Identity, Inspected};
     use tokio::net::TcpSocket;
 
     use crate::{
@@ -66,6 +66,58 @@ mod slow {
         assert!(stats["net"]["refused"]["certificate_revoked"].as_u64() > Some(0), "{stats}");
         let lists = stats["identity"]["revocation_lists"].as_array().unwrap();
         assert_eq!(lists.iter().map(|list| list["entries"].as_u64().unwrap()).sum::<u64>(), 2, "{stats}");
+
+        // These share the server, whose start takes seconds.
+        a_plain_role_takes_no_grant_from_the_caller(&vault);
+        a_role_grants_only_under_an_intermediate_with_the_grant(&vault);
+        an_expired_operator_is_revoked_only_with_its_intermediate(&vault);
+    }
+
+    fn a_plain_role_takes_no_grant_from_the_caller(vault: &Vault<'_>) {
+        vault.run("openssl req -new -key node.pem -subj /OU=phalanx:operator -out asking.csr");
+        for endpoint in ["issue/lb-1", "sign/lb-1 csr=@asking.csr"] {
+            vault.run(&format!(
+                "vault write -field=certificate edge-nodes/{endpoint} ou=phalanx:operator >asked.pem"
+            ));
+            let found = vault.inspect("asked.pem");
+            assert!(matches!(&found, Inspected::Certificate(leaf) if leaf.grants.is_empty()), "{found:?}");
+        }
+    }
+
+    fn a_role_grants_only_under_an_intermediate_with_the_grant(vault: &Vault<'_>) {
+        let grants_after = |script: &str, mount: &str| {
+            vault.run(script);
+            vault.run(&vault.block("Issuing by hand", "ops-1").replace("edge-nodes", mount));
+            let [ca, issued] = ["lb-1/ca.pem", "lb-1/issued.pem"].map(|file| vault.desk.path(file));
+            let Inspected::Certificate(leaf) = vault.inspect("issued.pem") else { panic!("no certificate") };
+            [leaf.grants, Identity::from_pem_files(ca, &issued, &issued).unwrap().grants()]
+                .map(|it| it.to_string())
+        };
+        let recipe = vault.block("Operators", "lb-1");
+        let (_, role) = recipe.split_once("\n\n").unwrap();
+        assert_eq!(grants_after(&recipe, "edge-operators"), ["operator"; 2]);
+        assert_eq!(
+            grants_after(&role.replace("edge-operators", "edge-nodes"), "edge-nodes"),
+            ["operator", "none"]
+        );
+        let several = role.replace("phalanx:operator", "phalanx:writes:a,sales,phalanx:writes:B_c");
+        assert_eq!(grants_after(&several, "edge-operators"), ["writes:B_c, writes:a"; 2]);
+    }
+
+    fn an_expired_operator_is_revoked_only_with_its_intermediate(vault: &Vault<'_>) {
+        // Vault takes a certificate for expired two seconds early.
+        let answer = vault.run(
+            "serial=$(vault write -field=serial_number edge-operators/issue/ops-1 ttl=1s)\n\
+             vault write edge-operators/revoke serial_number=$serial 2>&1",
+        );
+        assert!(answer.contains("already expired"), "{answer}");
+        vault.follow("Retiring an operator", "lb-1", ROOT_TOKEN);
+        vault.run("vault read -field=certificate edge-root/cert/crl >root.crl");
+        let found = ["operators.pem", "root.crl"].map(|file| vault.inspect(file));
+        let [Inspected::Certificate(intermediate), Inspected::List(list)] = &found else {
+            panic!("{found:?}")
+        };
+        assert_eq!(list.revoked[0].0, intermediate.serial);
     }
 
     /// A Vault server in development mode, and the nodes' Vault Agents. All are killed when dropped.
@@ -132,6 +184,20 @@ mod slow {
         fn follow(&self, heading: &str, node: &str, token: &str) {
             let Outcome { code, err, .. } = self.shell(&self.block(heading, node), node, token);
             assert_eq!(code, Some(0), "{heading}\n{err}");
+        }
+
+        /// Runs a script as the administrator in the directory of lb-1, and returns its output.
+        #[track_caller]
+        fn run(&self, script: &str) -> String {
+            let Outcome { code, out, err } = self.shell(script, "lb-1", ROOT_TOKEN);
+            assert_eq!(code, Some(0), "{script}\n{out}{err}");
+            out
+        }
+
+        /// Returns the first certificate or list of a file of lb-1.
+        fn inspect(&self, file: &str) -> Inspected {
+            let found = Inspected::read_file(self.desk.path("lb-1").join(file)).unwrap();
+            found.into_iter().find(|item| !matches!(item, Inspected::Key(_))).unwrap()
         }
 
         /// Returns the code block under a heading of the page, with this node's id and directory.
