@@ -148,6 +148,7 @@ pub use self::{
         grants::Grants,
         node::{ClusterView, LastProbe, NodeId, NodeInfo, NodeStatus, ProbeOutcome, Status},
         provider::{Applied, SeedSource, StateProvider},
+        roles::{MemberRole, ReviewedOrder, Roles, RolesStatus},
         state::{
             Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions,
         },

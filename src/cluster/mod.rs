@@ -2,6 +2,7 @@
 
 mod direct;
 pub(crate) mod doctor;
+mod roles;
 mod state;
 
 use std::{
@@ -374,9 +375,10 @@ impl Cluster {
     /// zone.
     ///
     /// # Errors
-    /// [`Error::NotForgettable`] if it is none of these; [`Error::NotRunning`].
+    /// [`Error::NotForgettable`] if it is none of these; [`Error::Forbidden`] if roles are enforced and this node is
+    /// no operator; [`Error::NotRunning`].
     pub fn forget(&self, node: &NodeId) -> Result<(), Error> {
-        self.driver().command(|protocol, now| protocol.forget(node, now)).ok_or(Error::NotRunning)?
+        self.driver().command(|protocol, now| protocol.order_forget(node, now)).ok_or(Error::NotRunning)?
     }
 
     /// Replaces this node's tags and announces them, at the next start if the node is stopped.
@@ -483,7 +485,8 @@ impl Cluster {
 
     /// Applies a new configuration, entirely or not at all, now and for later starts. Returns the changes.
     ///
-    /// The node id can never change. `enabled`, `bind-address`, `bind-port`, `state-dir`, `zone`, `sign`, `sign-types`
+    /// The node id can never change. `enabled`, `bind-address`, `bind-port`, `state-dir`, `zone`, `sign`, `sign-types`,
+    /// `roles`, `guard-types`
     /// and `tls.shared-certificate` can change only while the node is stopped. Every setting is replaced, including
     /// tags from [`set_tags`](Self::set_tags), so start from [`config`](Self::config) to change only a few.
     ///

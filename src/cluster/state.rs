@@ -301,6 +301,7 @@ impl Cluster {
     ) -> Result<Option<SyncableState>, Error> {
         let (state_type, key) = (state_type.into(), key.as_ref());
         self.check_key(&state_type, key)?;
+        self.check_grant(&state_type)?;
         let remove = |key: &str| {
             self.driver().command(|protocol, now| protocol.remove_or_defer(&state_type, key, now)).flatten()
         };

@@ -5,7 +5,7 @@ use crate::ConfigChange;
 use super::{Config, keys};
 
 /// Keys that need a restart: they determine the socket, the stored state, or settings that peers compare.
-const FIXED: [&str; 9] = [
+const FIXED: [&str; 11] = [
     "enabled",
     "bind-address",
     "bind-port",
@@ -13,6 +13,8 @@ const FIXED: [&str; 9] = [
     "zone",
     "sign",
     "sign-types",
+    "roles",
+    "guard-types",
     "tls.shared-certificate",
     "tls.names",
 ];

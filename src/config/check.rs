@@ -107,6 +107,7 @@ impl Config {
         self.find_faulty_values(faults);
         self.find_contradictions(faults);
         self.find_faulty_signing(faults);
+        self.find_faulty_roles(faults);
         if self.identity.is_none() {
             self.tls.find_faults(self.enabled, self.has_token(), faults);
         }
@@ -229,11 +230,12 @@ impl Config {
             let remedy = format!("use at most {}, or sign = \"all\"", limits::TYPES_MAX);
             faults.add("sign-types", format_args!("{types} types"), "there are too many", remedy);
         }
-        for name in &self.sign_types {
+        let signed = self.sign_types.iter().map(|name| ("sign-types", name));
+        for (key, name) in signed.chain(self.guard_types.iter().map(|name| ("guard-types", name))) {
             if !(1..=limits::TYPE_LEN_MAX).contains(&name.len()) || name.chars().any(char::is_control) {
                 let remedy =
                     format!("use names of 1 to {} bytes without control characters", limits::TYPE_LEN_MAX);
-                faults.add("sign-types", shown::quoted(name), "no type can have that name", remedy);
+                faults.add(key, shown::quoted(name), "no type can have that name", remedy);
             }
         }
         let all = self.sign == Sign::All;
@@ -252,6 +254,37 @@ impl Config {
                 if all { "all".into() } else { format!("{types} types") },
                 "with tls.shared-certificate = true any node could sign as any other",
                 "give each node a certificate of its own, or leave signing off",
+            );
+        }
+    }
+
+    fn find_faulty_roles(&self, faults: &mut FaultList) {
+        // Each takes one of the cluster's types for good.
+        let (types, most) = (self.guard_types.len(), limits::TYPES_MAX / 2);
+        if types > most {
+            faults.add(
+                "guard-types",
+                format_args!("{types} types"),
+                "there are too many",
+                format!("use at most {most}"),
+            );
+        }
+        for name in self.guard_types.iter().filter(|name| *name != "lb-limit-rule") {
+            if name.starts_with("lb-") || StateType::shared(name.clone()).is_per_node() {
+                faults.add(
+                    "guard-types",
+                    shown::quoted(name),
+                    "phalanx writes that type itself",
+                    "list only your own types",
+                );
+            }
+        }
+        if self.roles != crate::Roles::Off && self.tls.shared_certificate {
+            faults.add(
+                "roles",
+                format_args!("\"{}\"", self.roles),
+                "with tls.shared-certificate = true any node could sign as any other",
+                "give each node a certificate of its own, or leave roles off",
             );
         }
     }
@@ -434,7 +467,7 @@ impl Config {
 
 /// Warnings about free-form values.
 impl Config {
-    /// Warns of names in `sign-types` that resemble built-in types.
+    /// Warns of names in `sign-types` that resemble built-in types, and of `guard-types` without roles.
     fn misspelt_types(&self) -> Vec<String> {
         let built_in = StateType::BUILT_IN.map(|of| of.to_string());
         let built_in = built_in.each_ref().map(String::as_str);
@@ -442,7 +475,9 @@ impl Config {
             let near = nearest::nearest(name, &built_in).filter(|near| near != name)?;
             Some(format!("sign-types: {} is not a built-in type; did you mean {near}?", shown::quoted(name)))
         };
-        self.sign_types.iter().filter_map(near).collect()
+        let is_idle = self.roles == crate::Roles::Off && !self.guard_types.is_empty();
+        let idle = is_idle.then(|| "guard-types guards nothing while roles = \"off\"".to_owned());
+        self.sign_types.iter().filter_map(near).chain(idle).collect()
     }
 
     /// Warns of unexpanded placeholders in paths and the zone.

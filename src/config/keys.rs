@@ -11,13 +11,14 @@ use std::{
 use toml::de::DeValue;
 
 use super::{Config, Profile, Sign};
+use crate::Roles;
 use crate::util::{human::duration, shown};
 
 /// A fault and its remedy.
 pub(super) type FaultAndRemedy = (String, &'static str);
 
 /// Every key, and the field it sets. The only list of keys; the environment's names are made from it.
-const KEYS: [(&str, ConfigField); 43] = [
+const KEYS: [(&str, ConfigField); 45] = [
     ("enabled", ConfigField::Flag(|config| &mut config.enabled)),
     ("node-id", ConfigField::Text(|config| &mut config.node_id)),
     ("bind-address", ConfigField::Address(|config| &mut config.bind_address)),
@@ -46,6 +47,8 @@ const KEYS: [(&str, ConfigField); 43] = [
     ("sync-conntrack", ConfigField::Flag(|config| &mut config.sync_conntrack)),
     ("sign", ConfigField::Sign(|config| &mut config.sign)),
     ("sign-types", ConfigField::List(|config| &mut config.sign_types)),
+    ("roles", ConfigField::Roles),
+    ("guard-types", ConfigField::List(|config| &mut config.guard_types)),
     ("tls.ca", ConfigField::File(|config| &mut config.tls.ca)),
     ("tls.cert", ConfigField::File(|config| &mut config.tls.cert)),
     ("tls.key", ConfigField::File(|config| &mut config.tls.key)),
@@ -74,6 +77,7 @@ pub(super) enum ConfigField {
     Optional(fn(&mut Config) -> &mut Option<String>),
     Address(fn(&mut Config) -> &mut IpAddr),
     Sign(fn(&mut Config) -> &mut Sign),
+    Roles,
     Profile,
     Port(fn(&mut Config) -> &mut u16),
     Count(fn(&mut Config) -> &mut u32),
@@ -152,6 +156,11 @@ impl ConfigField {
                     _ => return Err(("there is no such setting".into(), self.remedy())),
                 };
             }
+            (Self::Roles, Given::Text(text)) => {
+                let mut all = [Roles::Off, Roles::Report, Roles::Enforce].into_iter();
+                let named = all.find(|roles| roles.to_string() == text.as_str());
+                config.roles = named.ok_or_else(|| ("there is no such setting".to_owned(), self.remedy()))?;
+            }
             (Self::Port(field), Given::Number(number)) => *field(config) = self.fit(number)?,
             (Self::Count(field), Given::Number(number)) => *field(config) = self.fit(number)?,
             (Self::Size(field), Given::Number(number)) => *field(config) = self.fit(number)?,
@@ -208,6 +217,7 @@ impl ConfigField {
             Self::Optional(field) => optional(field(config).as_deref().map(toml)),
             Self::Address(field) => format!("\"{}\"", field(config)),
             Self::Sign(field) => format!("{:?}", format!("{:?}", field(config)).to_lowercase()),
+            Self::Roles => format!("\"{}\"", config.roles),
             Self::Profile => format!("{:?}", format!("{:?}", config.profile).to_lowercase()),
             Self::Port(field) => field(config).to_string(),
             Self::Count(field) => field(config).to_string(),
@@ -235,6 +245,7 @@ impl ConfigField {
             Self::Flag(_) => "use true or false",
             Self::Text(_) | Self::Optional(_) => "use a string",
             Self::Sign(_) => "use \"claims\" or \"all\", or leave it out and set sign-types",
+            Self::Roles => "use \"off\", \"report\" or \"enforce\"",
             Self::Profile => "use \"local\", \"lan\" or \"wan\"",
             Self::Address(_) => "use an address of this host, or 0.0.0.0 or :: for all of them",
             Self::Port(_) => "use a whole number from 0 to 65535",
@@ -312,6 +323,7 @@ impl Given {
             | ConfigField::Optional(_)
             | ConfigField::Address(_)
             | ConfigField::Sign(_)
+            | ConfigField::Roles
             | ConfigField::Profile
             | ConfigField::File(_)
             | ConfigField::Code => Self::Text(text.to_owned()),

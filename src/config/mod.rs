@@ -33,7 +33,7 @@ pub(crate) use self::{
 };
 pub use self::{changes::Updated, tls_options::TlsOptions};
 use crate::{
-    Identity,
+    Identity, Roles,
     identity::{FilePaths, Policy},
     util::shown,
 };
@@ -245,6 +245,16 @@ pub struct Config {
     /// For rare, important records such as drain orders, signing adds a millisecond or two; for tracked connections it
     /// dominates the cost. The notes on [`sign`](Self::sign) apply.
     pub sign_types: Vec<String>,
+
+    /// Whether only certificates with a [grant](crate::Grants) may give orders. Default: [`Roles::Off`].
+    ///
+    /// Take a running cluster through [`Roles::Report`], and enforce once [`Cluster::roles`](crate::Cluster::roles) finds no
+    /// obstacle. Orders, health, circuits and the progress of drains are then signed, whatever [`sign`](Self::sign) says.
+    pub roles: Roles,
+
+    /// Your own types that [`roles`](Self::roles) guard like `backend`, `drain` and `lb-limit-rule`. Default: none. At most
+    /// 128. Use the same list on all nodes, and add a type that has records only while all are in [`Roles::Report`].
+    pub guard_types: Vec<String>,
 
     /// The node's certificate files. Default: none; required unless [`identity`](Self::identity) is set.
     pub tls: TlsConfig,
@@ -542,6 +552,8 @@ impl Default for Config {
             sync_conntrack: true,
             sign: Sign::Claims,
             sign_types: Vec::new(),
+            roles: Roles::Off,
+            guard_types: Vec::new(),
             tls: TlsConfig::default(),
             token_file: None,
             names: None,
@@ -592,7 +604,8 @@ mod tests {
         "zone": null, "ping-interval-ms": 1000, "ping-timeout-ms": 500, "ping-req-count": 3,
         "suspicion-mult": 3, "fast-detection": false, "port-probes": true,
         "sync-health": true, "sync-circuit-breaker": true, "sync-drain": true,
-        "sync-conntrack": true, "sign": "claims", "sign-types": [], "advertise-address": null, "tags": {},
+        "sync-conntrack": true, "sign": "claims", "sign-types": [], "roles": "off", "guard-types": [],
+        "advertise-address": null, "tags": {},
         "tls": {"ca": null, "cert": null, "key": null, "crl": null, "crl-required": false,
             "shared-certificate": false, "watch": false, "watch-interval-ms": 10000},
         "dead-node-reclaim-ms": 86400000, "tombstone-ttl-ms": 86400000, "max-connections": 512,

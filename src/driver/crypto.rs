@@ -8,6 +8,7 @@ use crate::{
     Identity, NodeId,
     identity::{self, InForce},
     proto::{self, ChainTerm, CoreCrypto},
+    types::grants::SignerRights,
     util::sync::lock,
 };
 
@@ -76,6 +77,10 @@ impl CoreCrypto for IdentityCrypto {
 
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
         self.in_force.get().trust.has_issued(node, chain)
+    }
+
+    fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
+        self.in_force.get().trust.judge_signer(node, chain)
     }
 
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {

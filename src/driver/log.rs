@@ -5,7 +5,11 @@ use std::time::Duration;
 
 use tracing::{Span, field::display};
 
-use crate::{ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, types::error::OneLine};
+use crate::proto::output::OrderNews;
+use crate::{
+    ClusterEvent, EventData, EventKind, NodeId, NodeInfo, ProbeOutcome, ReviewedOrder, SyncableState,
+    types::error::OneLine,
+};
 
 /// Logs a probe that has ended.
 pub(super) fn probe(
@@ -53,6 +57,20 @@ pub(super) fn wrong_clock(node: &NodeId, peer: &NodeId, by: Duration, is_ahead: 
         if is_ahead { "ahead of" } else { "behind" }
     );
     tracing::warn!(%node, %peer, fault, "the clocks of two nodes differ");
+}
+
+pub(super) fn orders(node: &NodeId, news: &OrderNews) {
+    match news {
+        OrderNews::Adopted(ReviewedOrder { state_type, key, writer, deleted, .. }) => {
+            tracing::info!(%node, state_type, key = %OneLine(key), %writer, deleted, "an order was adopted");
+        }
+        OrderNews::Dropped(SyncableState { state_type, key, source_node: writer, .. }) => {
+            tracing::warn!(%node, %state_type, key = %OneLine(key), %writer, "an order without a valid signer was dropped");
+        }
+        OrderNews::Withheld(peer) => {
+            tracing::warn!(%node, %peer, "a peer holds orders that this node must refuse, and does not count for its sync");
+        }
+    }
 }
 
 /// The span of a direct message, from sending to the reply.

@@ -11,7 +11,7 @@ use crate::{
     config::Checked,
     driver::Driver,
     proto::{
-        ProtocolConfig, Signed,
+        ProtocolConfig, RoleRules, Signed,
         config::{CONFIRMATIONS, VERSION_MAX, VERSION_MIN},
     },
     types::error::OneLine,
@@ -178,6 +178,7 @@ impl Driver {
                 Sign::Claims if config.sign_types.is_empty() => Signed::None,
                 Sign::Claims => Signed::Types(config.sign_types.iter().cloned().collect()),
             },
+            roles: RoleRules { mode: config.roles, further: config.guard_types.iter().cloned().collect() },
             without: BTreeSet::new(),
         };
         if config.fast_detection { settings.detecting_fast() } else { settings }

@@ -179,7 +179,7 @@ impl Backends {
     ///
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the name has 1 to 479 bytes; [`Error::InvalidReport`] if the
-    /// address has no port or is a mistyped IPv4 address, or a text has more than 1,024 bytes.
+    /// address has no port or is a mistyped IPv4 address, or a text has more than 1,024 bytes; [`Error::Forbidden`].
     pub fn set(&self, name: impl AsRef<str>, backend: Backend) -> Result<(), Error> {
         let name = name.as_ref();
         check::key_within(name, TARGET_LEN_MAX)?;
@@ -231,7 +231,7 @@ impl Backends {
     /// Removes a backend. Returns whether it was listed.
     ///
     /// # Errors
-    /// [`Error::NotRunning`].
+    /// [`Error::NotRunning`]; [`Error::Forbidden`].
     pub fn remove(&self, name: impl AsRef<str>) -> Result<bool, Error> {
         self.0.remove(name.as_ref())
     }

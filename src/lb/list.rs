@@ -43,8 +43,10 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
     pub(super) fn remove(&self, name: &str) -> Result<bool, Error> {
         let of = self.look(|list| list.state_type.clone());
         let driver = self.driver().ok_or(Error::NotRunning)?;
-        let removed = driver.command(|protocol, now| protocol.remove(&of, name, now));
-        let removed = removed.ok_or(Error::NotRunning)?;
+        let removed = driver.command(|protocol, now| {
+            protocol.check_grant(&of, now).map(|()| protocol.remove(&of, name, now))
+        });
+        let removed = removed.ok_or(Error::NotRunning)??;
         if let Some(record) = &removed {
             self.act(|logic, _, changes| logic.remove(record, false, changes));
         }

@@ -420,8 +420,9 @@ impl<H: TableLogic> Shared<H> {
                             refused.push(write);
                             fault = Some(error);
                         }
+                        // An operator's node repairs the entry.
+                        Ok(_) | Err(Error::Forbidden { .. }) => {}
                         Err(error) => debug_assert!(false, "{of}/{key:?} was checked: {error}"),
-                        Ok(_) => {}
                     }
                 }
             });

@@ -7,7 +7,7 @@ pub(crate) use crate::wire::{
     hello::{VERSION_MAX, VERSION_MIN},
     message::Signed,
 };
-use crate::{NodeId, StateType};
+use crate::{NodeId, StateType, proto::role_rules::RoleRules};
 
 /// Lifeguard's K: more confirmations of a suspicion change nothing.
 pub(crate) const CONFIRMATIONS: usize = 3;
@@ -50,8 +50,9 @@ pub(crate) struct ProtocolConfig {
     pub(crate) kept_connections: usize,
     /// Types that this node neither publishes nor stores at its start. From then on the store has the set.
     pub(crate) disabled: BTreeSet<StateType>,
-    /// Types whose records must be signed.
+    /// Types whose records must be signed whatever the roles. Peers compare this setting.
     pub(crate) signed: Signed,
+    pub(crate) roles: RoleRules,
     /// Rules that an experiment switches off to measure their effect.
     pub(crate) without: BTreeSet<Rule>,
 }
@@ -116,6 +117,7 @@ impl ProtocolConfig {
             kept_connections: 16,
             disabled: BTreeSet::new(),
             signed: Signed::None,
+            roles: RoleRules::default(),
             without: BTreeSet::new(),
         }
     }
@@ -128,6 +130,21 @@ impl ProtocolConfig {
             suspicion_mult: 1,
             ..self
         }
+    }
+
+    /// Whether this node signs its records of a type, and verifies and keeps the signatures of others.
+    #[inline]
+    pub(crate) fn signs(&self, name: &str) -> bool {
+        self.signed.covers(name) || self.roles.signs(name)
+    }
+
+    pub(crate) fn signs_nothing(&self) -> bool {
+        self.signed.is_none() && !self.roles.is_on()
+    }
+
+    /// Whether this node refuses a type's records unless they are signed.
+    pub(crate) fn requires_signatures(&self, name: &str) -> bool {
+        self.signed.covers(name) || self.roles.is_enforcing() && self.roles.signs(name)
     }
 
     /// Whether a rule is in force. Constant outside tests and the simulator.

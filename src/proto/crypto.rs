@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::NodeId;
+use crate::{NodeId, types::grants::SignerRights};
 
 /// A certificate chain's expiry and renewal deadline, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +45,11 @@ pub(crate) trait CoreCrypto: Send + Sync {
     /// Whether `chain` leads to a trusted root and names `node`. Ignores expiry and revocation: a signature must stay
     /// valid, or replicas would never converge.
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool;
+
+    /// The grants of a chain for which `has_issued` holds, and whether a list in force revokes it.
+    fn judge_signer(&self, _node: &NodeId, _chain: &[u8]) -> Option<SignerRights> {
+        None
+    }
 
     /// Whether `chain` names `node` but leads to no trusted root, as after a root rotation.
     fn is_of_unknown_root(&self, _node: &NodeId, _chain: &[u8]) -> bool {

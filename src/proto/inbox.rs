@@ -6,7 +6,7 @@ use crate::NodeId;
 use crate::proto::membership::table::claims::{ClaimOrigin, ClaimOutcome};
 use crate::proto::{Io, Now, Output, Protocol, ProtocolConfig};
 use crate::wire::{
-    Accusation, Ack, AskHeld, AskHeldOf, Chain, CloseCode, Conflict, DotList, Forget, Held, HeldBy,
+    Accusation, Ack, AskHeld, AskHeldOf, Chain, CloseCode, Conflict, DotList, Dots, Forget, Held, HeldBy,
     ListHeads, ListPiece, Malformed, Nack, NeedChain, NeedClaim, NeedList, NeedPiece, Ping, PingReq, Reached,
     RecordBatch, SeenAt, SignedClaim, Solicit, SyncStatus, TheList, Took, codec, kind, packed,
 };
@@ -53,6 +53,7 @@ pub(super) enum Part {
     Synced(SyncStatus),
     PortClosed(Solicit),
     HandingOver,
+    Overrule(Dots),
     /// An optional part of a newer wire version.
     Unknown,
 }
@@ -91,6 +92,7 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::SYNCED => Part::Synced(codec::decode(body)?),
         kind::PORT_CLOSED => Part::PortClosed(codec::decode(body)?),
         kind::HANDING_OVER => Part::HandingOver,
+        kind::OVERRULE => Part::Overrule(codec::decode(body)?),
         kind::LACKED => Part::Lacked(codec::decode(body)?),
         kind::ASK_HELD_OF => Part::AskHeldOf(codec::decode(body)?),
         kind::HELD_BY => Part::HeldBy(codec::decode(body)?),
@@ -207,6 +209,7 @@ impl Protocol {
             Part::AskHeldOf(request) => self.on_ask_held_of(from, request, now),
             Part::HeldBy(answer) => self.on_held_by(from, answer),
             Part::NeedsHelp => self.spreader.help_requests.note(&mut self.members, from, now),
+            Part::Overrule(dots) => self.on_overrule(from, &dots, now),
             Part::Gone => self.sync_early(from, now),
             Part::NeedChain(need) => {
                 self.signatures.chains.on_need_chain(&mut self.io.peer(&self.members, from), need);
@@ -249,6 +252,7 @@ impl Protocol {
             }
             Part::Accusation(accusation) => self.on_accusation(from, &accusation, now),
             Part::Records(batch) => drop(self.take_records(from, batch, now)),
+            Part::Forget(_) if self.config.roles.is_enforcing() => {} // it has no signature
             Part::Forget(forget) => drop(self.forget_member(&forget, now)),
             Part::Conflict(conflict) => {
                 self.members.on_conflict(&mut self.io, &mut self.swim.report_limit, from, &conflict, now);

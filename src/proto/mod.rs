@@ -19,7 +19,7 @@
 //! Calls go down from `push_pull` through `dissemination`, `records` and `membership` to `store`; only `hooks` go up.
 //! Every part acts through `io`, and may read `sync_state`. The host supplies `config` (changed by `reconfigure`),
 //! `crypto` and `time`, and reads `snapshot`. `unknown_roots` handles data signed under a root
-//! that is not trusted.
+//! that is not trusted. `role_rules` names the types that need a grant.
 
 pub(crate) mod config;
 pub(crate) mod crypto;
@@ -33,6 +33,7 @@ mod push_pull;
 mod reconfigure;
 mod records;
 pub(crate) mod revocation_lists;
+mod role_rules;
 pub(crate) mod snapshot;
 pub(crate) mod store;
 mod sync_state;
@@ -57,6 +58,7 @@ pub(crate) use self::{
     membership::{own::epoch::EPOCH_STEP_MAX_MS, table::claims::AHEAD_MAX_MS},
     output::Output,
     records::registers::Presence,
+    role_rules::RoleRules,
     time::{Now, Time},
 };
 use self::{
@@ -64,7 +66,9 @@ use self::{
     hooks::MemberChange,
     membership::{Swim, links::seeds::Answer, wrong_clocks::WrongClocks},
     push_pull::{PushPull, bootstrap::Bootstrap},
-    records::{Restored, renewal::Renewal, retirement::Retirement, signatures::Signatures},
+    records::{
+        Restored, renewal::Renewal, retirement::Retirement, roles::OrderGuard, signatures::Signatures,
+    },
     revocation_lists::Lists,
     store::StoreConfig,
     unknown_roots::UnknownRoots,
@@ -102,6 +106,7 @@ pub(crate) struct Protocol {
     retirement: Retirement,
     signatures: Signatures,
     renewal: Renewal,
+    guard: OrderGuard,
     restored: Restored,
     unknown: UnknownRoots,
     spreader: Spreader,
@@ -151,35 +156,22 @@ impl Protocol {
             wrong_clocks: WrongClocks::default(),
             signatures: Signatures::default(),
             renewal: Renewal::default(),
+            guard: OrderGuard::default(),
             restored: Restored::default(),
             unknown: UnknownRoots::default(),
             #[cfg(feature = "metrics")]
             samples: Vec::new(),
             config,
         };
+        core.store.guard(&core.config.roles);
         core.insert_self(now);
+        core.on_trust_changed(now);
         // Random phases keep a fleet that starts together from ticking together.
-        for (timer, interval) in core.ticks() {
+        for (timer, interval) in core.config.ticks() {
             let phase = core.io.jitter(interval);
             core.io.timers.set(timer, now.time + phase);
         }
         core
-    }
-
-    /// The periodic timers and their intervals.
-    fn ticks(&self) -> [(Timer, Duration); 5] {
-        [
-            (Timer::Period, self.config.ping_interval),
-            (Timer::Gossip, self.config.gossip_interval),
-            (Timer::PushPull, self.config.push_pull_interval),
-            (Timer::HealPartition, self.config.push_pull_interval / 4),
-            (Timer::Sweep, self.sweep_interval()),
-        ]
-    }
-
-    fn sweep_interval(&self) -> Duration {
-        let shortest = self.config.dead_node_reclaim.min(self.config.tombstone_ttl) / 8;
-        shortest.clamp(Duration::from_millis(100), SWEEP_MAX)
     }
 
     /// Runs all timers that are due.
@@ -233,6 +225,7 @@ impl Protocol {
             Timer::Resend => self.resend_page(now),
             Timer::PullRenewals => self.pull_renewals(now),
             Timer::Sweep => self.sweep(now),
+            Timer::Review => self.review_orders(now),
         }
     }
 
@@ -252,12 +245,13 @@ impl Protocol {
     }
 
     fn sweep(&mut self, now: Now) {
-        self.io.timers.set(Timer::Sweep, now.time + self.sweep_interval());
+        self.io.timers.set(Timer::Sweep, now.time + self.config.sweep_interval());
         self.sweep_membership(now);
         self.spreader.sweep(now.time);
         self.signatures.sweep(now.time);
         self.unknown.sweep(now.time);
         self.store.collect(now);
+        self.store.collect_guarded(now);
         self.restored.writes.note_collected(&self.store, &self.members);
         self.retire_epochs(now);
         self.renewal.find_outdated(&mut self.io, &self.store, &self.members, &self.config, now);
@@ -384,6 +378,24 @@ impl Protocol {
     #[cfg(test)]
     pub(crate) fn id(&self) -> &NodeId {
         &self.me
+    }
+}
+
+impl ProtocolConfig {
+    /// The periodic timers and their intervals.
+    fn ticks(&self) -> [(Timer, Duration); 5] {
+        [
+            (Timer::Period, self.ping_interval),
+            (Timer::Gossip, self.gossip_interval),
+            (Timer::PushPull, self.push_pull_interval),
+            (Timer::HealPartition, self.push_pull_interval / 4),
+            (Timer::Sweep, self.sweep_interval()),
+        ]
+    }
+
+    fn sweep_interval(&self) -> Duration {
+        let shortest = self.dead_node_reclaim.min(self.tombstone_ttl) / 8;
+        shortest.clamp(Duration::from_millis(100), SWEEP_MAX)
     }
 }
 

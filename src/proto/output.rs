@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::proto::crypto::List;
 use crate::wire::{CloseCode, StreamId};
-use crate::{ClusterEvent, Holders, NodeId, ProbeOutcome, StateChange, SyncableState};
+use crate::{ClusterEvent, Holders, NodeId, ProbeOutcome, ReviewedOrder, StateChange, SyncableState};
 
 /// An effect for the host to perform.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +29,8 @@ pub(crate) enum Output {
     SeenAt { by: NodeId, address: SocketAddr },
     /// A node's wall clock is, or was at a write, ahead of this node's or behind it.
     ClockDiffers { node: NodeId, by: Duration, is_ahead: bool },
+    /// Log a decision on orders.
+    Orders(Box<OrderNews>),
     /// Open a bidirectional push-pull stream to a connected peer.
     OpenStream { to: NodeId, stream: StreamId },
     /// Send a frame and report `StreamEvent::Sent`, by which the core limits the frames in flight.
@@ -67,4 +69,13 @@ pub(crate) enum Output {
     List { from: NodeId, list: List },
     /// The leave was acknowledged or timed out: connections may be closed.
     LeaveSpread,
+}
+
+/// A decision on orders that lack a valid signer.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum OrderNews {
+    Adopted(ReviewedOrder),
+    Dropped(SyncableState),
+    /// This peer holds some, so its push-pull does not count for the initial sync.
+    Withheld(NodeId),
 }

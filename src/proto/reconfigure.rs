@@ -1,7 +1,7 @@
-//! Applies new settings to a running node. Its identity, address and signed types stay fixed.
+//! Applies new settings to a running node. Its identity, address, signed types and roles stay fixed.
 
 use crate::StateType;
-use crate::proto::{Now, Protocol, ProtocolConfig, Timer};
+use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Timer};
 
 impl Protocol {
     /// Starts or stops replicating a type. After stopping, the caller must run `drop_page` to its end.
@@ -21,12 +21,13 @@ impl Protocol {
         self.on_roots_changed(now);
         self.re_sign_claim(now);
         self.re_sign_records(now);
+        self.on_trust_changed(now);
     }
 
     /// Applies new intervals and limits at once. For types see `set_sync`, for tags `set_tags`.
     pub(crate) fn reconfigure(&mut self, new: ProtocolConfig, now: Now) {
         self.enter(now);
-        let ticks = self.ticks();
+        let ticks = self.config.ticks();
         let old = self.config.clone();
         self.config = ProtocolConfig {
             node_id: old.node_id,
@@ -37,17 +38,18 @@ impl Protocol {
             tags: old.tags,
             disabled: old.disabled,
             signed: old.signed,
+            roles: old.roles,
             ..new
         };
         self.store.reconfigure(self.config.tombstone_ttl, self.config.max_batch_size);
-        for ((timer, interval), (_, before)) in self.ticks().into_iter().zip(ticks) {
+        for ((timer, interval), (_, before)) in self.config.ticks().into_iter().zip(ticks) {
             if interval != before {
                 // A longer interval takes effect after the tick that is already scheduled.
                 let phase = self.io.jitter(interval);
                 self.io.timers.set_by(timer, now.time + phase);
             }
         }
-        self.retime_suspicions(now);
+        retime_suspicions(&mut self.io, &mut self.members, &self.config, now);
         if !old.port_probes {
             for id in self.members.ids_where(|member| member.linked) {
                 self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, &id, now);
@@ -59,26 +61,26 @@ impl Protocol {
             self.plan_overlay(now);
         }
     }
+}
 
-    /// Recomputes the timeouts of running suspicions, so that a shorter ping interval shortens them too.
-    fn retime_suspicions(&mut self, now: Now) {
-        let count = self.members.live();
-        for id in self.members.ids_where(|member| member.suspicion.is_some()) {
-            let (config, mut ends) = (&self.config, None);
-            self.members.note(&id, |member| {
-                if let Some(suspicion) = &mut member.suspicion {
-                    let before = suspicion.ends();
-                    suspicion.reconfigure(config, count);
-                    ends = Some((before, suspicion.ends()));
-                }
-            });
-            // A suspicion that already timed out keeps the timer for its next check.
-            let timer = Timer::Suspicion(id);
-            if let Some((before, ends)) = ends
-                && self.io.timers.at(&timer) == Some(before)
-            {
-                self.io.timers.set(timer, ends.max(now.time));
+/// Recomputes the timeouts of running suspicions, so that a shorter ping interval shortens them too.
+fn retime_suspicions(io: &mut Io, members: &mut Members, config: &ProtocolConfig, now: Now) {
+    let count = members.live();
+    for id in members.ids_where(|member| member.suspicion.is_some()) {
+        let mut ends = None;
+        members.note(&id, |member| {
+            if let Some(suspicion) = &mut member.suspicion {
+                let before = suspicion.ends();
+                suspicion.reconfigure(config, count);
+                ends = Some((before, suspicion.ends()));
             }
+        });
+        // A suspicion that already timed out keeps the timer for its next check.
+        let timer = Timer::Suspicion(id);
+        if let Some((before, ends)) = ends
+            && io.timers.at(&timer) == Some(before)
+        {
+            io.timers.set(timer, ends.max(now.time));
         }
     }
 }

@@ -101,6 +101,7 @@ pub(super) struct Lists {
 impl Protocol {
     /// Replaces the lists in force after a reload, and advertises them if any is newer.
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
+        self.on_trust_changed(now);
         if self.lists.replace(lists) && !self.swim.leave.has_begun() {
             self.lists.begin_advertising(&mut self.io, &mut self.members, now);
         }

@@ -54,8 +54,8 @@ impl Refused {
     ) -> Option<Vec<Effect>> {
         let of = store.kept_type(&batch.state_type)?;
         let mut left: Vec<u64> = Vec::new();
-        if config.signed.covers(of.as_str()) {
-            // Peers would refuse records from before the type required signatures.
+        if config.requires_signatures(of.as_str()) && !config.roles.enforces(of.as_str()) {
+            // Peers would refuse records from before the type required signatures. Orders stay, to be adopted.
             batch.records.retain(|record| {
                 let fits = !record.proof.is_empty() || batch.source == config.node_id; // signed when sent
                 left.extend((!fits).then_some(record.seq));
@@ -219,7 +219,12 @@ impl Protocol {
                     }
                 }
                 kind::COVERS | kind::RETIRED if refused.is_incomplete => {}
-                kind::COVERS => refused.restore_covers(&mut self.store, &codec::decode(&body)?, &spent, now),
+                kind::COVERS => {
+                    let covers = codec::decode(&body)?;
+                    if self.config.roles.believes(&covers) {
+                        refused.restore_covers(&mut self.store, &covers, &spent, now);
+                    }
+                }
                 kind::RETIRED => self.restored.file.restore(&mut self.store, &codec::decode(&body)?, now),
                 _ if kind >= codec::OPTIONAL_FROM => {}
                 _ => return Err(Malformed("a part that does not belong in a snapshot")),

@@ -75,6 +75,8 @@ pub(crate) enum Timer {
     /// The next page of writes that waited for the initial sync.
     Deferred,
     Sweep,
+    /// Look for orders without a valid signer. Set only if roles are on.
+    Review,
 }
 
 /// The length of `Timers::few`: enough for a node of a healthy cluster.

@@ -381,6 +381,41 @@ pub enum Error {
         /// The operating system's error.
         source: std::io::Error,
     },
+    /// Roles are enforced, and this node's certificate does not allow the order.
+    #[error(
+        "node {node_id} may not write {state_type}: its certificate {}; {}",
+        if *is_expired { "has expired" } else { "lacks the grant" },
+        where_to_order(operators)
+    )]
+    #[non_exhaustive]
+    Forbidden {
+        /// This node.
+        node_id: NodeId,
+        /// The guarded type.
+        state_type: String,
+        /// The certificate has the grant, but has ended.
+        is_expired: bool,
+        /// The live members that have the grant.
+        operators: Vec<NodeId>,
+    },
+    /// This node does not know which orders a peer holds.
+    #[error(
+        "this node has not compared its orders with {node_id}; check that roles are enforced here and that {node_id} is \
+         a live peer, and try again in a few seconds"
+    )]
+    #[non_exhaustive]
+    NotCompared {
+        /// The peer.
+        node_id: NodeId,
+    },
+}
+
+fn where_to_order(operators: &[NodeId]) -> String {
+    if operators.is_empty() {
+        return "no operator is alive, so start a node whose certificate has the grant, and give the order there".into();
+    }
+    let names: Vec<_> = operators.iter().map(NodeId::as_str).collect();
+    format!("give the order at an operator: {}", names.join(", "))
 }
 
 impl Error {

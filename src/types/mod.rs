@@ -5,4 +5,5 @@ pub(crate) mod event;
 pub(crate) mod grants;
 pub(crate) mod node;
 pub(crate) mod provider;
+pub(crate) mod roles;
 pub(crate) mod state;

@@ -73,6 +73,8 @@ pub(crate) mod kind {
     /// Only in a state file: records that seem to have expired, each with its wall time of expiry as `ttl_ms`.
     pub(crate) const LAPSED: u8 = 170;
     pub(crate) const LEASES: u8 = 171;
+    /// The `Dots` of orders without a valid signer, which most members lack.
+    pub(crate) const OVERRULE: u8 = 172;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(test)]

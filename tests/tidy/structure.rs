@@ -18,7 +18,7 @@ const BACK_REFERENCES: [&str; 11] =
 const ROOMS: [(&str, &[&str]); 5] = [
     ("push_pull", &["sync", "bootstrap"]),
     ("dissemination", &["spreader", "gossip", "confirms"]),
-    ("records", &["retirement", "signatures", "renewal", "restored"]),
+    ("records", &["retirement", "signatures", "renewal", "guard", "restored"]),
     ("membership", &["swim"]),
     ("store", &[]),
 ];
@@ -32,7 +32,7 @@ const MEASURES: [(&str, Measure, usize); 9] = [
     ("methods of `Protocol`", methods_of_protocol, 300),
     ("direct calls upwards among the core's rooms", upward_calls, 0),
     ("hooks", hooks, 10),
-    ("kinds of timer", kinds_of_timer, 38),
+    ("kinds of timer", kinds_of_timer, 39),
     ("visible type names that are defined twice", duplicate_types, 0),
     ("doc comments that begin with a back-reference", back_references, 0),
 ];

@@ -186,9 +186,28 @@ fn fast_detection_contradicts_what_it_sets() {
 #[test]
 fn what_is_signed_is_named_once_and_by_names_that_types_can_have() {
     type Case = (fn(&mut Config), &'static [&'static str]);
-    let cases: [Case; 7] = [
+    let cases: [Case; 11] = [
         (|c| c.sign = Sign::All, &[]),
         (|c| c.sign_types = vec!["drain".into(), "own".into()], &[]),
+        (|c| c.guard_types = vec!["drain".into(), "lb-limit-rule".into(), "own".into()], &[]),
+        (
+            |c| c.guard_types = vec!["health".into(), "lb-roles".into()],
+            &[
+                "guard-types = \"health\": phalanx writes that type itself; list only your own types",
+                "guard-types = \"lb-roles\": phalanx writes that type itself; list only your own types",
+            ],
+        ),
+        (
+            |c| c.guard_types = vec!["x".into(); 129],
+            &["guard-types = 129 types: there are too many; use at most 128"],
+        ),
+        (
+            |c| (c.roles, c.tls.shared_certificate) = (crate::Roles::Report, true),
+            &[
+                "roles = \"report\": with tls.shared-certificate = true any node could sign as any other; give each node a \
+               certificate of its own, or leave roles off",
+            ],
+        ),
         (
             |c| (c.sign, c.sign_types) = (Sign::All, vec!["drain".into()]),
             &["sign-types = 1 types: sign = \"all\" signs every type; leave one of the two out"],

@@ -76,6 +76,8 @@ fn every_key_sets_its_own_field() {
         sync-conntrack = false
         sign = "all"
         sign-types = ["a:1", "b:2"]
+        roles = "report"
+        guard-types = ["a:1", "b:2"]
         dead-node-reclaim-ms = 10
         tombstone-ttl-ms = 11
         max-connections = 12
@@ -93,7 +95,7 @@ fn every_key_sets_its_own_field() {
         token-file = "token"
         names = "*.lb.example.com"
     "#;
-    let expected = serde_json::json!({
+    let mut expected = serde_json::json!({
         "enabled": true, "node-id": "lb-1", "bind-address": "::1", "bind-port": 1, "seeds": ["a:1", "b:2"],
         "profile": "wan", "seeds-file": "seeds", "state-dir": "state", "persist-state": true,
         "gossip-interval-ms": 2, "gossip-fanout": 3, "push-pull-interval-ms": 4, "max-batch-size": 5,
@@ -107,6 +109,8 @@ fn every_key_sets_its_own_field() {
             "crl-required": true, "shared-certificate": true, "watch": true, "watch-interval-ms": 13},
         "tls.token-file": "token", "tls.names": "*.lb.example.com",
     });
+    // One more key would exceed the macro's recursion limit.
+    (expected["roles"], expected["guard-types"]) = ("report".into(), ["a:1", "b:2"].into());
     assert_eq!(serde_json::to_value(Config::from_toml(text).unwrap()).unwrap(), expected);
 
     // The same through the environment.

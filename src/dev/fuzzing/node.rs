@@ -208,6 +208,7 @@ impl CheckedCore {
             | Output::List { .. }
             | Output::SeenAt { .. }
             | Output::ClockDiffers { .. }
+            | Output::Orders(_)
             | Output::AskSeed { .. }
             | Output::Forgotten(_)
             | Output::Probed { .. } => {}

@@ -5,7 +5,7 @@ use std::{
     hash::Hasher as _,
     net::SocketAddr,
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -18,6 +18,7 @@ use crate::{
     EventData, NodeId,
     dev::sim::{
         FaultKind, Pid, Step, WALL_BASE_MS, World,
+        authority::SimAuthority,
         check::Checker,
         clock::DriftClock,
         link::DialReason,
@@ -29,6 +30,8 @@ use crate::{
         membership::links::seeds::Answer,
         revocation_lists::{List, ListVerdict},
     },
+    types::grants::SignerRights,
+    util::sync::lock,
     wire::CloseCode,
 };
 
@@ -58,7 +61,13 @@ impl World {
         }
         let (secret, revoked) = (self.secret, Arc::clone(&self.revoked));
         let renewals = Arc::clone(self.renewals.entry(id.clone()).or_default());
-        let crypto = Arc::new(KeyedHashes { id: id.clone(), renewals, secret, revoked });
+        let crypto = Arc::new(KeyedHashes {
+            id: id.clone(),
+            renewals,
+            secret,
+            revoked,
+            authority: Arc::clone(&self.authority),
+        });
         let seed = self.rng.u64(..);
         let core = Protocol::new(config, crypto, seed, Now { time: Time::ZERO, wall_ms });
         self.note(&id, &format!("starts with epoch {epoch}"));
@@ -274,6 +283,7 @@ impl World {
             Output::ClockDiffers { node, .. } => record.wrong_clocks.push(node),
             Output::Release { peer } => self.release(pid, &peer),
             Output::Probed { .. } | Output::Forgotten(_) => {}
+            Output::Orders(news) => self.note(&name, &format!("{news:?}")),
             Output::OpenStream { to, stream } => self.open_stream(pid, &to, stream),
             Output::Frame { stream, bytes } => self.send_frame(pid, stream, bytes),
             Output::Finish { stream } => self.finish_stream(pid, stream),
@@ -354,6 +364,7 @@ impl World {
         if good.bytes != received.bytes || good.age < received.age {
             return core.list_judged(from, ListVerdict::Bad, now);
         }
+        lock(&self.authority).note_list(&core.local_node().node_id, good.issuer, number);
         let mut lists = core.lists();
         lists.retain(|list| list.issuer != good.issuer);
         lists.push(good);
@@ -419,6 +430,7 @@ pub(crate) struct KeyedHashes {
     renewals: Arc<AtomicU64>,
     secret: u64,
     revoked: Arc<OnceLock<NodeId>>,
+    authority: Arc<Mutex<SimAuthority>>,
 }
 
 impl KeyedHashes {
@@ -456,7 +468,7 @@ impl CoreCrypto for KeyedHashes {
         signature: &[u8],
     ) -> bool {
         let good = self.has_issued(node, chain) && self.revoked.get() != Some(node);
-        good && self.is_by(chain, message, signature)
+        good && !lock(&self.authority).is_revoked_at(&self.id, node) && self.is_by(chain, message, signature)
     }
 
     fn digest(&self, bytes: &[u8]) -> Bytes {
@@ -465,6 +477,10 @@ impl CoreCrypto for KeyedHashes {
 
     fn has_issued(&self, node: &NodeId, chain: &[u8]) -> bool {
         chain.split(|byte| *byte == b'#').next() == Some(node.as_str().as_bytes())
+    }
+
+    fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
+        self.has_issued(node, chain).then(|| lock(&self.authority).rights(&self.id, node))
     }
 
     fn is_by(&self, chain: &[u8], message: &[u8], signature: &[u8]) -> bool {

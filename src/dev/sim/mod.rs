@@ -1,13 +1,14 @@
 //! A deterministic simulator of many nodes on one thread, with virtual time and one event queue. All randomness comes
 //! from one sim seed, so every failure can be replayed.
 //!
-//! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar` and `trace`.
+//! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar`, `authority` and `trace`.
 //! - Behaviour: `host` runs the cores, `admission`, `network`, `bandwidth` and `ports` connect them, `view` serves tests.
 //! - Faults: `faults`, scheduled by `mix`; `byzantine`. Invariants: `check`, `arrivals`.
-//! - Scenarios: `storm`, `keys`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command, with long runs and experiments.
+//! - Scenarios: `storm`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command, with long runs and experiments.
 
 mod admission;
 mod arrivals;
+mod authority;
 mod bandwidth;
 mod byzantine;
 mod check;
@@ -28,6 +29,7 @@ mod network;
 mod ports;
 mod process;
 mod queue;
+mod roles;
 mod rollout;
 mod storm;
 #[cfg(test)]
@@ -42,13 +44,14 @@ use std::{
     net::SocketAddr,
     ops::Range,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    sync::{Arc, OnceLock, atomic::AtomicU64},
+    sync::{Arc, Mutex, OnceLock, atomic::AtomicU64},
     time::Duration,
 };
 
 #[cfg(feature = "sim")]
 pub use self::lab::simulate;
 use self::{
+    authority::SimAuthority,
     bandwidth::Lines,
     check::Checker,
     clock::micros,
@@ -114,6 +117,7 @@ pub(crate) struct World {
     lies_sent: BTreeMap<Lie, u64>,
     /// The node whose certificate is revoked.
     revoked: Arc<OnceLock<NodeId>>,
+    authority: Arc<Mutex<SimAuthority>>,
     /// How often each node's certificate was renewed.
     renewals: BTreeMap<NodeId, Arc<AtomicU64>>,
     pub(crate) zones: Option<Zones>,
@@ -175,6 +179,7 @@ impl World {
             liar: None,
             lies_sent: BTreeMap::new(),
             revoked: Arc::default(),
+            authority: Arc::default(),
             renewals: BTreeMap::new(),
             zones: None,
             links: BTreeMap::new(),

@@ -127,6 +127,7 @@ impl World {
     /// Gives `node` an authority's revocation list, as its operator does.
     pub(crate) fn give_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
         let (pid, list) = (self.pid_of(node), sealed_list(self.secret, issuer, number));
+        crate::util::sync::lock(&self.authority).note_list(node, issuer, number);
         self.command(pid, |core, now| {
             let mut lists = core.lists();
             lists.retain(|list| list.issuer != issuer);

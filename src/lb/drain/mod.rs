@@ -279,7 +279,7 @@ impl Drains {
     /// # Errors
     /// [`Error::NotRunning`] or [`Error::TypeDisabled`] if the order cannot be shared; [`Error::InvalidKey`] unless the
     /// target's name has 1 to 479 bytes; [`Error::InvalidReport`] if a text has more than 1,024 bytes or the deadline
-    /// is not between 1 ms and 366 days.
+    /// is not between 1 ms and 366 days; [`Error::Forbidden`].
     pub fn start(&self, target: impl AsRef<str>, drain: Drain) -> Result<Order, Error> {
         let target = target.as_ref();
         check::key_within(target, TARGET_LEN_MAX)?;
@@ -320,7 +320,7 @@ impl Drains {
     /// Cancels the target's orders that this node has seen, making it active again. Returns whether there were any.
     ///
     /// # Errors
-    /// [`Error::NotRunning`]; [`Error::TypeDisabled`].
+    /// [`Error::NotRunning`]; [`Error::TypeDisabled`]; [`Error::Forbidden`].
     pub fn cancel(&self, target: impl AsRef<str>) -> Result<bool, Error> {
         let driver = self.sharing_driver()?;
         let keys = self.0.table.look(|logic| logic.keys(target.as_ref()));
@@ -337,6 +337,7 @@ impl Drains {
     /// The node's driver, unless orders cannot be shared.
     fn sharing_driver(&self) -> Result<Arc<Driver>, Error> {
         let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
+        driver.command(|protocol, now| protocol.check_grant(&StateType::DRAIN, now)).transpose()?;
         match driver.switch_off(&StateType::DRAIN) {
             None => Ok(driver),
             Some(key) => Err(Error::TypeDisabled { state_type: StateType::DRAIN.to_string(), key }),

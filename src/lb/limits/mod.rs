@@ -192,8 +192,9 @@ impl Limits {
     /// of the shares that they have used.
     ///
     /// # Errors
-    /// The errors of [`usage`](Self::usage).
+    /// The errors of [`usage`](Self::usage); [`Error::Forbidden`] if this node may not write limit rules.
     pub async fn reset(cluster: &Cluster, charge: &Charge) -> Result<LimitUsage, Error> {
+        cluster.check_grant(&crate::StateType::shared(rules::TYPE))?;
         charge::inspect(cluster, charge, true).await
     }
 

@@ -141,8 +141,9 @@ impl Protocol {
     /// Verifies the records in `parts`, and returns whether all may be relayed. Other parts are delivered at once,
     /// since a claim may carry the certificate that signed the records.
     fn verify_for_relay(&mut self, from: &NodeId, parts: &mut Vec<Part>, now: Now) -> bool {
-        let wanted = |part: &Part| matches!(part, Part::Records(batch) if self.config.signed.covers(&batch.state_type.name));
-        if self.config.signed.is_none() || !parts.iter().any(wanted) {
+        let wanted =
+            |part: &Part| matches!(part, Part::Records(batch) if self.config.signs(&batch.state_type.name));
+        if self.config.signs_nothing() || !parts.iter().any(wanted) {
             return true;
         }
         let mut good = true;

@@ -176,8 +176,16 @@ counters! {
         pub records_renewed: u64,
         /// Records refused for lack of a required signature.
         pub records_unsigned: u64,
-        /// Records with an invalid signature, and writer certificates that no trusted authority issued.
+        /// Records with an invalid signature or without their grant, and writer certificates that no trusted authority issued.
         pub records_forged: u64,
+        /// Orders refused because they lack the signature of a certificate in force with the grant. Once per arrival.
+        pub orders_refused: u64,
+        /// Orders accepted with `roles = "report"` that `"enforce"` would refuse.
+        pub orders_tolerated: u64,
+        /// Orders without a valid signer that this node has written again in its own name.
+        pub orders_adopted: u64,
+        /// Orders without a valid signer that this node has dropped.
+        pub orders_overruled: u64,
         /// Records refused because their root is not trusted. Once per record.
         pub records_unknown: u64,
         /// Records left to push-pull unverified: certificate missing, sender rate-limited, or expiry premature.

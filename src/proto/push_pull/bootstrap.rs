@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::regular_interval;
 use crate::proto::membership::links::rejoin::REDIALLED_FOR;
-use crate::proto::{Member, Members, Now, Output, Protocol, Time, Timer};
+use crate::proto::{Io, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderNews};
 use crate::wire::{SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus};
 
@@ -27,6 +27,8 @@ const ASKS_ALL: usize = 8;
 const REST_MAX: Duration = Duration::from_millis(500);
 /// The interval between checks while unsynced, which bounds how late the end of a wait is noticed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause before a peer whose orders were refused is asked again. It sends them all each time.
+const REFUSED_RETRY: Duration = Duration::from_secs(2);
 
 /// Progress of the initial sync.
 #[derive(Clone, Debug, Default)]
@@ -37,18 +39,32 @@ pub(crate) struct Bootstrap {
     exchanged: BTreeMap<NodeId, bool>,
     /// When enough synced peers had completed an exchange.
     covered_at: Option<Time>,
+    /// Synced peers whose latest exchange had orders that this node must refuse, and its time. A node that called itself
+    /// synced without them would take backends out of its balancer.
+    refused: BTreeMap<NodeId, Time>,
 }
 
 impl Bootstrap {
     /// Notes a completed exchange, and returns whether it was more than a repetition.
     pub(super) fn note_exchange(&mut self, peer: NodeId, was_synced: bool) -> bool {
+        self.refused.remove(&peer);
         self.exchanged.insert(peer, was_synced) != Some(was_synced)
     }
 
-    /// The synced peers that completed an exchange.
-    pub(super) fn covered(&self) -> BTreeSet<NodeId> {
+    /// Notes an exchange in which orders were refused, and returns whether it was more than a repetition.
+    pub(super) fn note_refused_orders(&mut self, io: &mut Io, peer: NodeId, now: Now) -> bool {
+        self.exchanged.remove(&peer);
+        if self.refused.is_empty() {
+            io.outputs.push_back(Output::Orders(Box::new(OrderNews::Withheld(peer.clone()))));
+        }
+        self.refused.insert(peer, now.time).is_none()
+    }
+
+    /// The peers with which another exchange would bring nothing now.
+    pub(super) fn needless(&self, now: Now) -> BTreeSet<NodeId> {
         let covered = self.exchanged.iter().filter(|(_, was_synced)| **was_synced);
-        covered.map(|(peer, _)| peer.clone()).collect()
+        let refused = self.refused.iter().filter(|(_, at)| now.time.since(**at) < REFUSED_RETRY);
+        covered.map(|(peer, _)| peer).chain(refused.map(|(peer, _)| peer)).cloned().collect()
     }
 
     pub(super) fn has_exchanged(&self, peer: &NodeId) -> bool {
@@ -63,7 +79,7 @@ impl Bootstrap {
         }
         let mut remaining =
             members.ids_where(|m| m.status == NodeStatus::Alive && m.failed_dials == 0 && !m.indirect);
-        remaining.retain(|id| !self.has_exchanged(id));
+        remaining.retain(|id| !self.has_exchanged(id) && !self.refused.contains_key(id));
         remaining
     }
 
@@ -75,11 +91,16 @@ impl Bootstrap {
     ) -> Option<usize> {
         let peers = self.exchanged.values().filter(|was_synced| **was_synced).count();
         let may_cover = |m: &Member| m.is_live() && !m.unsynced && !m.indirect;
-        let others =
-            members.others().filter(|(id, member)| may_cover(member) && is_in_reach(id, member)).count();
+        let others = members.others().filter(|(id, _)| !self.refused.contains_key(*id));
+        let others = others.filter(|(id, member)| may_cover(member) && is_in_reach(id, member)).count();
         // After a mass start there is one founder, and asking everybody for a second would take long.
         let needed = if self.exchanged.len() > FOUNDERS + 1 { 1 } else { PEERS.min(others).max(1) };
-        (peers >= needed).then_some(peers.min(PEERS))
+        // One malicious peer must neither keep this node from being synced, nor outvote those that hold orders.
+        (peers >= needed.max(self.refused_among(members))).then_some(peers.min(PEERS))
+    }
+
+    fn refused_among(&self, members: &Members) -> usize {
+        self.refused.keys().filter(|id| members.is_live(id)).count()
     }
 
     /// Whether this node founds the cluster, alone or with others: no synced peer has appeared or is expected.
@@ -91,7 +112,7 @@ impl Bootstrap {
         now: Now,
     ) -> bool {
         let Some(begun) = self.begun else { return false };
-        if now.time.since(begun) < FOUNDING_WAIT {
+        if now.time.since(begun) < FOUNDING_WAIT || self.refused_among(members) > 0 {
             return false;
         }
         let (mut others, mut founders) = (0, 0);
@@ -170,8 +191,9 @@ impl Protocol {
         };
         self.sync_state.set_synced();
         self.io.timers.clear(&Timer::Bootstrap);
+        let refused = std::mem::take(&mut self.bootstrap.refused).into_keys();
         let exchanged: BTreeSet<_> =
-            self.sync.partners().chain(self.bootstrap.exchanged.keys()).cloned().collect();
+            self.sync.partners().chain(self.bootstrap.exchanged.keys()).cloned().chain(refused).collect();
         self.bootstrap.exchanged.clear();
         for peer in exchanged {
             self.io.send_part(&self.members, &peer, kind::SYNCED, &SyncStatus { synced: true });

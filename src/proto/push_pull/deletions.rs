@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{ENTRIES_MAX, Exchange, PushPull};
-use crate::proto::records::expiry_guesses::ExpiryGuesses;
 use crate::proto::store::PAGE;
 use crate::proto::{EntryKey, Io, Members, Now, Protocol, Ranges, Store, SyncState, Timer, Vector};
 use crate::wire::{Covers, Dots, Malformed, RecordBatch, SpentDates, StreamId, WireRecord};
@@ -150,16 +149,16 @@ impl PushPull {
 }
 
 impl Exchange {
-    /// Removes the dots with a guessed expiry from a vector for a synced peer, so that it sends their records. It will not
-    /// report them as bygone then, and neither those that the vector lacks anyway.
-    pub(super) fn ask_for_guesses(&mut self, guesses: &ExpiryGuesses, of: &StateType, vector: &mut Vector) {
-        for (entry, mut guessed) in guesses.dots(of) {
+    /// Removes dots from a vector for a synced peer, so that it sends their records again. It will not report them as
+    /// bygone then, and neither those that the vector lacks anyway.
+    pub(super) fn ask_again_for(&mut self, dots: Vector, of: &StateType, vector: &mut Vector) {
+        for (entry, mut wanted) in dots {
             match vector.get_mut(&entry) {
-                Some(known) if self.unsynced => guessed = guessed.minus(known),
-                Some(known) => *known = known.minus(&guessed),
+                Some(known) if self.unsynced => wanted = wanted.minus(known),
+                Some(known) => *known = known.minus(&wanted),
                 None => {}
             }
-            self.bygone.bypassing.insert((of.clone(), entry.0, entry.1), guessed);
+            self.bygone.bypassing.entry((of.clone(), entry.0, entry.1)).or_default().union(&wanted);
         }
     }
 

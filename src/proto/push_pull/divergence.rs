@@ -283,7 +283,7 @@ impl Protocol {
             self.io.counters.dots_doubled += 1;
             if batch.source == self.me && batch.epoch >= self.members.me().body.epoch {
                 self.raise_epoch_for_records(peer, batch.epoch, now);
-            } else if batch.source != self.me && self.config.signed.covers(&batch.state_type.name) {
+            } else if batch.source != self.me && self.config.requires_signatures(&batch.state_type.name) {
                 // Without signatures a relay could be the culprit.
                 let what = "two different records under one sequence number";
                 self.members.report_equivocation(&mut self.io, &batch.source, what, now);
@@ -321,7 +321,7 @@ pub(super) fn add_leases(store: &Store, packet: &mut Packet, now: Now) {
 /// Among honest nodes it always is, once its tombstone can have been collected. A malicious member can fake that, but
 /// can also forge the tombstone of an unsigned record. A signed one must not vanish without a signature.
 fn deleted_if_before(config: &ProtocolConfig, store: &Store, of: &StateType, now: Now) -> Option<u64> {
-    let is_forgeable = !of.is_per_node() && !config.signed.covers(of.as_str());
+    let is_forgeable = !of.is_per_node() && !config.requires_signatures(of.as_str());
     let kept_ms = millis(store.kept_after_its_end());
     (is_forgeable && store.oldest_collected(of).is_some()).then(|| now.wall_ms.saturating_sub(kept_ms))
 }

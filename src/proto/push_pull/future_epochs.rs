@@ -51,7 +51,8 @@ impl Protocol {
                 return;
             }
             let mut effects = Vec::new();
-            if !of.is_per_node() && self.store.take_over(of, (source, *epoch), now, &mut effects) {
+            let may_write = !of.is_per_node() && self.check_grant(of, now).is_ok();
+            if may_write && self.store.take_over(of, (source, *epoch), now, &mut effects) {
                 self.note_own_write(of, now);
                 self.flush_soon(now);
             }

@@ -32,7 +32,7 @@ use self::future_epochs::FutureEpochs;
 use self::{deletions::Deletions, plan::Plan, send::SendWindow, turns::Transfer, wants::PeerWants};
 use crate::NodeId;
 use crate::proto::membership::table::settling::is_settling;
-use crate::proto::records::old_file::PeerMemory;
+use crate::proto::records::{old_file::PeerMemory, roles::disputes::RefusedOrders};
 use crate::proto::{EntryKey, Io, Members, Now, Output, Protocol, Ranges, Time, Timer};
 use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};
 
@@ -88,6 +88,7 @@ struct Exchange {
     refused: BTreeMap<EntryKey, Ranges>,
     /// The number of ranges in `refused`.
     refusals: usize,
+    refused_orders: RefusedOrders,
     bygone: Deletions,
     /// The peer's memory of retired entries; `None` if it is of an earlier release, or new and not synced.
     memory: Option<PeerMemory>,
@@ -174,6 +175,7 @@ impl Exchange {
             window: SendWindow::default(),
             refused: BTreeMap::new(),
             refusals: 0,
+            refused_orders: RefusedOrders::default(),
             bygone: Deletions::default(),
             memory: None,
             future: FutureEpochs::default(),
@@ -225,7 +227,7 @@ impl Protocol {
             self.io.outputs.push_back(Output::AskProviders);
         }
         // The initial sync needs distinct peers.
-        let except = if synced { BTreeSet::new() } else { self.bootstrap.covered() };
+        let except = if synced { BTreeSet::new() } else { self.bootstrap.needless(now) };
         let settled = synced && next == interval;
         let peer = if !synced || settled {
             let part = if settled {

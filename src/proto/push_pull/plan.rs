@@ -169,7 +169,7 @@ impl Protocol {
         for name in types {
             if let Some(of) = self.store.kept_type(name).filter(|of| !self.sync_state.is_purging(of)) {
                 let theirs = vectors.remove(&of).unwrap_or_default();
-                if let Some(memory) = &memory {
+                if let Some(memory) = memory.as_ref().filter(|_| !self.config.roles.enforces(of.as_str())) {
                     self.drop_retired(&of, memory, &theirs, now);
                 }
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
@@ -234,7 +234,7 @@ impl Protocol {
         packet: &mut Packet,
         now: Now,
     ) -> bool {
-        if !self.config.signed.covers(part.of.as_str()) {
+        if !self.config.signs(part.of.as_str()) {
             let (batches, more) =
                 self.store.slice_in_place(&part.of, (&part.theirs, &mut part.postponed), FRAME_LEN, now);
             part.note_sent(&self.store, &batches);
@@ -253,8 +253,9 @@ impl Protocol {
         }
         for batch in &mut batches {
             part.is_whole &= self.sign_batch(batch, now);
-            // The writer's current chain went with its claim.
+            // The writer's current chain went with its claim. That of a revoked operator is refused.
             let claimed = self.members.get(&batch.source).map(|member| member.signed.chain_hash);
+            let claimed = claimed.filter(|_| !self.config.roles.guards(part.of.as_str()));
             self.signatures.chains.add_except(claimed, &self.members, batch, sent, packet);
             packet.push(kind::RECORDS, batch);
         }

@@ -118,6 +118,7 @@ impl Protocol {
                 kind::OPEN => self.on_open(stream, codec::decode(&body)?, now)?,
                 kind::WANTS => self.on_wants(stream, codec::decode(&body)?, now)?,
                 kind::CLAIM => self.on_synced_claim(peer, stream, &codec::decode(&body)?, now),
+                kind::FORGET if self.config.roles.is_enforcing() => {} // it has no signature
                 kind::FORGET => drop(self.forget_member(&codec::decode(&body)?, now)),
                 kind::CHAIN => self.on_chain(peer, &codec::decode(&body)?, true, now),
                 // Decoded without copying: a joiner may receive a million records.
@@ -134,6 +135,7 @@ impl Protocol {
                 kind::BYGONE => {
                     for dots in &codec::decode::<Bygone>(&body)?.dots {
                         if let Some((of, ranges)) = self.store.kept_dots(dots)
+                            && !self.config.roles.enforces(of.as_str())
                             && let Some(exchange) = self.sync.exchanges.get_mut(&stream)
                         {
                             let place = (of, dots.source.clone(), dots.epoch);
@@ -249,19 +251,23 @@ impl Protocol {
         peer: &NodeId,
         stream: StreamId,
         batch: &RecordBatch<WireRecord<K, B>>,
-        to_verify: impl FnOnce() -> Result<RecordBatch, Malformed>,
+        to_verify: impl Fn() -> Result<RecordBatch, Malformed>,
         now: Now,
     ) -> Result<(), Malformed> {
         self.io.counters.records_synced += batch.records.len() as u64;
         let place = batch.entry_key();
-        let refused = if self.config.signed.covers(place.0.as_str()) {
+        let refused = if self.config.signs(place.0.as_str()) {
             self.take_records(peer, to_verify()?, now)
         } else {
             self.merge_records(peer, batch, now)
         };
         if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
             exchange.bygone.note_sent(&place, &batch.records);
-            if !exchange.unsynced {
+            if self.config.roles.enforces(place.0.as_str()) {
+                if !refused.is_empty() {
+                    exchange.refused_orders.add(&self.store, &to_verify()?, &refused, now);
+                }
+            } else if !exchange.unsynced {
                 self.correct_guesses(&place, &batch.records, now);
             }
         }
@@ -289,7 +295,9 @@ impl Protocol {
         if covers.vectors.len() != covers.floors.len() || covers.vectors.len() < spent.wall_ms.len() {
             return Err(Malformed("claims of coverage without their floors, or with too many dates"));
         }
-
+        if !self.config.roles.believes(&covers) {
+            return Ok(());
+        }
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return Ok(()) };
         exchange.bygone.infer(&self.store, &covers);
         exchange.is_covered |= !covers.vectors.is_empty();

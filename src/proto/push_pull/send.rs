@@ -162,7 +162,7 @@ impl Protocol {
     }
 
     pub(super) fn end_if_complete(&mut self, stream: StreamId, now: Now) {
-        let Some(exchange) = self.sync.take_complete(&mut self.io, stream) else { return };
+        let Some(mut exchange) = self.sync.take_complete(&mut self.io, stream) else { return };
         #[cfg(feature = "metrics")]
         crate::proto::Sample::Exchange {
             took: now.time.since(exchange.begun),
@@ -183,9 +183,16 @@ impl Protocol {
                 now,
             );
         }
-        let is_progress = !self.sync_state.is_synced()
-            && has_state
-            && self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced);
+        let refused = std::mem::take(&mut exchange.refused_orders);
+        let lacks_orders = refused.is_visible() && !exchange.unsynced;
+        if let Some(asked) = exchange.asked.filter(|_| self.config.roles.is_enforcing()) {
+            self.take_ballot(&exchange.peer, refused, (asked, !exchange.unsynced), now);
+        }
+        let is_progress = match has_state && !self.sync_state.is_synced() {
+            true if lacks_orders => self.bootstrap.note_refused_orders(&mut self.io, exchange.peer, now),
+            true => self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced),
+            false => false,
+        };
         self.check_synced(now);
         if exchange.is_covered {
             self.retire_epochs(now); // or slower peers and this node would return entries to each other for ever

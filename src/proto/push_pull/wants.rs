@@ -45,7 +45,13 @@ impl Protocol {
     pub(super) fn send_wants(&mut self, stream: StreamId) {
         let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
         let disabled = self.members.get(&exchange.peer).map(|member| &member.notes().disabled);
-        let mut types = exchange.differing_types(&self.store, &self.restored.guesses);
+        let (roles, orphans) = (&self.config.roles, &self.guard.orphans);
+        // The peer may have a valid signature for an orphan. A joiner's first peer can choose which orders to withhold, and
+        // so can make its digest match.
+        let is_doubted = |of: &StateType| {
+            orphans.of_type(of).is_some() || roles.enforces(of.as_str()) && !self.sync_state.is_synced()
+        };
+        let mut types = exchange.differing_types(&self.store, &self.restored.guesses, is_doubted);
         types.retain(|of| {
             disabled.is_none_or(|disabled| !disabled.contains(of))
                 && self.members.signs_alike(&self.config, of, &exchange.peer)
@@ -59,9 +65,14 @@ impl Protocol {
         if members_differ && !exchange.sent_rows {
             exchange.send_rows(io, members);
         }
-        let mut vectors: Vec<_> = types.iter().map(|of| (of.clone(), store.vector(of))).collect();
+        let vector =
+            |of: &StateType| if roles.enforces(of.as_str()) { store.held_dots(of) } else { store.vector(of) };
+        let mut vectors: Vec<_> = types.iter().map(|of| (of.clone(), vector(of))).collect();
         for (of, vector) in &mut vectors {
-            exchange.ask_for_guesses(&self.restored.guesses, of, vector);
+            if !roles.enforces(of.as_str()) {
+                exchange.ask_again_for(self.restored.guesses.dots(of), of, vector);
+            }
+            exchange.ask_again_for(orphans.of_type(of).cloned().unwrap_or_default(), of, vector);
         }
         exchange.send_vectors(io, members, store, &self.unknown, vectors);
         let mut compared = self.sync.divergence.begin_to_compare(exchange, members, &types, io.entered);
@@ -80,7 +91,12 @@ impl Protocol {
 
 impl Exchange {
     /// The types, local or the peer's, in which the peer may have something that this node lacks.
-    fn differing_types(&self, store: &Store, guesses: &ExpiryGuesses) -> Vec<StateType> {
+    fn differing_types(
+        &self,
+        store: &Store,
+        guesses: &ExpiryGuesses,
+        is_doubted: impl Fn(&StateType) -> bool,
+    ) -> Vec<StateType> {
         let digests = self.opened.iter().flat_map(|open| &open.types);
         let theirs: BTreeMap<_, _> = digests.map(|(name, digest)| (StateType::from(name), *digest)).collect();
         let mut types = store.types();
@@ -91,6 +107,7 @@ impl Exchange {
         types.extend(new.take(room).cloned().collect::<Vec<_>>());
         types.retain(|of| {
             store.digest(of) != theirs.get(of).copied().unwrap_or(0)
+                || is_doubted(of)
                 || self.comparison.has_differing_leases(of)
                 || !self.unsynced && theirs.contains_key(of) && guesses.has_type(of)
         });

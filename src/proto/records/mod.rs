@@ -6,6 +6,7 @@
 //! - `signing`: signing local records. `slow_key`: records that wait for their signatures.
 //! - `signatures`: verifying the records of peers. `writer_chains`: the certificates that this takes.
 //! - `renewal`: new signatures after a writer's certificate has changed.
+//! - `roles`: which signers may give orders.
 //! - `old_writes`: stored records that may have been deleted, and removals before the initial sync.
 //! - `old_file`: state files that are older than the cluster's memory. `expiry_guesses`: times to live after a restart.
 
@@ -16,6 +17,7 @@ pub(super) mod old_writes;
 pub(super) mod registers;
 pub(super) mod renewal;
 pub(super) mod retirement;
+pub(super) mod roles;
 pub(super) mod signatures;
 mod signing;
 mod slow_key;

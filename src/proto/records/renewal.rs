@@ -51,7 +51,7 @@ struct Pull {
 impl Protocol {
     /// After a certificate change: resends local records, and has cached chains verified against the new roots.
     pub(in crate::proto) fn re_sign_records(&mut self, now: Now) {
-        if self.config.signed.is_none() {
+        if self.config.signs_nothing() {
             return;
         }
         if self.crypto.is_slow() {
@@ -99,7 +99,7 @@ impl Protocol {
 impl Renewal {
     /// Restarts the re-signing of all local records at the given time.
     pub(super) fn restart(&mut self, io: &mut Io, store: &Store, config: &ProtocolConfig, at: Time) {
-        let types = store.types().into_iter().filter(|of| config.signed.covers(of.as_str()));
+        let types = store.types().into_iter().filter(|of| config.signs(of.as_str()));
         self.unsent = types.map(|of| (of, 0)).collect();
         io.timers.set(Timer::Resend, at);
     }
@@ -113,7 +113,7 @@ impl Renewal {
         config: &ProtocolConfig,
         now: Now,
     ) {
-        if config.signed.is_none() {
+        if config.signs_nothing() {
             return;
         }
         let due = now.time + QUIET;

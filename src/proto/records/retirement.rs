@@ -124,7 +124,9 @@ impl Protocol {
         let absence_ms =
             self.retirement.update_absence(&self.store, &self.members, now).max(unreachable.unwrap_or(0));
         for of in self.store.types() {
-            if !self.sync_state.is_purging(&of) && self.store.adopt(&of, absence_ms) {
+            // The tombstones of a guarded type keep its entries anyway, and this run may lack the grant.
+            let is_guarded = self.config.roles.guards(of.as_str());
+            if !is_guarded && !self.sync_state.is_purging(&of) && self.store.adopt(&of, absence_ms) {
                 self.note_own_write(&of, now);
                 self.flush_soon(now);
             }

@@ -1,6 +1,7 @@
 //! Verifies the signatures of records before they are stored or relayed.
 //!
 //! Validity depends only on the record and the trusted roots, not on later expiry or revocation of the certificate.
+//! `roles` has further rules for orders.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,7 +10,9 @@ use bytes::Bytes;
 use super::signing::{KeyBackoff, signed_message};
 use super::{slow_key::SigningQueue, writer_chains::WriterChains};
 use crate::proto::membership::table::stored_claim::chain_hash;
-use crate::proto::{CoreCrypto, Io, Members, Now, ProtoCounters, Protocol, Store, Time, store::Alike};
+use crate::proto::{
+    CoreCrypto, Io, Members, Now, ProtoCounters, Protocol, ProtocolConfig, Store, Time, store::Alike,
+};
 use crate::wire::{Chain, Proof, RecordBatch, WireRecord, codec, limits};
 use crate::{EventData, EventKind, NodeId, StateType};
 
@@ -28,8 +31,8 @@ pub(crate) enum RecordPath {
 }
 
 /// Why a record is refused.
-#[derive(Clone, Copy)]
-enum Fault {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RecordFault {
     Unsigned,
     /// The proof cannot be decoded.
     Unreadable,
@@ -38,16 +41,40 @@ enum Fault {
     Unproved,
     /// The certificates lead to an untrusted root.
     Unknown,
-    /// Sent as expired before its signed expiry time.
-    Early,
+    /// Sent as expired before its signed expiry time, or an order sent as live after it.
+    Mistimed,
+    /// An order's signer lacks the grant.
+    Ungranted,
+    /// An order is dated after the end of its signer's certificate.
+    Postdated,
+    /// An order's signer is revoked.
+    Revoked,
+    /// An order would change nothing, so it is left out unverified.
+    Needless,
 }
 
-impl Fault {
+impl RecordFault {
+    fn is_of_rights(self) -> bool {
+        matches!(self, Self::Ungranted | Self::Postdated | Self::Revoked)
+    }
+
+    /// Whether `roles = "report"` stores the record all the same. Removes a proof that is not verified.
+    fn tolerate(self, config: &ProtocolConfig, of: &StateType, record: &mut WireRecord) -> bool {
+        if self.is_of_rights() {
+            return !config.roles.is_enforcing();
+        }
+        record.proof = Bytes::new();
+        self != Self::Mistimed && !config.requires_signatures(of.as_str())
+    }
+
     /// Counts the fault. Returns its description if a sender that verifies records would have found it too.
     fn count(self, counters: &mut ProtoCounters) -> Option<&'static str> {
         let (counter, blame) = match self {
-            Self::Unknown => return None, // `verify_batch` counts each record once
-            Self::Unproved | Self::Early => (&mut counters.records_unproved, None),
+            // `report_refusal` counts the first two, which an honest sender may hold.
+            Self::Unknown | Self::Revoked | Self::Needless => return None,
+            Self::Ungranted => (&mut counters.records_forged, Some("whose signer lacks the grant")),
+            Self::Postdated => (&mut counters.records_forged, Some("dated after the end of its certificate")),
+            Self::Unproved | Self::Mistimed => (&mut counters.records_unproved, None),
             Self::Unsigned => (&mut counters.records_unsigned, Some("without a signature")),
             Self::Unreadable | Self::Forged => {
                 (&mut counters.records_forged, Some("with an invalid signature"))
@@ -112,39 +139,65 @@ impl Protocol {
         way: RecordPath,
         now: Now,
     ) -> Vec<u64> {
-        if !self.config.signed.covers(&batch.state_type.name) {
+        if !self.config.signs(&batch.state_type.name) {
             return Vec::new();
         }
         let Some(of) = self.store.kept_type(&batch.state_type) else { return Vec::new() };
-        let mut refused = Vec::new();
+        let (mut refused, is_order) = (Vec::new(), self.config.roles.guards(of.as_str()));
+        let check = if is_order { Self::check_order } else { Self::check_record };
         for mut record in std::mem::take(&mut batch.records) {
-            let Err(fault) = self.check_record(from, &of, batch, &mut record, way, now) else {
-                batch.records.push(record);
-                continue;
-            };
-            refused.push(record.seq);
-            match fault {
-                Fault::Forged => _ = self.swim.report_limit.take(from, now.time), // limits the verifications that a forger can waste
-                Fault::Unknown => {
-                    let is_new = self.unknown.note_record(from, batch.entry_key(), record.seq, now.time);
-                    self.io.counters.records_unknown += u64::from(is_new);
+            match check(self, from, &of, batch, &mut record, way, now) {
+                Ok(()) => batch.records.push(record),
+                Err(RecordFault::Needless) => {}
+                Err(fault) if fault.tolerate(&self.config, &of, &mut record) => {
+                    self.io.counters.orders_tolerated += u64::from(is_order);
+                    batch.records.push(record);
                 }
-                _ => {}
-            }
-            // A sender that does not require signatures or store the type has not verified the record.
-            if let Some(what) = fault.count(&mut self.io.counters)
-                && self.members.get(from).is_some_and(|sender| !sender.notes().disabled.contains(&of))
-                && self.members.signs_alike(&self.config, &of, from)
-            {
-                let (source, name) = (&batch.source, &batch.state_type.name);
-                let what = format!("a record of {source}, type {name:?}, key {:?}, {what}", record.key);
-                self.signatures.report_forger(&mut self.io, from, &what, now);
+                Err(fault) => {
+                    refused.push(record.seq);
+                    self.report_refusal(from, batch, &record, (fault, way), now);
+                }
             }
         }
-        if !refused.is_empty() {
-            batch.carried.clear(); // a refused record may be the one that superseded these dots
+        if !refused.is_empty() || self.config.roles.enforces(of.as_str()) {
+            batch.carried.clear(); // a refused record may have superseded these dots, and no signature covers them
         }
         refused
+    }
+
+    /// Counts a refused record, and names its sender if that should have known better.
+    fn report_refusal(
+        &mut self,
+        from: &NodeId,
+        batch: &RecordBatch,
+        record: &WireRecord,
+        (mut fault, way): (RecordFault, RecordPath),
+        now: Now,
+    ) {
+        let (source, name, of) = (&batch.source, &batch.state_type.name, StateType::from(&batch.state_type));
+        let is_order = self.config.roles.enforces(name);
+        match fault {
+            RecordFault::Unknown if !is_order => {
+                let is_new = self.unknown.note_record(from, batch.entry_key(), record.seq, now.time);
+                self.io.counters.records_unknown += u64::from(is_new);
+            }
+            // Nodes in `report` still store the reports of runs with roles off.
+            RecordFault::Unsigned
+                if !is_order && way != RecordPath::Spread && !self.config.signed.covers(name) =>
+            {
+                fault = RecordFault::Unproved;
+            }
+            RecordFault::Unproved | RecordFault::Mistimed => {}
+            _ => self.io.counters.orders_refused += u64::from(is_order),
+        }
+        // A sender that does not require signatures or store the type has not verified the record.
+        if let Some(what) = fault.count(&mut self.io.counters)
+            && self.members.get(from).is_some_and(|sender| !sender.notes().disabled.contains(&of))
+            && (is_order || self.members.signs_alike(&self.config, &of, from))
+        {
+            let what = format!("a record of {source}, type {name:?}, key {:?}, {what}", record.key);
+            self.signatures.report_forger(&mut self.io, from, &what, now);
+        }
     }
 
     fn check_record(
@@ -155,35 +208,12 @@ impl Protocol {
         record: &mut WireRecord,
         way: RecordPath,
         now: Now,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), RecordFault> {
         let Some((proof, novelty)) = proof_to_verify(&self.store, &self.members, of, batch, record, way)?
         else {
             return Ok(());
         };
-        // Known records are charged to the rate limit, because replays of them would verify every time.
-        let may = if novelty == Novelty::Known {
-            self.swim.report_limit.take(from, now.time)
-        } else {
-            self.swim.report_limit.has_token(from, now.time)
-        };
-        if !may {
-            return Err(Fault::Unproved);
-        }
-        let value = signed_digest(&*self.crypto, record, &proof)?;
-        let place = (batch.source.clone(), proof.chain_hash);
-        let Some(chain) = self.signatures.chains.verify(&*self.crypto, &self.store, &self.members, &place)
-        else {
-            if self.unknown.has_met(&place.0, place.1, now.time) {
-                return Err(Fault::Unknown);
-            }
-            self.signatures.chains.request(&mut self.io.peer(&self.members, from), place, now);
-            return Err(Fault::Unproved);
-        };
-        let message = signed_message(&self.config.cluster, batch, record, &proof, &value);
-        if !self.crypto.is_by(&chain, &message, &proof.signature) {
-            return Err(Fault::Forged);
-        }
-        clamp_to_lease(record, &proof, now)?;
+        self.verify_proof(from, batch, record, &proof, novelty == Novelty::Known, now)?;
         if novelty == Novelty::Renewed {
             self.store.set_proof(of, &record.key, (&batch.source, batch.epoch, record.seq), &record.proof);
             self.renewal.note_renewed(&mut self.io, &batch.source, from, way, now);
@@ -191,12 +221,48 @@ impl Protocol {
         Ok(())
     }
 
+    /// Verifies a record's signature. One that will not be stored is charged to the sender's rate limit, because replays
+    /// of it would verify every time.
+    pub(super) fn verify_proof(
+        &mut self,
+        from: &NodeId,
+        batch: &RecordBatch,
+        record: &mut WireRecord,
+        proof: &Proof,
+        is_charged: bool,
+        now: Now,
+    ) -> Result<(), RecordFault> {
+        let limit = &mut self.swim.report_limit;
+        let may = if is_charged { limit.take(from, now.time) } else { limit.has_token(from, now.time) };
+        if !may {
+            return Err(RecordFault::Unproved);
+        }
+        let mut forged = || {
+            limit.take(from, now.time); // limits the verifications that a forger can waste
+            RecordFault::Forged
+        };
+        let value = signed_digest(&*self.crypto, record, proof).ok_or_else(&mut forged)?;
+        let place = (batch.source.clone(), proof.chain_hash);
+        let Some(chain) = self.signatures.chains.verify(&*self.crypto, &self.store, &self.members, &place)
+        else {
+            if self.unknown.has_met(&place.0, place.1, now.time) {
+                return Err(RecordFault::Unknown);
+            }
+            self.signatures.chains.request(&mut self.io.peer(&self.members, from), place, now);
+            return Err(RecordFault::Unproved);
+        };
+        let message = signed_message(&self.config.cluster, batch, record, proof, &value);
+        if !self.crypto.is_by(&chain, &message, &proof.signature) {
+            return Err(forged());
+        }
+        clamp_to_lease(record, proof, now)
+    }
+
     /// Accepts a chain that was requested, or that precedes records in a push-pull.
     pub(in crate::proto) fn on_chain(&mut self, from: &NodeId, sent: &Chain, in_exchange: bool, now: Now) {
         let place = (sent.node_id.clone(), chain_hash(&sent.chain));
         let asked = self.signatures.chains.end_request(&place);
-        if self.config.signed.is_none() || self.signatures.chains.contains(&place) || !(asked || in_exchange)
-        {
+        if self.config.signs_nothing() || self.signatures.chains.contains(&place) || !(asked || in_exchange) {
             return;
         }
         if sent.chain.len() > limits::CHAIN_LEN_MAX || !self.swim.report_limit.take(from, now.time) {
@@ -224,17 +290,17 @@ fn proof_to_verify(
     batch: &RecordBatch,
     record: &WireRecord,
     way: RecordPath,
-) -> Result<Option<(Proof, Novelty)>, Fault> {
+) -> Result<Option<(Proof, Novelty)>, RecordFault> {
     let known = store.holds(of, &batch.source, batch.epoch, record.seq);
     let alike = if known { store.alike(of, batch, record) } else { Alike::No };
     // Verifying a signature costs as much as merging about twenty records.
     if alike == Alike::Wholly {
         return Ok(None);
     }
-    if record.proof.is_empty() {
-        return if known && way == RecordPath::Direct { Ok(None) } else { Err(Fault::Unsigned) };
+    if record.proof.is_empty() && known && way == RecordPath::Direct {
+        return Ok(None);
     }
-    let proof: Proof = codec::decode(&record.proof).map_err(|_| Fault::Unreadable)?;
+    let proof = read_proof(record)?;
     let is_claimed =
         members.get(&batch.source).is_some_and(|member| member.signed.chain_hash == proof.chain_hash);
     let novelty = match alike {
@@ -246,19 +312,26 @@ fn proof_to_verify(
     Ok(Some((proof, novelty)))
 }
 
+pub(super) fn read_proof(record: &WireRecord) -> Result<Proof, RecordFault> {
+    if record.proof.is_empty() {
+        return Err(RecordFault::Unsigned);
+    }
+    codec::decode(&record.proof).map_err(|_| RecordFault::Unreadable)
+}
+
 /// The digest of the value that a signature covers. A lease carries it, since an expired record has lost its value.
-fn signed_digest(crypto: &dyn CoreCrypto, record: &WireRecord, proof: &Proof) -> Result<Bytes, Fault> {
+fn signed_digest(crypto: &dyn CoreCrypto, record: &WireRecord, proof: &Proof) -> Option<Bytes> {
     let sent = crypto.digest(&record.value);
     match &proof.lease {
-        None if record.deleted || record.ttl_ms.is_none() => Ok(sent),
-        Some(lease) if record.deleted => Ok(lease.value.clone()),
-        Some(lease) if record.ttl_ms.is_some() && lease.value == sent => Ok(sent),
-        _ => Err(Fault::Forged),
+        None if record.deleted || record.ttl_ms.is_none() => Some(sent),
+        Some(lease) if record.deleted => Some(lease.value.clone()),
+        Some(lease) if record.ttl_ms.is_some() && lease.value == sent => Some(sent),
+        _ => None,
     }
 }
 
 /// Holds a verified record to its signed expiry, which a relay must not change.
-fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<(), Fault> {
+fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<(), RecordFault> {
     let Some(lease) = &proof.lease else { return Ok(()) };
     let left = lease.ends_ms.saturating_sub(now.wall_ms);
     if let Some(sent) = record.ttl_ms.as_mut().filter(|_| !record.deleted) {
@@ -266,7 +339,7 @@ fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<()
         // longer, because peers would refuse an earlier tombstone.
         *sent = (*sent).min(lease.ends_ms.saturating_sub(record.timestamp_ms)).max(left);
     } else if left > 0 {
-        return Err(Fault::Early); // accepted once the expiry has passed
+        return Err(RecordFault::Mistimed); // accepted once the expiry has passed
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ impl Protocol {
     ///
     /// Returns `false` if records were removed because the key is slow or fails. They are spread once they are signed.
     pub(in crate::proto) fn sign_batch(&mut self, batch: &mut RecordBatch, now: Now) -> bool {
-        if !is_to_sign(&self.config, batch) {
+        if !is_to_sign(&self.config, &self.members, batch) {
             return true;
         }
         let Self { io, store, config, signatures, renewal, .. } = self;
@@ -38,7 +38,7 @@ impl Protocol {
         urgent: bool,
         now: Now,
     ) -> bool {
-        if !is_to_sign(&self.config, batch) {
+        if !is_to_sign(&self.config, &self.members, batch) {
             return true;
         }
         let Self { io, store, config, signatures, renewal, .. } = self;
@@ -52,14 +52,18 @@ impl Protocol {
     }
 }
 
-fn is_to_sign(config: &ProtocolConfig, batch: &RecordBatch) -> bool {
-    batch.source == config.node_id && config.signed.covers(&batch.state_type.name)
+fn is_to_sign(config: &ProtocolConfig, members: &Members, batch: &RecordBatch) -> bool {
+    let name = &batch.state_type.name;
+    // An order of an earlier run may be another member's invention. If it is adopted, that is listed for review.
+    config.signs(name)
+        && batch.source == config.node_id
+        && (batch.epoch == members.me().body.epoch || !config.roles.guards(name))
 }
 
 /// This node's key, with the certificate that its signatures name.
 pub(super) struct RecordKey<'a> {
     crypto: &'a dyn CoreCrypto,
-    cluster: &'a str,
+    config: &'a ProtocolConfig,
     /// The hash of the chain in this node's claim.
     claimed: u64,
     /// The hash of the chain in force, which is ahead of the claim's while that waits for its signature.
@@ -75,11 +79,18 @@ impl<'a> RecordKey<'a> {
     ) -> Self {
         let claimed = members.me().signed.chain_hash;
         let current = io.timers.at(&Timer::Sign).map_or(claimed, |_| chain_hash(&crypto.chain()));
-        Self { crypto, cluster: &config.cluster, claimed, current }
+        Self { crypto, config, claimed, current }
     }
 
     pub(super) fn chain_hash(&self) -> u64 {
         self.current
+    }
+
+    /// Whether a record needs no signature of that chain. An order keeps its first one: replicas with different
+    /// signatures would judge it differently once one certificate is revoked.
+    pub(super) fn keeps_proof(&self, batch: &RecordBatch, record: &WireRecord, chain_hash: u64) -> bool {
+        signer_of(&record.proof)
+            .is_some_and(|signer| signer == chain_hash || self.config.roles.guards(&batch.state_type.name))
     }
 
     /// Signs the records that the claimed certificate has not signed. If the key fails or must wait, removes those
@@ -93,7 +104,7 @@ impl<'a> RecordKey<'a> {
         now: Now,
     ) -> Result<(), Time> {
         let signed = (0..batch.records.len()).try_for_each(|at| {
-            if signer_of(&batch.records[at].proof) == Some(self.claimed) {
+            if self.keeps_proof(batch, &batch.records[at], self.claimed) {
                 return Ok(());
             }
             backoff.until(self, now).map_or(Ok(()), Err)?;
@@ -110,7 +121,7 @@ impl<'a> RecordKey<'a> {
     fn resend_outdated(&self, io: &mut Io, store: &mut Store, batch: &RecordBatch, now: Now) {
         let of = StateType::from(&batch.state_type);
         for record in &batch.records {
-            if signer_of(&record.proof).is_some_and(|signer| signer != self.current) {
+            if !record.proof.is_empty() && !self.keeps_proof(batch, record, self.current) {
                 store.resend(&of, &record.key);
                 io.timers.set_by(Timer::Flush, now.time);
             }
@@ -126,7 +137,7 @@ impl<'a> RecordKey<'a> {
         });
         let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
         let proof = Proof { chain_hash: self.claimed, lease, signature: Bytes::new() };
-        let message = signed_message(self.cluster, batch, record, &proof, &value);
+        let message = signed_message(&self.config.cluster, batch, record, &proof, &value);
         (proof, message)
     }
 }

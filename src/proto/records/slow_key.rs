@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 
 use super::signing::{RecordKey, attach_proof};
-use crate::proto::store::{SendLane, signer_of};
+use crate::proto::store::SendLane;
 use crate::proto::{Now, Protocol, ProtocolConfig, Ranges, Store, Time, time::millis};
 use crate::wire::{Packet, Proof, RecordBatch, WireRecord, kind};
 use crate::{Error, NodeId, StateType};
@@ -106,10 +106,7 @@ impl SigningQueue {
         urgent: bool,
     ) -> Result<(), Error> {
         let waiting = self.bytes;
-        if waiting > QUEUED_MAX
-            && config.signed.covers(of.as_str())
-            && SendLane::of(of, urgent) != SendLane::Urgent
-        {
+        if waiting > QUEUED_MAX && config.signs(of.as_str()) && SendLane::of(of, urgent) != SendLane::Urgent {
             return Err(Error::Overloaded { waiting, limit: QUEUED_MAX });
         }
         Ok(())
@@ -126,7 +123,7 @@ impl SigningQueue {
     ) -> bool {
         let (of, epoch, len) = (StateType::from(&batch.state_type), batch.epoch, batch.records.len());
         for record in &batch.records {
-            if signer_of(&record.proof) == Some(key.chain_hash()) {
+            if key.keeps_proof(batch, record, key.chain_hash()) {
                 continue;
             }
             let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
@@ -205,7 +202,7 @@ impl SigningQueue {
 impl Protocol {
     /// The number of the latest record queued for the key, if records of this type go there.
     pub(crate) fn last_to_sign(&self, of: &StateType) -> Option<u64> {
-        self.config.signed.covers(of.as_str()).then_some(self.signatures.queue.last_number)
+        self.config.signs(of.as_str()).then_some(self.signatures.queue.last_number)
     }
 
     /// The number of the oldest record that waits for its first signature.

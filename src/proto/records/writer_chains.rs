@@ -122,7 +122,7 @@ impl WriterChains {
         sent: &mut BTreeSet<ChainKey>,
         packet: &mut Packet,
     ) {
-        if config.signed.covers(&batch.state_type.name) {
+        if config.signs(&batch.state_type.name) {
             self.add_except(None, members, batch, sent, packet);
         }
     }

@@ -27,6 +27,7 @@ impl Protocol {
         now: Now,
     ) -> Result<SyncableState, Error> {
         self.enter(now);
+        self.check_grant(state_type, now)?;
         self.store.check_backlog(SendLane::of(state_type, options.urgent))?;
         self.signatures.queue.check_backlog(&self.config, state_type, options.urgent)?;
         self.store.check_types([state_type])?;
@@ -50,6 +51,7 @@ impl Protocol {
         now: Now,
     ) -> Result<Option<SyncableState>, Error> {
         self.enter(now);
+        self.check_grant(state_type, now)?;
         self.signatures.queue.check_backlog(&self.config, state_type, options.urgent)?;
         self.store.check_types([state_type])?;
         if self.store.last_write(state_type, key).is_some_and(|last| last.version >= version) {
@@ -117,11 +119,15 @@ impl Protocol {
 
     /// Validates records for `take_many`.
     pub(crate) fn check_many(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
+        if self.config.roles.is_enforcing() {
+            states.iter().try_for_each(|record| self.check_grant(&record.state_type, now))?;
+        }
         self.store.check_writes(states, now)
     }
 
     pub(crate) fn remove(&mut self, state_type: &StateType, key: &str, now: Now) -> Option<SyncableState> {
         self.enter(now);
+        self.check_grant(state_type, now).ok()?;
         let mut effects = Vec::new();
         let removed = self.store.remove(state_type, key, now, &mut effects);
         if removed.is_some() {

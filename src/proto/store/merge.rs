@@ -86,7 +86,12 @@ impl Store {
     }
 
     /// Merges records although their dots are known. Returns how many won.
-    pub(crate) fn heal(&mut self, batch: &RecordBatch, now: Now, effects: &mut Vec<Effect>) -> u64 {
+    pub(crate) fn heal<K: AsRef<str>, B: AsRef<[u8]>>(
+        &mut self,
+        batch: &RecordBatch<WireRecord<K, B>>,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) -> u64 {
         let state_type = StateType::from(&batch.state_type);
         let own = state_type.is_per_node() && self.is_own_now(&batch.source, batch.epoch);
         if self.config.disabled.contains(&state_type) || own {
@@ -98,7 +103,7 @@ impl Store {
             if known && is_valid(record, now) {
                 self.clock.witness(record.version, now.wall_ms);
                 let entry = (&batch.source, batch.epoch);
-                let hash = self.table(&state_type).key_hash(&record.key, &batch.source);
+                let hash = self.table(&state_type).key_hash(record.key.as_ref(), &batch.source);
                 healed += u64::from(self.accept(&state_type, entry, record, hash, interest, now, effects));
             }
         }
@@ -248,7 +253,7 @@ impl Store {
 }
 
 /// Validates a record. Depends only on the record and a growing bound, so all nodes eventually agree.
-fn is_valid<K: AsRef<str>, B: AsRef<[u8]>>(record: &WireRecord<K, B>, now: Now) -> bool {
+pub(super) fn is_valid<K: AsRef<str>, B: AsRef<[u8]>>(record: &WireRecord<K, B>, now: Now) -> bool {
     (1..=SEQ_MAX).contains(&record.seq)
         && (1..=limits::KEY_LEN_MAX).contains(&record.key.as_ref().len())
         && record.proof.as_ref().len() <= limits::PROOF_LEN_MAX

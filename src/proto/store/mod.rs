@@ -7,12 +7,13 @@
 //! - `delta`: the records that a peer lacks. `tombstones`: expiry and garbage collection.
 //! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of them.
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by dot) and `ranges`.
-//! - `proofs`: stored signatures. `listeners`: which effects are wanted.
+//! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which effects are wanted.
 
 mod adoption;
 mod calendar;
 mod delta;
 mod dots;
+mod guarded;
 mod index;
 pub(crate) mod lamport;
 pub(crate) mod listeners;
@@ -40,6 +41,7 @@ use self::slots::{Fate, RecordHead};
 use self::table::{Incoming, RecordRef, RecordTable};
 pub(crate) use self::{
     delta::{Cursor, Holdings, Postponed},
+    guarded::Precedence,
     outbox::SendLane,
     own::undate_tombstones,
     proofs::{Alike, SourceCursor},
@@ -47,7 +49,7 @@ pub(crate) use self::{
     table::{BlockSums, Vector, signer_of},
 };
 use self::{lamport::Lamport, outbox::Outbox, ranges::Ranges};
-use crate::proto::Now;
+use crate::proto::{Now, RoleRules};
 use crate::wire::{Dots, Signed, TypeName, limits};
 use crate::{NodeId, StateChange, StateType, SyncableState};
 
@@ -133,6 +135,9 @@ pub(crate) struct Store {
     seqs: BTreeMap<StateType, u64>,
     outbox: Outbox,
     listeners: RecordListeners,
+    roles: RoleRules,
+    /// By guarded type, the version up to which tombstones are collected.
+    collected: BTreeMap<StateType, u64>,
 }
 
 impl Store {
@@ -147,6 +152,8 @@ impl Store {
             seqs: BTreeMap::new(),
             outbox: Outbox::default(),
             listeners: RecordListeners::default(),
+            roles: RoleRules::default(),
+            collected: BTreeMap::new(),
         }
     }
 
@@ -176,6 +183,9 @@ impl Store {
         if !self.tables.contains_key(state_type) {
             let StoreConfig { me, epoch, hash_key, index_key, .. } = &self.config;
             let mut table = RecordTable::new(state_type.is_per_node(), *hash_key, *index_key);
+            if self.roles.enforces(state_type.as_str()) {
+                table.set_first_hand();
+            }
             // The type was dropped while it was empty. Peers may still know its dots, so numbering continues.
             if let Some(last) = self.seqs.get(state_type) {
                 table.learn(me, *epoch, |known| known.add(1, *last, usize::MAX));
@@ -250,7 +260,6 @@ impl Store {
     }
 
     /// The live records of a type, each with its epoch.
-    #[cfg(any(test, feature = "sim"))]
     pub(crate) fn live(&self, state_type: &StateType) -> impl Iterator<Item = (SyncableState, u64)> {
         let table = self.tables.get_key_value(state_type);
         table.into_iter().flat_map(|(state_type, table)| {

@@ -161,7 +161,7 @@ impl Store {
     }
 
     /// A local record without a dot yet.
-    fn own(&self, version: u64, timestamp_ms: u64, fate: Fate, value: Bytes) -> OwnedRecord {
+    pub(super) fn own(&self, version: u64, timestamp_ms: u64, fate: Fate, value: Bytes) -> OwnedRecord {
         let head = RecordHead { seq: 0, version, timestamp_ms, fate };
         OwnedRecord { source: self.config.me.clone(), epoch: 0, head, value, proof: Bytes::new() }
     }

@@ -77,9 +77,14 @@ impl Store {
         self.tables.values().flat_map(|table| table.signers_of(source)).any(|(_, by)| by == chain_hash)
     }
 
-    /// Each source with each chain that signed some of its records; a pair may repeat.
+    /// Each source with each chain that signed some of its renewable records; a pair may repeat.
     pub(crate) fn signers(&self) -> impl Iterator<Item = (&NodeId, u64)> {
-        self.tables.values().flat_map(RecordTable::signers)
+        self.renewable().flat_map(|(_, table)| table.signers())
+    }
+
+    /// The tables whose records are signed again after a renewal.
+    fn renewable(&self) -> impl Iterator<Item = (&StateType, &RecordTable)> {
+        self.tables.iter().filter(|(of, _)| !self.roles.guards(of.as_str()))
     }
 
     /// Finds up to `most` records of a source that another chain signed, in one page from `first` on.
@@ -90,7 +95,7 @@ impl Store {
         most: u64,
     ) -> Outdated {
         let mut entries = BTreeSet::new();
-        for (of, table) in &self.tables {
+        for (of, table) in self.renewable() {
             let others = table.signers_of(source).filter(|(_, by)| *by != chain_hash);
             entries.extend(others.map(|(epoch, _)| (of, epoch)));
         }
@@ -116,13 +121,13 @@ impl Store {
     /// Queues a page of this epoch's own records that the chain has not signed. Returns the start of the next page.
     pub(crate) fn resend_page(&mut self, of: &StateType, first: u32, chain_hash: u64) -> Option<u32> {
         let table = self.tables.get(of)?;
-        let room = self.proof_room(of);
+        let (room, is_guarded) = (self.proof_room(of), self.roles.guards(of.as_str()));
         for (number, held) in table.from(first) {
             if number - first >= PAGE {
                 return Some(number);
             }
             let own = (held.source(), held.epoch()) == (&self.config.me, self.config.epoch);
-            if own && signer_of(held.proof()) != Some(chain_hash) {
+            if own && signer_of(held.proof()).is_none_or(|by| by != chain_hash && !is_guarded) {
                 self.outbox.push(of, (number, false), held.seq(), held.size() + room, false);
             }
         }

@@ -120,7 +120,7 @@ impl Store {
                 }
             }
         }
-        self.tables.retain(|_, table| table.entries() > 0);
+        self.tables.retain(|_, table| table.entries() > 0 || table.is_first_hand());
         self.drop_empty_types(round);
         dropped
     }
@@ -128,8 +128,9 @@ impl Store {
     /// Makes room for new types, beginning with those whose last writer is the oldest.
     fn drop_empty_types(&mut self, round: Round) {
         let Some(excess) = self.tables.len().checked_sub(TYPES_KEPT) else { return };
-        let empty =
-            self.tables.iter().filter(|(of, table)| table.is_empty() && !StateType::BUILT_IN.contains(of));
+        let empty = self.tables.iter().filter(|(of, table)| {
+            table.is_empty() && !table.is_first_hand() && !StateType::BUILT_IN.contains(of)
+        });
         let empty: BTreeSet<_> =
             empty.map(|(of, table)| (table.summaries().map(|entry| entry.epoch).max(), of.clone())).collect();
         for (_, of) in empty.into_iter().take(excess) {

@@ -1,11 +1,12 @@
 //! One type's records with their indexes, version vector, deadlines and digest. The store validates all input.
 //!
 //! This file stores and indexes records. `record` has their forms, `vector` and `entries` the version vector, and
-//! `signers` the proofs.
+//! `signers` the proofs. `first_hand` is for enforced orders.
 
 #[cfg(any(test, feature = "fuzzing"))]
 mod check;
 mod entries;
+mod first_hand;
 mod record;
 mod signers;
 mod vector;
@@ -78,6 +79,8 @@ pub(super) struct RecordTable {
     /// Invariant: the sum of the hashes of the vector's ranges and of the records with `Fate::Stays`. Other records end
     /// at different moments on each node, so only their dots count.
     digest: u64,
+    /// Replaces `digest` in a first-hand table. Invariant: the XOR of a term for each record and tombstone.
+    held_digest: Option<u64>,
     /// Invariant: the sum of the block hashes of the records with `Fate::Ends`.
     leases: u64,
     /// Caches `named_digest`. Invariant: emptied whenever `digest` changes.
@@ -100,6 +103,7 @@ impl RecordTable {
             expiries: BTreeSet::new(),
             tombstones: BTreeSet::new(),
             digest: 0,
+            held_digest: None,
             leases: 0,
             named: OnceLock::new(),
             live: 0,
@@ -107,7 +111,7 @@ impl RecordTable {
     }
 
     pub(super) fn digest(&self) -> u64 {
-        self.digest
+        self.held_digest.unwrap_or(self.digest)
     }
 
     pub(super) fn leases(&self) -> u64 {
@@ -119,7 +123,7 @@ impl RecordTable {
         let hash = || {
             let mut hasher = SipHasher13::new_with_keys(self.hash_key.0, self.hash_key.1);
             hasher.write(name.as_bytes());
-            hasher.write(&self.digest.to_le_bytes());
+            hasher.write(&self.digest().to_le_bytes());
             hasher.finish()
         };
         let named = *self.named.get_or_init(hash);
@@ -251,6 +255,11 @@ impl RecordTable {
         self.index(number);
     }
 
+    /// The slots of the tombstones.
+    pub(super) fn tombstones(&self) -> impl ExactSizeIterator<Item = u32> {
+        self.tombstones.iter().map(|(_, number)| *number)
+    }
+
     /// Removes the next due tombstone and raises the floor. Returns whether there was one.
     pub(super) fn collect(&mut self, now: Time) -> bool {
         let old = self.tombstones.first().copied().filter(|(kept, _)| *kept <= now);
@@ -369,6 +378,9 @@ impl RecordTable {
 
     /// Adds a record to the indexes by dot, expiry and signer, and to the hashes.
     fn index(&mut self, number: u32) {
+        if self.held_digest.is_some() {
+            self.toggle_held(number);
+        }
         let Some(held) = self.at_number(number) else { return };
         let (entry, RecordHead { seq, fate, .. }) = (held.entry() as usize, held.head());
         let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
@@ -387,6 +399,9 @@ impl RecordTable {
     }
 
     fn unindex(&mut self, number: u32) {
+        if self.held_digest.is_some() {
+            self.toggle_held(number);
+        }
         let Some(held) = self.at_number(number) else { return };
         let (entry, RecordHead { seq, fate, .. }) = (held.entry() as usize, held.head());
         let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));

@@ -75,7 +75,8 @@ impl Store {
         let collect = |table: &mut RecordTable| {
             std::iter::repeat_with(|| table.collect(now.time)).take_while(|old| *old).count()
         };
-        self.tables.values_mut().map(collect).sum()
+        let tables = self.tables.iter_mut().filter(|(of, _)| !self.roles.guards(of.as_str()));
+        tables.map(|(_, table)| collect(table)).sum()
     }
 }
 

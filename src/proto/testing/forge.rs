@@ -1,8 +1,8 @@
 //! Lets the simulator's Byzantine member sign arbitrary claims and records with its valid key.
 
-use crate::NodeId;
-use crate::proto::{Now, Protocol};
+use crate::proto::{Now, Protocol, Vector};
 use crate::wire::{ClaimBody, RecordBatch, SignedClaim};
+use crate::{NodeId, StateType};
 
 impl Protocol {
     /// Signs any claim with this node's key.
@@ -19,6 +19,23 @@ impl Protocol {
     /// Signs records as this node's, if their type requires it.
     pub(crate) fn forge_records(&mut self, batch: &mut RecordBatch, now: Now) {
         self.sign_batch(batch, now);
+    }
+
+    /// Stores records without looking at their signatures.
+    pub(crate) fn store_unchecked(&mut self, batch: &RecordBatch, now: Now) {
+        let mut effects = Vec::new();
+        self.store.merge(batch, now, &mut effects);
+        self.perform_effects(effects);
+    }
+
+    /// All records and tombstones of a type, to be replayed.
+    pub(crate) fn stored_batches(&self, of: &StateType, now: Now) -> Vec<RecordBatch> {
+        self.store.delta(of, &Vector::new(), usize::MAX, now).0
+    }
+
+    /// The digest of a guarded type, if this node is synced and has found no orphan in it.
+    pub(crate) fn settled_digest(&self, of: &StateType) -> Option<u64> {
+        (self.is_synced() && self.guard.orphans.of_type(of).is_none()).then(|| self.store.digest(of))
     }
 
     /// A member's claim, as this node would pass it on.

@@ -19,6 +19,7 @@ mod restarts;
 mod retirement;
 mod returns;
 mod revocation_lists;
+mod revocation_model;
 mod signatures;
 mod slow_key;
 mod small_worlds;

@@ -264,7 +264,7 @@ fn an_owner_restores_a_register_hidden_by_a_forged_tombstone() {
         wire(&mut a, &mut b, &[]).run(ms, ms + 50);
     }
     // Under a dot that the owner used for a record since superseded.
-    let record = WireRecord {
+    let record: WireRecord = WireRecord {
         seq: 2,
         key: "x".into(),
         version: 1,

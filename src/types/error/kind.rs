@@ -60,6 +60,7 @@ impl Error {
             Self::Config { .. }
             | Self::NeedsRestart { .. }
             | Self::Identity { .. }
+            | Self::Forbidden { .. }
             | Self::TypeDisabled { .. } => ErrorKind::Config,
             Self::File { .. }
             | Self::Bind { .. }
@@ -74,6 +75,7 @@ impl Error {
             | Self::ProviderExists { .. }
             | Self::HandlerExists { .. }
             | Self::SocketTaken { .. }
+            | Self::NotCompared { .. }
             | Self::NotForgettable { .. } => ErrorKind::Conflict,
             Self::Refused { .. } => ErrorKind::Refused,
             Self::Unreachable { .. } | Self::NoKeeper { .. } => ErrorKind::Unreachable,

@@ -22,6 +22,7 @@ mod plot;
 mod report;
 mod restart_storm;
 mod restarts;
+mod roles;
 mod rules;
 mod scale;
 mod table;
@@ -49,6 +50,7 @@ const COMMANDS: &[Command] = &[
     restarts::COMMAND,
     fleet::COMMAND,
     keys::COMMAND,
+    roles::COMMAND,
     years::COMMAND,
     epochs::COMMAND,
     detection::COMMAND,

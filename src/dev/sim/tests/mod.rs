@@ -21,6 +21,7 @@ mod overload;
 mod paths;
 mod renewal;
 mod restarts;
+mod roles;
 mod signatures;
 mod slow_links;
 mod state;

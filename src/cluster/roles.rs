@@ -1,0 +1,61 @@
+//! The handle's methods for roles: who may give orders, and what is in the way of enforcing that.
+
+use crate::{Cluster, Error, NodeId, RolesStatus, StateType};
+
+impl Cluster {
+    /// Returns each member's grants and setting of [`Roles`](crate::Roles), and the obstacles to enforcing them.
+    ///
+    /// # Errors
+    /// [`Error::NotRunning`].
+    ///
+    /// # Examples
+    /// ```
+    /// # fn show(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
+    /// for obstacle in cluster.roles()?.obstacles {
+    ///     println!("{obstacle}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn roles(&self) -> Result<RolesStatus, Error> {
+        self.driver().command(crate::driver::Core::survey_roles).ok_or(Error::NotRunning)
+    }
+
+    /// Checks whether roles let this node write a type, without writing. A node that is not running passes.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`] if roles are enforced, the type is guarded, and this node's certificate lacks the grant.
+    ///
+    /// # Examples
+    /// ```
+    /// # let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
+    /// let shows_drain_button = cluster.check_grant(&phalanx::StateType::DRAIN).is_ok();
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn check_grant(&self, state_type: &StateType) -> Result<(), Error> {
+        self.driver().command(|protocol, now| protocol.check_grant(state_type, now)).unwrap_or(Ok(()))
+    }
+
+    /// Writes the [disputed](RolesStatus::disputed) orders that a peer holds again, in this node's name, and returns their
+    /// number. Name only a peer that you trust: whatever it holds becomes an order. One call adopts up to 1 MiB of them.
+    ///
+    /// # Errors
+    /// [`Error::Forbidden`]; [`Error::NotCompared`]; [`Error::NotRunning`].
+    ///
+    /// # Examples
+    /// ```
+    /// # fn settle(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
+    /// let adopted = cluster.adopt_orders(&phalanx::NodeId::new("lb-1")?)?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn adopt_orders(&self, from: &NodeId) -> Result<usize, Error> {
+        self.driver().command(|protocol, now| protocol.adopt_from(from, now)).ok_or(Error::NotRunning)?
+    }
+
+    /// The node and the certificate's serial number that signed the record or tombstone under a key.
+    #[cfg(all(feature = "control", unix))]
+    pub(crate) fn signer_of(&self, state_type: &StateType, key: &str) -> Option<(NodeId, String)> {
+        self.driver().command(|protocol, now| protocol.certificate_of(state_type, key, now)).flatten()
+    }
+}

@@ -1,0 +1,41 @@
+//! The simulated authority's grants and revocations, and how many of the revocations each node knows.
+
+use std::collections::BTreeMap;
+
+use crate::{Grants, NodeId, types::grants::SignerRights};
+
+/// The issuer whose list with the number n has the first n revocations.
+pub(super) const ISSUER: u64 = 1;
+
+#[derive(Debug, Default)]
+pub(super) struct SimAuthority {
+    pub(super) grants: BTreeMap<NodeId, Grants>,
+    /// The end of a node's certificates, if they have one.
+    pub(super) ends_ms: BTreeMap<NodeId, u64>,
+    pub(super) revoked: Vec<NodeId>,
+    /// The number of each node's list. It outlasts a restart, as with a `state-dir`.
+    pub(super) lists: BTreeMap<NodeId, u64>,
+}
+
+impl SimAuthority {
+    pub(super) fn note_list(&mut self, node: &NodeId, issuer: u64, number: u64) {
+        if issuer == ISSUER {
+            let known = self.lists.entry(node.clone()).or_default();
+            *known = number.max(*known);
+        }
+    }
+
+    pub(super) fn is_revoked_at(&self, judge: &NodeId, signer: &NodeId) -> bool {
+        let known = self.lists.get(judge).copied().unwrap_or(0);
+        self.revoked.iter().zip(0..known).any(|(revoked, _)| revoked == signer)
+    }
+
+    pub(super) fn rights(&self, judge: &NodeId, signer: &NodeId) -> SignerRights {
+        SignerRights {
+            grants: self.grants.get(signer).cloned().unwrap_or_default(),
+            serial: String::new(),
+            end_ms: self.ends_ms.get(signer).copied().unwrap_or(u64::MAX),
+            is_revoked: self.is_revoked_at(judge, signer),
+        }
+    }
+}

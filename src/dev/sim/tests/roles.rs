@@ -1,0 +1,394 @@
+//! Tests that only signers with a grant give orders, and that revoking one changes no view.
+
+use bytes::Bytes;
+
+use super::secs;
+use crate::dev::sim::roles::{OrderLedger, OrderView, backend, give_orders};
+use crate::dev::sim::{WALL_BASE_MS, World, seeds};
+use crate::proto::Protocol;
+use crate::util::sync::lock;
+use crate::wire::{Bygone, Covers, Dots, ExchangeOpen, Forget, Packet, RecordBatch, StreamId, kind};
+use crate::{Error, EventKind, Grants, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value};
+
+/// Four plain members and an operator, which has listed web-1. Tombstones of other types last for 30 s.
+fn cluster(world: &mut World, mode: Roles) -> (Vec<NodeId>, NodeId) {
+    (world.checked, world.settings.roles.mode, world.settings.tombstone_ttl) = (false, mode, secs(30));
+    let (plain, operator) = (world.start(4), world.start_granted(Grants::operator()));
+    world.run(secs(10));
+    order(world, &operator, "web-1", "first");
+    (plain, operator)
+}
+
+fn order(world: &mut World, node: &NodeId, key: &str, value: &str) {
+    world.broadcast(node, &backend(), key, value);
+    world.run(secs(1));
+}
+
+fn view(orders: &[(&str, &str)]) -> OrderView {
+    orders.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect()
+}
+
+#[track_caller]
+fn all_have(world: &World, nodes: &[NodeId], orders: &[(&str, &str)]) {
+    for node in nodes {
+        assert_eq!(world.orders_at(node), view(orders), "at {node}");
+    }
+}
+
+#[track_caller]
+fn all_agree_on(world: &mut World, orders: &[(&str, &str)]) {
+    world.run(secs(2));
+    world.run_until(secs(90), |world| world.agree_on_orders(&world.live()));
+    all_have(world, &world.live(), orders);
+}
+
+fn status(world: &mut World, node: &NodeId) -> RolesStatus {
+    world.command(world.pid_of(node), Protocol::survey_roles)
+}
+
+fn try_to_write(world: &mut World, node: &NodeId, of: &str) -> Result<(), Error> {
+    let (of, value) = (StateType::shared(of.to_owned()), Value::encode("x").unwrap());
+    world.command(world.pid_of(node), |core, now| {
+        core.broadcast(&of, "k", value, Options::default(), now).map(drop)
+    })
+}
+
+fn all_dots_of(world: &World, node: &NodeId) -> Dots {
+    Dots::new(&backend(), node, world.process(node).epoch, vec![(1, 1_000)])
+}
+
+#[test]
+fn a_forbidden_write_fails_locally_and_names_the_live_operators() {
+    seeds(0..1, |world| {
+        world.settings.roles.further.insert("routes".into());
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        let job = world.start_granted(Grants::writes("drain").unwrap());
+        world.run(secs(3));
+        for of in ["backend", "lb-limit-rule", "lb-below-floor", "lb-forget", "routes"] {
+            let text = try_to_write(world, &job, of).unwrap_err().to_string();
+            assert!(text.ends_with("lacks the grant; give the order at an operator: n04"), "{text}");
+        }
+        assert!(["drain", "lb-order", "other"].iter().all(|of| try_to_write(world, &job, of).is_ok()));
+        assert!(try_to_write(world, &plain[0], "drain").unwrap_err().to_string().ends_with("n04, n05"));
+        assert_eq!(world.remove(&plain[0], &backend(), "web-1"), None);
+        world.leave(&operator);
+        world.run(secs(3));
+        assert!(
+            try_to_write(world, &job, "backend").unwrap_err().to_string().contains("no operator is alive")
+        );
+    });
+}
+
+#[test]
+fn an_order_or_deletion_of_a_plain_member_is_refused_and_reported_like_a_forgery() {
+    seeds(0..2, |world| {
+        let (plain, _) = cluster(world, Roles::Enforce);
+        for (value, is_signed) in [(Some("forged"), true), (None, true), (Some("forged"), false)] {
+            let mut batch = world.forged_order(&plain[0], "web-1", value);
+            batch.records[0].proof.truncate(if is_signed { usize::MAX } else { 0 });
+            world.push_orders(&plain[0], &batch);
+            world.run(secs(1));
+        }
+        assert_eq!(world.process(&plain[1]).core.counters().orders_refused, 3);
+        assert!(world.any_emitted(EventKind::RecordForged, &plain[0]));
+        all_agree_on(world, &[("web-1", "first")]);
+    });
+}
+
+#[test]
+fn no_majority_of_plain_members_gives_an_order_but_an_operator_can_adopt_it() {
+    seeds(0..2, |world| {
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        let batch = world.forged_order(&plain[0], "web-2", Some("theirs"));
+        for node in &plain[1..] {
+            world.push_orders(node, &batch);
+        }
+        world.run(secs(60));
+        all_have(world, std::slice::from_ref(&operator), &[("web-1", "first")]);
+        assert_eq!(status(world, &operator).disputed[0].holders.len(), 3);
+        let mut adopt = |at, from| world.command(world.pid_of(at), |core, now| core.adopt_from(from, now));
+        assert!(matches!(adopt(&plain[0], &plain[1]), Err(Error::Forbidden { .. })));
+        assert!(matches!(adopt(&operator, &operator), Err(Error::NotCompared { .. })));
+        assert_eq!(adopt(&operator, &plain[1]).unwrap(), 1);
+        all_agree_on(world, &[("web-1", "first"), ("web-2", "theirs")]);
+    });
+}
+
+#[test]
+fn false_coverage_and_bygone_dots_neither_erase_nor_hide_an_order() {
+    seeds(0..2, |world| {
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        let (pid, stream, dots) =
+            (world.pid_of(&plain[0]), StreamId(1 << 40 | 1), all_dots_of(world, &operator));
+        let mut frame =
+            Packet::of(kind::OPEN, &ExchangeOpen { clock: 0, members: 0, types: vec![], disabled: vec![] });
+        let empty: RecordBatch = RecordBatch::new(&backend(), &operator, dots.epoch, Vec::new());
+        frame.push(kind::RECORDS, &RecordBatch { carried: dots.ranges.clone(), ..empty });
+        frame.push(kind::BYGONE, &Bygone { dots: vec![dots.clone()] });
+        frame.push(kind::COVERS, &Covers { vectors: vec![dots.clone()], floors: vec![1_000] });
+        frame.push_raw(kind::DONE, &[]);
+        world.open_stream(pid, &plain[1], stream);
+        world.transmit_frame(pid, stream, frame.into_bytes());
+        world.run(secs(15));
+        assert_eq!(world.counted(|counters| counters.records_bygone), 0);
+        order(world, &operator, "web-2", "second");
+        all_have(world, &plain, &[("web-1", "first"), ("web-2", "second")]);
+        assert_eq!(world.counted(|counters| counters.impersonations + counters.records_healed), 0);
+    });
+}
+
+#[test]
+fn a_replay_revives_neither_a_deleted_order_nor_a_lease_at_a_node_that_joins_much_later() {
+    seeds(0..2, |world| {
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        let lease = Options { ttl: Some(secs(100)), urgent: true };
+        world.broadcast_with(&operator, &backend(), "web-2", Value::encode("lease").unwrap(), lease);
+        world.run(secs(1));
+        let old = world.copy_orders(&plain[0]).remove(0);
+        world.remove(&operator, &backend(), "web-1");
+        world.run(secs(200));
+        let joiner = world.start_granted(Grants::default());
+        world.run_until(secs(5), |world| world.info(&joiner, &operator).is_some());
+        world.command(world.pid_of(&joiner), |core, now| {
+            core.drop_page(&backend(), 0, now); // the liar is first
+            core.handle_message(&operator, &Packet::of(kind::RECORDS, &old).into_bytes(), now);
+        });
+        all_have(world, &[joiner], &[("web-1", "first")]);
+        all_agree_on(world, &[]);
+        world.push_orders(&plain[0], &old);
+        world.run(secs(1));
+        all_have(world, &world.live(), &[]);
+    });
+}
+
+#[test]
+fn an_order_that_is_dated_after_its_certificate_is_refused_and_earlier_ones_stay() {
+    seeds(0..1, |world| {
+        lock(&world.authority).ends_ms.insert(NodeId::new("n04").unwrap(), WALL_BASE_MS + 12_000);
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        world.run(secs(2));
+        assert!(try_to_write(world, &operator, "backend").unwrap_err().to_string().contains("has expired"));
+        world.crash(&operator);
+        let late = world.forged_order(&operator, "web-1", Some("late"));
+        world.inject(&plain[0], &plain[1], Packet::of(kind::RECORDS, &late).into_bytes());
+        world.start(1);
+        all_agree_on(world, &[("web-1", "first")]);
+    });
+}
+
+#[test]
+fn a_running_operator_adopts_the_orders_of_a_revoked_one_and_no_later_one() {
+    seeds(0..3, |world| {
+        let (plain, revoked) = cluster(world, Roles::Enforce);
+        let operator = world.start_granted(Grants::operator());
+        world.run(secs(3));
+        world.crash(&revoked);
+        world.revoke_at(&revoked, &plain[0]);
+        all_agree_on(world, &[("web-1", "first")]);
+        let forged = world.forged_order(&revoked, "web-1", Some("stolen"));
+        world.push_orders(&plain[0], &forged);
+        world.start_granted(Grants::default());
+        all_agree_on(world, &[("web-1", "first")]);
+        let adopted = status(world, &operator).adopted;
+        assert!(
+            matches!(&adopted[..], [order] if order.key == "web-1" && order.writer == revoked),
+            "{adopted:?}"
+        );
+    });
+}
+
+#[test]
+fn a_joiner_is_not_synced_until_a_later_operator_has_adopted_what_most_members_hold() {
+    seeds(0..3, |world| {
+        let (plain, revoked) = cluster(world, Roles::Enforce);
+        world.crash(&revoked);
+        world.revoke_at(&revoked, &plain[0]);
+        let joiner = world.start_granted(Grants::default());
+        world.run(secs(30));
+        let overrule = Packet::of(kind::OVERRULE, &all_dots_of(world, &revoked)).into_bytes();
+        world.inject(&plain[0], &plain[1], overrule);
+        world.run(secs(1));
+        assert!(!world.process(&joiner).core.is_synced());
+        all_have(world, &plain, &[("web-1", "first")]);
+        world.start_granted(Grants::operator());
+        all_agree_on(world, &[("web-1", "first")]);
+    });
+}
+
+#[test]
+fn orders_that_a_revoked_operator_gave_a_minority_are_overruled() {
+    seeds(0..3, |world| {
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        let revoked = world.start_granted(Grants::operator());
+        world.run(secs(3));
+        world.partition(&[&[plain[0].clone(), revoked.clone()], &[&plain[1..], &[operator]].concat()]);
+        world.revoke_at(&revoked, &plain[1]);
+        order(world, &revoked, "web-1", "late");
+        order(world, &revoked, "web-2", "late");
+        world.run(secs(20));
+        all_have(world, &plain[..1], &[("web-1", "late"), ("web-2", "late")]);
+        world.crash(&revoked);
+        world.heal();
+        all_agree_on(world, &[("web-1", "first")]);
+    });
+}
+
+#[test]
+fn not_even_an_operator_overrules_an_order_that_counts() {
+    seeds(0..1, |world| {
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        world.inject(
+            &operator,
+            &plain[0],
+            Packet::of(kind::OVERRULE, &all_dots_of(world, &operator)).into_bytes(),
+        );
+        world.run(secs(1));
+        assert_eq!(world.counted(|counters| counters.orders_overruled), 0);
+    });
+}
+
+#[test]
+fn all_nodes_drop_the_per_node_orders_of_a_revoked_signer() {
+    seeds(0..1, |world| {
+        world.settings.roles.further.insert("quota".into());
+        let ((plain, operator), of) = (cluster(world, Roles::Enforce), StateType::per_node("quota"));
+        let held = |world: &World| {
+            plain.iter().map(|node| world.process(node).core.states(&of).len()).sum::<usize>()
+        };
+        world.broadcast(&operator, &of, "k", "v");
+        world.run_until(secs(5), |world| held(world) == 4);
+        world.revoke_at(&operator, &plain[0]);
+        world.run_until(secs(5), |world| held(world) == 0);
+    });
+}
+
+#[test]
+fn a_member_reports_only_in_its_own_name() {
+    seeds(0..1, |world| {
+        let (plain, _) = cluster(world, Roles::Enforce);
+        for of in [StateType::HEALTH, StateType::CIRCUIT_BREAKER, StateType::DRAIN_PROGRESS] {
+            let mut batch = RecordBatch {
+                state_type: (&of).into(),
+                ..world.forged_order(&plain[2], "web-1", Some("down"))
+            };
+            batch.records[0].proof = Bytes::new();
+            world.inject(&plain[0], &plain[1], Packet::of(kind::RECORDS, &batch).into_bytes());
+            let own = world.broadcast(&plain[0], &of, "web-1", "down");
+            world.run(secs(1));
+            assert_eq!(world.process(&plain[1]).core.states(&of), [own]);
+        }
+    });
+}
+
+#[test]
+fn only_an_operator_has_a_member_forgotten() {
+    seeds(0..2, |world| {
+        let (plain, operator) = cluster(world, Roles::Enforce);
+        world.crash(&plain[3]);
+        world.run_until(secs(60), |world| world.all_see(&plain[3], NodeStatus::Dead));
+        let forget = |world: &mut World, at| {
+            world.command(world.pid_of(at), |core, now| core.order_forget(&plain[3], now))
+        };
+        assert!(matches!(forget(world, &plain[0]), Err(Error::Forbidden { .. })));
+        world.forget(&plain[0], &plain[3]);
+        let unsigned = Forget { node_id: plain[3].clone(), epoch: u64::MAX, incarnation: 0 };
+        world.inject(&plain[0], &plain[1], Packet::of(kind::FORGET, &unsigned).into_bytes());
+        world.run(secs(30));
+        assert_eq!(world.status(&plain[1], &plain[3]), Some(NodeStatus::Dead));
+        forget(world, &operator).unwrap();
+        world.run_until(secs(5), |world| {
+            world.live().iter().all(|node| world.info(node, &plain[3]).is_none())
+        });
+    });
+}
+
+#[test]
+fn a_cluster_goes_from_off_to_enforce_in_any_order_of_nodes_and_loses_no_order() {
+    seeds(0..12, |world| {
+        let (plain, operator) = cluster(world, Roles::Off);
+        order(world, &plain[0], "web-2", "unsigned");
+        world.remove(&plain[1], &backend(), "web-1");
+        world.run(secs(1));
+        world.has_disk = world.live().into_iter().filter(|_| world.rng.bool()).collect();
+        let mut expected = view(&[("web-2", "unsigned")]);
+        for mode in [Roles::Report, Roles::Enforce] {
+            assert_eq!(status(world, &operator).obstacles.is_empty(), mode == Roles::Enforce);
+            world.settings.roles.mode = mode;
+            let mut nodes = world.live();
+            world.rng.shuffle(&mut nodes);
+            for node in nodes {
+                world.restart(&node);
+                world.run_until(secs(30), |world| world.process(&node).core.is_synced());
+                assert_eq!(world.orders_at(&node), expected, "{node} in {mode}");
+                let (writer, key) =
+                    (if mode == Roles::Report { &node } else { &operator }, format!("{node} {mode}"));
+                order(world, writer, &key, "meanwhile");
+                expected.insert(key, "meanwhile".into());
+                world.run(secs(2));
+            }
+            world.run(secs(30));
+        }
+        assert!(world.agree_on_orders(&world.live()) && world.orders_at(&plain[0]) == expected);
+        assert!(world.counted(|counters| counters.orders_tolerated) > 0);
+        assert_eq!(world.counted(|counters| counters.orders_refused + counters.records_forged), 0);
+    });
+}
+
+#[test]
+fn the_ledger_of_orders_finds_a_forged_an_overdue_and_a_lost_one() {
+    let given = [(("a".into(), "order".into()), u64::MAX), (("b".into(), "lease".into()), 5)].into();
+    let ledger = OrderLedger { given, settled: view(&[("a", "order")]), ..OrderLedger::default() };
+    let both = view(&[("a", "order"), ("b", "lease")]);
+    assert_eq!(ledger.check(&both, true, 5), Ok(()));
+    assert!(ledger.check(&both, true, 6).is_err());
+    assert!(ledger.check(&view(&[("a", "forged")]), false, 0).is_err());
+    assert!(ledger.check(&view(&[]), true, 0).is_err());
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[test]
+    fn replicas_converge_with_a_liar_partitions_and_revoked_operators() {
+        seeds(0..4, |world| assert!(give_orders(world, secs(400)).orders > 0));
+    }
+
+    #[test]
+    fn all_nodes_keep_the_same_latest_tombstones_of_a_guarded_type() {
+        seeds(0..1, |world| {
+            let (plain, operator) = cluster(world, Roles::Enforce);
+            // Each write is replaced before it is sent, and leaves a gap in the peers' vectors.
+            for hundred in 0..200 {
+                world.command(world.pid_of(&operator), |core, now| {
+                    for key in (0..100).map(|number| format!("{hundred}-{number}")) {
+                        core.broadcast(&backend(), &key, Value::encode(&0).unwrap(), Options::default(), now)
+                            .unwrap();
+                        core.remove(&backend(), &key, now);
+                    }
+                });
+                world.run(secs(1) / 10);
+            }
+            world.run(secs(60));
+            all_agree_on(world, &[("web-1", "first")]);
+            let stored: usize = world.copy_orders(&plain[0]).iter().map(|batch| batch.records.len()).sum();
+            assert_eq!(stored, 16_384 + 1);
+        });
+    }
+
+    #[test]
+    fn a_later_operator_adopts_ten_thousand_orders_of_a_revoked_one() {
+        seeds(0..1, |world| {
+            let (plain, revoked) = cluster(world, Roles::Enforce);
+            (2..=10_000).for_each(|number| {
+                drop(world.broadcast(&revoked, &backend(), &format!("web-{number}"), "x"))
+            });
+            world.run(secs(5));
+            world.crash(&revoked);
+            world.revoke_at(&revoked, &plain[0]);
+            let operator = world.start_granted(Grants::operator());
+            world.run_until(secs(120), |world| world.agree_on_orders(&world.live()));
+            assert_eq!(world.orders_at(&operator).len(), 10_000);
+        });
+    }
+}

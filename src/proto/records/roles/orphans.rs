@@ -1,0 +1,239 @@
+//! Tracks *orphans*: stored orders that lack the signature of a certificate in force with the grant.
+//!
+//! They are from before `enforce`, or their signer was revoked. They stay in force where they are, so that no balancer
+//! changes. A node with the grant *adopts* them: it writes them again in its own name.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::disputes::{DisputeVerdict, overruling, voters};
+use super::{LISTED_MAX, OrderGuard, review_soon, reviewed, rights, size_of_order};
+use crate::proto::{Io, Now, Output, Protocol, Ranges, Store, Time, Vector, store::PAGE, store::Precedence};
+use crate::proto::{output::OrderNews, role_rules::AUTHOR_TYPE};
+use crate::wire::{Dots, RecordBatch, limits};
+use crate::{NodeId, ReviewedOrder, StateType, SyncableState};
+
+/// The bytes of orphans adopted in one review: about 300 orders, whose signatures take 10 ms.
+const ADOPTED_AT_ONCE: usize = 48 * 1024;
+/// An enforcing operator waits this long for all members to say whether they hold successors of its orphans.
+const ASKS_FOR: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::proto) struct Orphans {
+    /// Has no empty vector.
+    dots: BTreeMap<StateType, Vector>,
+    /// The digest of each type when it was last searched.
+    searched: BTreeMap<StateType, u64>,
+    /// Since when there are orphans that this node may adopt.
+    since: Option<Time>,
+    adopted: VecDeque<ReviewedOrder>,
+}
+
+impl Orphans {
+    pub(in crate::proto) fn of_type(&self, of: &StateType) -> Option<&Vector> {
+        self.dots.get(of)
+    }
+
+    pub(super) fn contains(&self, of: &StateType, (source, epoch, seq): (&NodeId, u64, u64)) -> bool {
+        self.of_type(of)
+            .and_then(|dots| dots.get(&(source.clone(), epoch)))
+            .is_some_and(|dots| dots.contains(seq))
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.dots.values().flat_map(Vector::values).map(Ranges::count).sum()
+    }
+
+    pub(super) fn adopted(&self) -> Vec<ReviewedOrder> {
+        self.adopted.iter().cloned().collect()
+    }
+
+    /// Has the next review search all types, after a change that no digest shows.
+    pub(super) fn invalidate(&mut self) {
+        self.searched.clear();
+    }
+
+    pub(super) fn awaits_answers(&self) -> bool {
+        self.since.is_some()
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (&StateType, &(NodeId, u64), &Ranges)> {
+        self.dots.iter().flat_map(|(of, vector)| vector.iter().map(move |(entry, dots)| (of, entry, dots)))
+    }
+
+    fn note_adopted(&mut self, io: &mut Io, order: ReviewedOrder) {
+        io.outputs.push_back(Output::Orders(Box::new(OrderNews::Adopted(order.clone()))));
+        if self.adopted.len() == LISTED_MAX {
+            self.adopted.pop_front();
+        }
+        self.adopted.push_back(order);
+    }
+}
+
+impl OrderGuard {
+    /// Whether this node may write another node's order again. A per-node record exists only in its owner's name.
+    pub(super) fn may_adopt(&self, of: &StateType, is_own: bool, now: Now) -> bool {
+        self.has_grant(of.as_str(), now) && (is_own || !of.is_per_node())
+    }
+
+    /// The next orphans that this node may adopt.
+    fn next_orphans(&self, store: &Store, me: &NodeId, now: Now) -> Vec<RecordBatch> {
+        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let entries = self.orphans.entries().filter(|(of, entry, _)| self.may_adopt(of, entry.0 == *me, now));
+        for (of, (source, epoch), dots) in entries {
+            for seq in dots.iter().flat_map(|(lo, hi)| lo..=hi) {
+                if bytes >= ADOPTED_AT_ONCE {
+                    return batches;
+                }
+                let (batch, _) =
+                    store.records_at(of, source, *epoch, &Ranges::from_iter([seq]), usize::MAX, now);
+                bytes += batch.iter().flat_map(|batch| &batch.records).map(size_of_order).sum::<usize>();
+                batches.extend(batch);
+            }
+        }
+        batches
+    }
+}
+
+impl Protocol {
+    /// Searches the guarded types that have changed.
+    pub(in crate::proto) fn find_orphans(&mut self, now: Now) {
+        let Self { guard, store, config, crypto, members, signatures, me, .. } = self;
+        let OrderGuard { own, rights, orphans, .. } = guard;
+        let types = store.types();
+        orphans.dots.retain(|of, _| types.contains(of));
+        for of in types.into_iter().filter(|of| config.roles.guards(of.as_str())) {
+            if orphans.searched.insert(of.clone(), store.digest(&of)) == Some(store.digest(&of)) {
+                continue;
+            }
+            let dots = store.dots_where(&of, |(source, epoch), chain, timestamp_ms| {
+                let rights = match chain {
+                    Some(chain) => {
+                        rights.of_signer(&**crypto, (&signatures.chains, members), &(source.clone(), chain))
+                    }
+                    // It is signed when it is sent.
+                    None => own.as_ref().filter(|_| source == me && epoch == members.me().body.epoch),
+                };
+                rights::judge(rights, of.as_str(), timestamp_ms).is_err()
+            });
+            if dots.is_empty() {
+                orphans.dots.remove(&of);
+            } else {
+                orphans.dots.insert(of, dots);
+            }
+        }
+        let has_work = guard.orphans.entries().any(|(of, entry, _)| guard.may_adopt(of, entry.0 == *me, now));
+        guard.orphans.since = has_work.then(|| guard.orphans.since.unwrap_or(now.time));
+    }
+
+    /// Adopts and overrules as far as the votes allow, and asks for the missing ones.
+    pub(super) fn settle_orphans(&mut self, now: Now) {
+        let Self { guard, store, io, me, .. } = self;
+        let is_enforcing = self.config.roles.is_enforcing();
+        // Nobody else can write a per-node order again, so all nodes drop it.
+        let lost = guard.orphans.entries().filter(|(of, entry, _)| {
+            is_enforcing && of.is_per_node() && !guard.may_adopt(of, entry.0 == *me, now)
+        });
+        let dropped: Vec<_> =
+            lost.flat_map(|(of, entry, dots)| drop_orphans(io, store, of, entry, dots)).collect();
+        self.emit_deleted(dropped);
+
+        self.guard.disputes.close_settled(&self.store, &self.members, now);
+        let own_since = self.guard.orphans.since;
+        let Some(since) = own_since.max(self.guard.disputes.latest()) else { return };
+        let voters = voters(&self.guard.rights, &*self.crypto, &self.members);
+        for (batch, holders) in self.guard.disputes.take_decided(DisputeVerdict::Adopt, &voters, now) {
+            self.adopt_orders(&batch, &holders, now);
+        }
+        let unanswered = |since| self.guard.disputes.unanswered(&self.members, &voters, since);
+        let to_ask = if is_enforcing { unanswered(since) } else { Vec::new() };
+        if let Some(since) = own_since {
+            // The adoption of an outdated orphan could beat its successor, whose version may be only one above.
+            let has_asked =
+                !is_enforcing || unanswered(since).is_empty() || now.time.since(since) >= ASKS_FOR;
+            let is_informed = self.sync_state.is_synced() || self.guard.disputes.has_synced_answer();
+            let has_room = self.store.unspread_bytes() + self.signatures.queue.bytes() < ADOPTED_AT_ONCE;
+            if has_asked && is_informed && has_room && self.sync_state.purges.is_empty() {
+                for batch in self.guard.next_orphans(&self.store, &self.me, now) {
+                    self.adopt_orders(&batch, &BTreeSet::new(), now);
+                }
+            }
+        } else {
+            // Only now, since a holder would refuse an orphan as the replacement.
+            for (batch, holders) in self.guard.disputes.take_decided(DisputeVerdict::Overrule, &voters, now) {
+                for holder in &holders {
+                    self.io.send(&self.members, holder, overruling(&self.store, &batch, now));
+                }
+            }
+        }
+        for peer in self.io.rng.choose_multiple(to_ask, limits::EXCHANGES_MAX) {
+            self.sync_early(&peer, now);
+        }
+    }
+
+    /// Writes orders again in this node's name. `holders` is empty if they are stored here. Returns their number.
+    pub(super) fn adopt_orders(
+        &mut self,
+        batch: &RecordBatch,
+        holders: &BTreeSet<NodeId>,
+        now: Now,
+    ) -> usize {
+        let (of, mut effects, mut adopted) = (StateType::from(&batch.state_type), Vec::new(), 0);
+        for record in &batch.records {
+            if !holders.is_empty() && self.store.precedence(&of, batch, record, now) != Precedence::Wins {
+                continue;
+            }
+            self.store.write_again(&of, record, now, &mut effects);
+            adopted += 1;
+            self.io.counters.orders_adopted += 1;
+            // Thousands of old deletions and notes of authors would push the orders in force off the list.
+            let is_old = record.deleted && record.timestamp_ms < self.store.tombstones_reach_ms(now);
+            if !is_old && of.as_str() != AUTHOR_TYPE {
+                self.guard.orphans.note_adopted(&mut self.io, reviewed(batch, record, holders.clone()));
+            }
+        }
+        self.note_own_write(&of, now);
+        self.perform_effects(effects);
+        self.flush_soon(now);
+        review_soon(&mut self.io, now);
+        adopted
+    }
+
+    /// Drops orphans that most members lack, on the word of a peer with the grant. An order that counts never goes so.
+    pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots, now: Now) {
+        let Some((of, dots)) = self.store.kept_dots(overruled) else { return };
+        let Some(peer) = self.members.get(from).filter(|_| self.config.roles.enforces(of.as_str())) else {
+            return;
+        };
+        let rights = self.guard.rights.of_member(&*self.crypto, &self.members, peer);
+        if rights::judge(rights.as_ref(), of.as_str(), now.wall_ms).is_err() {
+            self.io.counters.bygone_refused += 1;
+            return;
+        }
+        let entry = (overruled.source.clone(), overruled.epoch);
+        let Some(orphans) = self.guard.orphans.of_type(&of).and_then(|orphans| orphans.get(&entry)) else {
+            return;
+        };
+        let dropped = drop_orphans(&mut self.io, &mut self.store, &of, &entry, &dots.intersection(orphans));
+        self.sync_state.note_change(now.time);
+        self.emit_deleted(dropped);
+    }
+}
+
+/// Drops orphans without a tombstone, up to a page of each range. Returns the live ones, each with its epoch.
+fn drop_orphans(
+    io: &mut Io,
+    store: &mut Store,
+    of: &StateType,
+    (source, epoch): &(NodeId, u64),
+    dots: &Ranges,
+) -> Vec<(SyncableState, u64)> {
+    let ranges = dots.iter().take(PAGE as usize);
+    let dropped: Vec<_> =
+        ranges.flat_map(|range| store.drop_bygone(of, (source, *epoch), range, true).0).collect();
+    io.counters.records_bygone += dropped.len() as u64;
+    io.counters.orders_overruled += dropped.len() as u64;
+    io.outputs
+        .extend(dropped.iter().map(|order| Output::Orders(Box::new(OrderNews::Dropped(order.clone())))));
+    dropped.into_iter().map(|order| (order, *epoch)).collect()
+}

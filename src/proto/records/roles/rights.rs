@@ -1,0 +1,75 @@
+//! Judges the signer of an order by its certificate chain, and caches the chains' rights until the trust changes.
+
+use std::collections::BTreeMap;
+
+use crate::NodeId;
+use crate::proto::records::{signatures::RecordFault, writer_chains::WriterChains};
+use crate::proto::{CoreCrypto, Member, Members, role_rules::permits};
+use crate::types::grants::SignerRights;
+
+/// The cache is emptied at this size, twice that of a full member table, since a peer can name signers at will.
+const CACHED_MAX: usize = 1 << 17;
+/// The members judged in one review. Each takes a signature check or two, so this blocks the core for about 10 ms.
+const MEMBERS_AT_ONCE: usize = 64;
+
+/// Decides whether an order of that type and date counts. Reads no clock, so that all replicas decide alike.
+pub(super) fn judge(rights: Option<&SignerRights>, name: &str, timestamp_ms: u64) -> Result<(), RecordFault> {
+    match rights {
+        None => Err(RecordFault::Unproved),
+        Some(rights) if !permits(&rights.grants, name) => Err(RecordFault::Ungranted),
+        Some(rights) if timestamp_ms > rights.end_ms => Err(RecordFault::Postdated),
+        Some(rights) if rights.is_revoked => Err(RecordFault::Revoked),
+        Some(_) => Ok(()),
+    }
+}
+
+/// The rights by node and chain hash; `None` for a chain that no trusted root has issued to that node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RightsCache(BTreeMap<(NodeId, u64), Option<SignerRights>>);
+
+impl RightsCache {
+    /// The rights of a record's signer; `None` if its chain is missing or not trusted.
+    pub(super) fn of_signer(
+        &mut self,
+        crypto: &dyn CoreCrypto,
+        (chains, members): (&WriterChains, &Members),
+        signer: &(NodeId, u64),
+    ) -> Option<&SignerRights> {
+        if !self.0.contains_key(signer) {
+            let rights = crypto.judge_signer(&signer.0, &chains.get(members, signer)?);
+            self.insert(signer.clone(), rights);
+        }
+        self.0.get(signer)?.as_ref()
+    }
+
+    /// The rights of the certificate that signed a member's claim.
+    pub(super) fn of_member(
+        &self,
+        crypto: &dyn CoreCrypto,
+        members: &Members,
+        member: &Member,
+    ) -> Option<SignerRights> {
+        let signer = signer_of_claim(member);
+        let judge = || crypto.judge_signer(&signer.0, &members.chain(signer.1)?);
+        self.0.get(&signer).map_or_else(judge, Clone::clone)
+    }
+
+    /// Judges some members in advance, so that a refused write need not judge them all to name the operators.
+    pub(super) fn learn_members(&mut self, crypto: &dyn CoreCrypto, members: &Members) {
+        let new = members.iter().filter(|(_, member)| !self.0.contains_key(&signer_of_claim(member)));
+        for (_, member) in new.take(MEMBERS_AT_ONCE).collect::<Vec<_>>() {
+            self.insert(signer_of_claim(member), self.of_member(crypto, members, member));
+        }
+    }
+
+    fn insert(&mut self, signer: (NodeId, u64), rights: Option<SignerRights>) {
+        if self.0.len() >= CACHED_MAX {
+            self.0.clear();
+        }
+        self.0.insert(signer, rights);
+    }
+}
+
+fn signer_of_claim(member: &Member) -> (NodeId, u64) {
+    (member.body.node_id.clone(), member.signed.chain_hash)
+}

@@ -1,0 +1,103 @@
+//! Publishes this node's setting of roles, and gives an account of all members' settings and grants.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use serde::{Deserialize, Serialize};
+
+use super::OrderGuard;
+use crate::proto::role_rules::SETTING_TYPE;
+use crate::proto::{Member, Now, Protocol, ProtocolConfig, Store, Time, store::signer_of};
+use crate::wire::RecordBatch;
+use crate::{MemberRole, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value};
+
+const KEY: &str = "setting";
+/// The record expires, so that departed nodes leave nothing behind. It is renewed after a third of this time.
+const LASTS: Duration = Duration::from_secs(24 * 3_600);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Setting {
+    roles: Roles,
+    guard_types: BTreeSet<String>,
+    orphans: u64,
+}
+
+/// The number of orphans that was last published, and when.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PublishedSetting(Option<(u64, Time)>);
+
+impl OrderGuard {
+    fn own_setting(&self, config: &ProtocolConfig) -> Setting {
+        Setting {
+            roles: config.roles.mode,
+            guard_types: config.roles.further.clone(),
+            orphans: self.orphans.count(),
+        }
+    }
+
+    /// Takes the record to write, if it has changed or is due.
+    pub(super) fn setting_to_publish(
+        &mut self,
+        config: &ProtocolConfig,
+        now: Now,
+    ) -> Option<(StateType, &'static str, Value, Options)> {
+        let orphans = self.orphans.count();
+        if self.setting.0.is_some_and(|(before, at)| before == orphans && now.time.since(at) < LASTS / 3) {
+            return None;
+        }
+        self.setting.0 = Some((orphans, now.time));
+        let value = Value::encode(&self.own_setting(config)).ok()?;
+        Some((StateType::per_node(SETTING_TYPE), KEY, value, Options { ttl: Some(LASTS), urgent: false }))
+    }
+}
+
+/// The setting that a member has published since its last start.
+fn setting_of(store: &Store, member: &Member) -> Option<Setting> {
+    let mut records = store.of_source(&StateType::per_node(SETTING_TYPE), &member.body.node_id).into_iter();
+    records.find(|(record, epoch)| record.key == KEY && *epoch == member.body.epoch)?.0.value.decode().ok()
+}
+
+impl Protocol {
+    /// Searches for orphans first, so that an order of the last second is not overlooked.
+    pub(crate) fn survey_roles(&mut self, now: Now) -> RolesStatus {
+        self.find_orphans(now);
+        let Self { guard, members, config, store, .. } = &*self;
+        let mut status = RolesStatus {
+            roles: config.roles.mode,
+            adopted: guard.orphans.adopted(),
+            disputed: guard.disputes.listed(),
+            ..RolesStatus::default()
+        };
+        for (id, member) in members.iter().filter(|(_, member)| member.status != NodeStatus::Left) {
+            let rights = guard.rights.of_member(&*self.crypto, members, member);
+            if rights.as_ref().is_some_and(|rights| rights.is_revoked) {
+                continue;
+            }
+            let setting =
+                if *id == self.me { Some(guard.own_setting(config)) } else { setting_of(store, member) };
+            let role = MemberRole {
+                is_live: member.is_live(),
+                grants: rights.map(|rights| rights.grants).unwrap_or_default(),
+                roles: setting.as_ref().map(|setting| setting.roles),
+                orphans: setting.as_ref().map_or(0, |setting| setting.orphans),
+                guard_types: setting.map(|setting| setting.guard_types).unwrap_or_default(),
+            };
+            status.members.insert(id.clone(), role);
+        }
+        status.find_obstacles(&self.me, self.sync_state.is_synced());
+        status
+    }
+
+    /// The node and the certificate's serial number that signed the record or tombstone under a key.
+    #[cfg_attr(not(feature = "control"), allow(dead_code, reason = "only the control socket logs orders"))]
+    pub(crate) fn certificate_of(&self, of: &StateType, key: &str, now: Now) -> Option<(NodeId, String)> {
+        let RecordBatch { source, epoch, records, .. } = self.store.batch_under(of, key, &self.me, now)?;
+        let is_unsent =
+            source == self.me && epoch == self.members.me().body.epoch && self.config.signs(of.as_str());
+        let chain = match signer_of(&records[0].proof) {
+            Some(hash) => self.signatures.chains.get(&self.members, &(source.clone(), hash))?,
+            None => is_unsent.then(|| self.crypto.chain())?,
+        };
+        let serial = self.crypto.judge_signer(&source, &chain)?.serial;
+        Some((source, serial))
+    }
+}

@@ -1,0 +1,152 @@
+//! Stores the types that roles guard. A signed tombstone is the only proof of a deletion that a member cannot fake, so
+//! their tombstones outlast `tombstone-ttl-ms`.
+
+use bytes::{Bytes, BytesMut};
+
+use super::table::{Incoming, RecordRef, signer_of};
+use super::{Effect, Fate, RecordHead, RecordTable, Store, Vector, lamport, merge::is_valid, own::to_wire};
+use crate::proto::{Now, role_rules::RoleRules};
+use crate::wire::{RecordBatch, WireRecord};
+use crate::{NodeId, StateType};
+
+/// The tombstones of a guarded type that stay at any age. A joiner verifies that many signatures in under two seconds
+/// (SECURITY.md has the rate).
+const TOMBSTONES_KEPT: usize = 16_384;
+
+/// How a received order compares with the record under its key, whatever the version vector says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Precedence {
+    Wins,
+    /// It is the stored record, with another proof.
+    OtherProof,
+    /// It loses, is stored already, or breaks a limit.
+    Needless,
+}
+
+impl Store {
+    /// Applies the roles to an empty store.
+    pub(crate) fn guard(&mut self, rules: &RoleRules) {
+        self.roles = rules.clone();
+        self.config.signed = rules.add_to(self.config.signed.clone());
+        // These tables always exist, or a member could block orders by using up the types.
+        for name in rules.guarded().filter(|_| rules.is_enforcing()) {
+            self.table(&StateType::shared(name.to_owned()));
+        }
+    }
+
+    pub(crate) fn precedence(
+        &self,
+        of: &StateType,
+        batch: &RecordBatch,
+        record: &WireRecord,
+        now: Now,
+    ) -> Precedence {
+        if !is_valid(record, now) {
+            return Precedence::Needless;
+        }
+        let Some(held) = self.stored(of, &record.key, &batch.source) else {
+            // Nodes collect at different moments, and would return old tombstones to each other for ever.
+            let is_collected = record.deleted && Some(&record.version) <= self.collected.get(of);
+            return if is_collected { Precedence::Needless } else { Precedence::Wins };
+        };
+        let WireRecord { seq, version, timestamp_ms, .. } = *record;
+        let incoming = Incoming {
+            key: &record.key,
+            source: &batch.source,
+            epoch: batch.epoch,
+            head: RecordHead { seq, version, timestamp_ms, fate: self.fate_of(record, now) },
+            value: if record.deleted { &[] } else { &record.value },
+            proof: &record.proof,
+        };
+        let is_same = held.dot() == (&batch.source, batch.epoch, seq)
+            && held.is_same_write(&incoming)
+            && held.value() == incoming.value
+            && std::mem::discriminant(&held.fate()) == std::mem::discriminant(&incoming.head.fate);
+        if RecordTable::wins(of.is_per_node(), &incoming, held) {
+            Precedence::Wins
+        } else if is_same && !record.proof.is_empty() && held.proof() != incoming.proof {
+            Precedence::OtherProof
+        } else {
+            Precedence::Needless
+        }
+    }
+
+    fn fate_of(&self, record: &WireRecord, now: Now) -> Fate {
+        match record.ttl_ms {
+            _ if record.deleted => Fate::Ended(now.time + self.config.tombstone_ttl),
+            Some(ttl_ms) => Fate::Ends(now.time + std::time::Duration::from_millis(ttl_ms)),
+            None => Fate::Stays,
+        }
+    }
+
+    /// The dots of a type's records and tombstones.
+    pub(crate) fn held_dots(&self, of: &StateType) -> Vector {
+        self.tables.get(of).map(RecordTable::held_dots).unwrap_or_default()
+    }
+
+    /// The dots of the records and tombstones that `matches` selects by source, epoch, signing chain and timestamp.
+    pub(crate) fn dots_where(
+        &self,
+        of: &StateType,
+        mut matches: impl FnMut((&NodeId, u64), Option<u64>, u64) -> bool,
+    ) -> Vector {
+        let mut dots = Vector::new();
+        for (_, held) in self.tables.get(of).into_iter().flat_map(|table| table.from(0)) {
+            let (source, epoch, seq) = held.dot();
+            if matches((source, epoch), signer_of(held.proof()), held.timestamp_ms()) {
+                dots.entry((source.clone(), epoch)).or_default().insert(seq);
+            }
+        }
+        dots
+    }
+
+    /// The record or tombstone that a record of `source` under `key` would have to beat, as a batch.
+    pub(crate) fn batch_under(
+        &self,
+        of: &StateType,
+        key: &str,
+        source: &NodeId,
+        now: Now,
+    ) -> Option<RecordBatch> {
+        let held = self.stored(of, key, source)?;
+        let records = vec![to_wire(held, &mut BytesMut::new(), now)];
+        Some(self.for_any_version(RecordBatch::new(of, held.source(), held.epoch(), records)))
+    }
+
+    /// Repeats a record as a local write. The next version beats the original, and still loses to a later order.
+    pub(crate) fn write_again(
+        &mut self,
+        of: &StateType,
+        record: &WireRecord,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) {
+        let version = record.version.saturating_add(1);
+        self.clock.witness(version, now.wall_ms);
+        let value = if record.deleted { Bytes::new() } else { record.value.clone() };
+        // The floor obeys the oldest order first, so the date stays. A future one may lie beyond this node's certificate.
+        let own = self.own(version, record.timestamp_ms.min(now.wall_ms), self.fate_of(record, now), value);
+        self.write(of, &record.key, own, false, effects);
+    }
+
+    /// Removes the tombstones of guarded types that are both due and not among the latest. Versions decide, so that all
+    /// nodes remove the same.
+    pub(crate) fn collect_guarded(&mut self, now: Now) {
+        let due = lamport::least(self.tombstones_reach_ms(now));
+        for (of, table) in self.tables.iter_mut().filter(|(of, _)| self.roles.guards(of.as_str())) {
+            table.forget_scattered_dots();
+            let Some(surplus) = table.tombstones().len().checked_sub(TOMBSTONES_KEPT + 1) else { continue };
+            let version =
+                |number| table.at_number(number).map(|held: RecordRef<'_>| (held.version(), number));
+            let mut tombstones: Vec<_> = table.tombstones().filter_map(version).collect();
+            tombstones.sort_unstable();
+            let last = tombstones[surplus].0.min(due);
+            self.collected.insert(of.clone(), last);
+            for (_, number) in tombstones.into_iter().take_while(|(version, _)| *version <= last) {
+                if let Some(gone) = table.take_out(number).filter(|_| !self.roles.is_enforcing()) {
+                    table.raise_floor(&gone.source, gone.epoch, gone.head.seq);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The setting `roles`, and a node's account of who may give orders.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{grants::Grants, node::NodeId};
+
+/// Whether only certificates with a [grant](Grants) may give orders.
+///
+/// An *order* is a record of a guarded type: `backend`, `drain`, `lb-limit-rule`, and those in
+/// [`Config::guard_types`](crate::Config::guard_types).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Roles {
+    /// Every member may give orders.
+    #[default]
+    Off,
+    /// Every member may give orders. The node signs its own, and counts those that `Enforce` would refuse. An operator
+    /// writes those again in its own name.
+    Report,
+    /// The node accepts an order only if its signer has the grant, and a report only if the reporter has signed it.
+    Enforce,
+}
+
+impl fmt::Display for Roles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Off => "off",
+            Self::Report => "report",
+            Self::Enforce => "enforce",
+        })
+    }
+}
+
+/// The roles in a cluster, as one node knows them. [`Cluster::roles`](crate::Cluster::roles) returns it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RolesStatus {
+    /// This node's setting.
+    pub roles: Roles,
+    /// This node, and each member that has neither left nor been revoked.
+    pub members: BTreeMap<NodeId, MemberRole>,
+    /// The reasons why `enforce` would lose orders or reports now, each with its remedy. Empty if there is none.
+    pub obstacles: Vec<String>,
+    /// The latest 1,024 orders that this node has written again in its own name since its start, for review.
+    pub adopted: Vec<ReviewedOrder>,
+    /// Up to 1,024 orders that peers hold and this node refuses. Only a node with the grant lists them.
+    pub disputed: Vec<ReviewedOrder>,
+}
+
+/// A member's grants and its setting of `roles`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct MemberRole {
+    /// The member is alive or suspect.
+    pub is_live: bool,
+    /// The grants that its certificate and all intermediates above it have.
+    pub grants: Grants,
+    /// Its setting. `None` if it has reported none: roles are off there, or it runs an older version.
+    pub roles: Option<Roles>,
+    /// Its setting `guard-types`.
+    pub guard_types: BTreeSet<String>,
+    /// The orders and deletions that it holds without the signature of a certificate in force that has the grant.
+    pub orphans: u64,
+}
+
+/// An order or deletion whose writer lacked the grant, did not sign, or was revoked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ReviewedOrder {
+    /// The name of the record's type.
+    pub state_type: String,
+    /// The record's key.
+    pub key: String,
+    /// The node that the record named as its writer.
+    pub writer: NodeId,
+    /// The record is a deletion.
+    pub deleted: bool,
+    /// The peers that hold it, if this node had refused it.
+    pub holders: BTreeSet<NodeId>,
+}
+
+impl RolesStatus {
+    /// Finds the obstacles in the members' roles, as the node `me` sees them.
+    pub(crate) fn find_obstacles(&mut self, me: &NodeId, is_synced: bool) {
+        let guarded = self.members.get(me).map(|own| &own.guard_types);
+        let is_on = |member: &MemberRole| member.roles > Some(Roles::Off);
+        let mut found = Vec::new();
+        if !is_synced {
+            found.push("this node is not synced, so it may not know all members and orders".into());
+        }
+        if !self.members.values().any(|member| member.is_live && member.grants.is_operator()) {
+            found.push("no operator is alive; start an agent whose certificate has that grant".into());
+        }
+        let mut add = |applies: &dyn Fn(&MemberRole) -> bool, what: &str| {
+            let nodes = self.members.iter().filter(|(_, member)| applies(member));
+            let nodes: Vec<_> = nodes.map(|(id, _)| id.as_str()).collect();
+            found.extend((!nodes.is_empty()).then(|| format!("{}: {what}", nodes.join(", "))));
+        };
+        add(
+            &|member| member.is_live && !is_on(member),
+            "roles are off, or the version is older; upgrade, and restart with roles = \"report\"",
+        );
+        add(
+            &|member| !member.is_live && !is_on(member),
+            "dead, and may return with roles off; restart with roles = \"report\", or forget the node",
+        );
+        add(
+            &|member| is_on(member) && Some(&member.guard_types) != guarded,
+            "guard-types differs from this node's; use the same list on all nodes",
+        );
+        add(
+            &|member| member.is_live && member.orphans > 0,
+            "some orders lack an operator's valid signature; wait until an operator has adopted them",
+        );
+        self.obstacles = found;
+    }
+}
