@@ -13,7 +13,7 @@ COPY . .
 RUN cargo install --locked --path . --features ui,srv,envoy-limits --root /out
 
 FROM debian:bookworm-slim
-RUN install -d -o 10001 -g 10001 -m 0700 /run/phalanx /var/lib/phalanx
+RUN install -d -o 10001 -g 10001 -m 0711 /run/phalanx && install -d -o 10001 -g 10001 -m 0700 /var/lib/phalanx
 COPY --from=build /out/bin/phalanx /usr/local/bin/phalanx
 ENV PHALANX_SOCKET=/run/phalanx/agent.sock
 USER 10001:10001

@@ -131,6 +131,16 @@ groups:
             The events `record-forged` and `node-conflict` in the log name it. It has a valid certificate: revoke that
             (`phalanx node revoke`, `phalanx crl publish`) and look at the host.
 
+      - alert: PhalanxOrdersRefused
+        expr: increase(phalanx_orders_refused_total[10m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.node_id }} refuses orders that no operator has signed"
+          description: >-
+            A member sends orders that are unsigned, or whose signer lacks the grant or is revoked. `phalanx roles` at an
+            operator lists them, and the members that do not enforce roles. If nobody meant to give them, revoke the
+            sender's certificate (`phalanx node revoke`, `phalanx crl publish`) and look at its host.
+
       - alert: PhalanxIdentityShared
         expr: increase(phalanx_conflicts_total[10m]) > 0 or increase(phalanx_impersonations_total[10m]) > 0
         labels: { severity: critical }

@@ -6,8 +6,11 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use super::{
-    Reloaded, Service, backends,
-    client::{ControlClient, next},
+    Reloaded, Service,
+    access::ClientAccess,
+    answers::{AdoptedOrders, WriteCheck},
+    backends,
+    client::{ControlClient, failure, next},
     json::{millis, moment, of_change, of_event, of_record, plain},
     limits,
     protocol::Request,
@@ -24,10 +27,14 @@ const AHEAD: usize = 4;
 /// Answers one request. Fails if writing to the client fails.
 pub(super) async fn answer(
     request: Request,
+    access: ClientAccess,
     service: &Service,
     client: &mut ControlClient,
 ) -> io::Result<()> {
     let cluster = service.cluster();
+    if let Err(fault) = access.check(&request, cluster) {
+        return client.send(&failure(&fault)).await;
+    }
     let answered = match request {
         Request::Members {} => Ok(json!({ "members": members(cluster), "summary": service.summary() })),
         Request::Info {} => Ok(json!({ "info": info(service).await })),
@@ -84,6 +91,9 @@ pub(super) async fn answer(
         Request::ShowLimit { key } => sent(limits::show(service, &key).await),
         Request::ResetLimit { key, rule, who } => sent(limits::reset(service, &key, rule.as_deref(), &who).await),
         Request::RemoveLimit { name, who } => sent(limits::remove(service, &name, &who)),
+        Request::Roles {} => sent(cluster.roles().map_err(Refusal::from)),
+        Request::AdoptOrders { from } => sent(adopt_orders(cluster, &from)),
+        Request::CheckWrite { state_type } => Ok(json!(WriteCheck { refusal: access.check_write(&state_type, cluster).err() })),
         of_backends => match backends::answer(of_backends, service, client).await? {
             Some(answered) => answered,
             None => return Ok(()), // the client has gone
@@ -162,6 +172,10 @@ fn explain(cluster: &Cluster, node: &str) -> Result<Value, Refusal> {
     let node = NodeId::new(node)?;
     let explained = cluster.explain(&node);
     Ok(json!({ "explanation": explained.as_ref().map(plain), "text": explained.map(|why| why.to_string()) }))
+}
+
+fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal> {
+    Ok(AdoptedOrders { count: cluster.adopt_orders(&NodeId::new(from)?)? })
 }
 
 async fn set(

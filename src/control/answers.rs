@@ -291,6 +291,21 @@ pub struct FreezeState {
     pub changed: bool,
 }
 
+/// The answer to `adopt-orders`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AdoptedOrders {
+    pub count: usize,
+}
+
+/// The answer to `check-write`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WriteCheck {
+    /// The error that the write would get, if it is not allowed.
+    pub refusal: Option<String>,
+}
+
 /// The answer to `limits`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -229,7 +229,7 @@ pub(super) async fn undrain(
         let line = OrderLine::undrain(&key);
         let undrained = fleet.drains().cancel(&key)?;
         if undrained {
-            line.sign(service.cluster(), who);
+            line.note_author(service.cluster(), who);
         }
         answers.push(Undrained { undrained, state: fleet.view(&key).state, backend: key });
     }

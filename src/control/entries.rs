@@ -86,7 +86,7 @@ pub(super) async fn edit(
         fields.extend((new.below_floor != old.below_floor).then_some(EntryField::BelowFloor));
         let [old, new] = fleet.backends().edit(name, &fields, &new)?;
         for line in OrderLine::of_entry(name, &old, &new) {
-            line.at(began).sign(cluster, &edit.who);
+            line.at(began).note_author(cluster, &edit.who);
         }
         if let Some(pool) =
             edit.values.pool.as_ref().filter(|pool| FleetBalancers::of(cluster, fleet).lack(pool))
@@ -131,7 +131,7 @@ pub(super) async fn remove(
     let lines = OrderLine::of_entry(name, &listed.clone().unwrap_or_default(), &Backend::default());
     if below_floor { fleet.remove_below_floor(name) } else { fleet.backends().remove(name) }?;
     for line in lines {
-        line.sign(cluster, who);
+        line.note_author(cluster, who);
     }
     Ok(EntryRemoval { backend: name.into(), removed: listed, emptied })
 }

@@ -1,8 +1,11 @@
 //! Logs every order and its end once, and adds it to the history: what, who, at which node, and why.
 //!
 //! A line is made from the change of a table, so the orders of programs and older agents have one too. Only a drain names
-//! its author. For other orders the command writes a short-lived signature, under the text of the line. A reset of
-//! a limit changes no table, so its line is made from its signature.
+//! its author. For other orders the command writes a short-lived note, under the text of the line. A reset of
+//! a limit changes no table, so its line is made from its note.
+//!
+//! The line of a signed order begins with the certificate. Every other part is the caller's text, which can therefore
+//! neither take that place nor push it past the end of a truncated line.
 
 use std::{
     collections::BTreeMap,
@@ -21,27 +24,30 @@ use super::{
     Service,
     client::next,
     json::{moment, unix_millis},
+    protocol::{BACKENDS, DRAINS, LIMIT_RULES},
+    signer::OrderSigner,
 };
 use crate::{
     Cluster, NodeId, Options, StateChange, StateType, Subscription,
-    lb::{Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules},
+    lb::{Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules, Order},
     util::{clock, shown},
 };
 
-const SIGNATURES: &str = "lb-order";
+const NOTES: &str = "lb-order";
+const DRAIN_ID_LEN: usize = 32;
 const RESET: &str = "limits reset ";
 /// A node that is cut off for longer logs the order without its author.
-const SIGNATURE_STAYS: Duration = Duration::from_secs(3_600);
-/// The wait for a signature that follows its order, and the interval at which it is looked for.
-const SIGNATURE_WITHIN: Duration = Duration::from_millis(250);
+const NOTE_STAYS: Duration = Duration::from_secs(3_600);
+/// The wait for a note that follows its order, and the interval at which it is looked for.
+const NOTE_WITHIN: Duration = Duration::from_millis(250);
 const POLL: Duration = Duration::from_millis(2);
 /// For this long after its start, a node logs only orders that were given since. The others are its initial state.
 const STARTING: Duration = Duration::from_secs(10);
 /// The lines that can wait; further ones are dropped.
 const WAITING_MAX: usize = 65_536;
 
-#[derive(Serialize, Deserialize)]
-struct Signature {
+#[derive(PartialEq, Serialize, Deserialize)]
+struct AuthorNote {
     who: String,
     at_ms: u64,
 }
@@ -53,6 +59,7 @@ pub(super) struct OrderLine {
     why: String,
     at: SystemTime,
     author: OrderAuthor,
+    signer: Option<OrderSigner>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,15 +68,21 @@ enum OrderAuthor {
         who: String,
         node: NodeId,
     },
-    /// Without a signature, the record of this type and key tells the node and the time.
-    Signed(&'static str, String),
+    /// Without a note, the record of this type and key tells the node and the time.
+    Noted(&'static str, String),
     /// The order has ended by itself.
     Nobody,
 }
 
 impl OrderLine {
     fn new(what: String, of: &'static str, key: &str) -> Self {
-        Self { what, why: String::new(), at: clock::wall_now(), author: OrderAuthor::Signed(of, key.into()) }
+        Self {
+            what,
+            why: String::new(),
+            at: clock::wall_now(),
+            author: OrderAuthor::Noted(of, key.into()),
+            signer: None,
+        }
     }
 
     pub(super) fn at(self, at: SystemTime) -> Self {
@@ -77,11 +90,19 @@ impl OrderLine {
     }
 
     pub(super) fn undrain(name: &str) -> Self {
-        Self::new(format!("undrain {name}"), "drain", name)
+        Self::new(format!("undrain {name}"), DRAINS, name)
     }
 
-    fn of_drain(name: &str, old: Option<&DrainView>, new: Option<&DrainView>) -> Vec<Self> {
+    fn of_drain(
+        cluster: &Cluster,
+        name: &str,
+        old: Option<&DrainView>,
+        new: Option<&DrainView>,
+    ) -> Vec<Self> {
         let [old, new] = [old, new].map(|view| view.map_or(&[][..], |view| &view.orders));
+        let signer = |order: &Order, drain: Option<&Drain>| {
+            OrderSigner::of(cluster, DRAINS, &drain_key(name, order), drain)
+        };
         if let (Some(last), []) = (old.last(), new) {
             // Nodes expire an order by their own clocks, which differ a little from its author's.
             let passed = last.given_at.elapsed().unwrap_or_default() + Duration::from_secs(1);
@@ -89,14 +110,15 @@ impl OrderLine {
             if last.drain.deadline.is_some_and(|deadline| passed >= deadline) {
                 return vec![Self { why: "its time is over".into(), author: OrderAuthor::Nobody, ..line }];
             }
-            return vec![line];
+            return vec![Self { signer: signer(last, None), ..line }];
         }
         let said = |drain: &Drain| Drain { repeats: None, ..drain.clone() };
         let is_repeated =
             |drain: &Drain| drain.repeats.is_some() && old.iter().any(|old| said(&old.drain) == said(drain));
-        let given =
-            new.iter().filter(|order| old.iter().all(|old| old.id != order.id) && !is_repeated(&order.drain));
-        let line = |order: &crate::lb::Order| {
+        let given = new
+            .iter()
+            .filter(|order| old.iter().all(|old| !is_same(old, order)) && !is_repeated(&order.drain));
+        let line = |order: &Order| {
             let Drain { who, why, deadline, close_after, below_floor, .. } = order.drain.clone();
             let mut what = format!("drain {name}");
             for (option, span) in [("--for", deadline), ("--then-close", close_after)] {
@@ -104,14 +126,29 @@ impl OrderLine {
             }
             what.extend(below_floor.then_some(" --below-floor"));
             let at = if order.drain.repeats.is_some() { clock::wall_now() } else { order.given_at };
-            Self { what, why, at, author: OrderAuthor::Known { who, node: order.given_through.clone() } }
+            let author = OrderAuthor::Known { who, node: order.given_through.clone() };
+            Self { what, why, at, author, signer: signer(order, Some(&order.drain)) }
         };
         given.map(line).collect()
     }
 
+    fn of_changed_entry(
+        cluster: &Cluster,
+        name: &str,
+        old: Option<&Backend>,
+        new: Option<&Backend>,
+    ) -> Vec<Self> {
+        let empty = Backend::default();
+        let signer = |entry| OrderSigner::of(cluster, BACKENDS, name, entry);
+        // An entry whose last field was unset leaves the table, but stays as an empty record.
+        let signer = signer(new).or_else(|| new.is_none().then(|| signer(Some(&empty)))?);
+        let lines = Self::of_entry(name, old.unwrap_or(&empty), new.unwrap_or(&empty));
+        lines.into_iter().map(|line| Self { signer: signer.clone(), ..line }).collect()
+    }
+
     /// The orders that turn one entry into another. A missing entry is the default.
     pub(super) fn of_entry(name: &str, old: &Backend, new: &Backend) -> Vec<Self> {
-        let line = |what: String| Self::new(what, "backend", name);
+        let line = |what: String| Self::new(what, BACKENDS, name);
         let place = |entry: &Backend| (entry.address.clone(), entry.pool.clone(), entry.zone.clone());
         let mut lines = Vec::new();
         if place(old) != place(new) && *new == Backend::default() {
@@ -140,6 +177,15 @@ impl OrderLine {
         lines
     }
 
+    fn of_changed_rule(
+        cluster: &Cluster,
+        name: &str,
+        _: Option<&LimitRule>,
+        new: Option<&LimitRule>,
+    ) -> Vec<Self> {
+        vec![Self { signer: OrderSigner::of(cluster, LIMIT_RULES, name, new), ..Self::of_rule(name, new) }]
+    }
+
     pub(super) fn of_rule(name: &str, rule: Option<&LimitRule>) -> Self {
         let set = |rule: &LimitRule| {
             let rate = if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() };
@@ -149,25 +195,27 @@ impl OrderLine {
             );
             what
         };
-        Self::new(rule.map_or_else(|| format!("limits remove {name}"), set), "lb-limit-rule", name)
+        Self::new(rule.map_or_else(|| format!("limits remove {name}"), set), LIMIT_RULES, name)
     }
 
     pub(super) fn of_reset(key: &str, rule: Option<&str>) -> Self {
         let mut what = format!("{RESET}{key}");
         what.extend(rule.map(|rule| format!(" --rule {rule}")));
-        Self::new(shown::one_line(&what), SIGNATURES, "")
+        Self::new(shown::one_line(&what), NOTES, "")
     }
 
-    /// The line of a reset, if the change is the signature of one.
-    fn of_signature(change: StateChange) -> Option<Self> {
-        let StateChange::Put { new, .. } = change else { return None };
-        let Signature { who, at_ms } = new.value.decode().ok().filter(|_| new.key.starts_with(RESET))?;
-        let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(at_ms))?;
+    /// The line of a reset, if the change is the note of one.
+    fn of_note(cluster: &Cluster, change: StateChange) -> Option<Self> {
+        let StateChange::Put { old, new, .. } = change else { return None };
+        let is_adoption = old.is_some_and(|old| old.value == new.value);
+        let note: AuthorNote =
+            new.value.decode().ok().filter(|_| new.key.starts_with(RESET) && !is_adoption)?;
         Some(Self {
+            signer: OrderSigner::of(cluster, NOTES, &new.key, Some(&note)),
             what: new.key,
             why: String::new(),
-            at,
-            author: OrderAuthor::Known { who, node: new.source_node },
+            at: SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(note.at_ms))?,
+            author: OrderAuthor::Known { who: note.who, node: new.source_node },
         })
     }
 
@@ -176,12 +224,31 @@ impl OrderLine {
     }
 
     /// Tells all nodes who has given the order. Called after the order, so that a later one has a later version.
-    pub(super) fn sign(&self, cluster: &Cluster, who: &str) {
-        let signature = Signature { who: shown::beginning(who, 120), at_ms: unix_millis(self.at) };
-        let options = Options { ttl: Some(SIGNATURE_STAYS), urgent: true };
-        let _ = cluster.broadcast_with(StateType::shared(SIGNATURES), self.key(), &signature, options); // the line then lacks its author
+    pub(super) fn note_author(&self, cluster: &Cluster, who: &str) {
+        let note = AuthorNote { who: shown::beginning(who, 120), at_ms: unix_millis(self.at) };
+        let options = Options { ttl: Some(NOTE_STAYS), urgent: true };
+        let _ = cluster.broadcast_with(StateType::shared(NOTES), self.key(), &note, options); // the line then lacks its author
     }
 }
+
+/// The key of a drain's record.
+fn drain_key(name: &str, order: &Order) -> String {
+    if is_plain(order) { name.into() } else { format!("{name}#{}", order.id) }
+}
+
+/// Whether two orders are one. The id of a plain record changes when an operator adopts it.
+fn is_same(old: &Order, new: &Order) -> bool {
+    let is_adopted = old.drain == new.drain && old.given_through != new.given_through;
+    old.id == new.id || is_plain(old) && is_plain(new) && is_adopted
+}
+
+/// Whether a drain was written as a plain record. Its id is then its version, which is shorter than a random id.
+fn is_plain(order: &Order) -> bool {
+    order.id.len() < DRAIN_ID_LEN
+}
+
+/// Makes the lines for a key of a table, from its old and new value.
+type LinesOfChange<V> = fn(&Cluster, &str, Option<&V>, Option<&V>) -> Vec<OrderLine>;
 
 /// The lines that wait to be logged.
 pub(super) struct Journal {
@@ -197,27 +264,26 @@ impl Journal {
         Self { lines, waiting: waiting.into(), started: clock::wall_now(), subscriptions: Vec::new() }
     }
 
-    pub(super) fn follow_fleet(&mut self, fleet: &Fleet) {
-        let entries = self.callback(|name, old: Option<&Backend>, new| {
-            OrderLine::of_entry(name, &old.cloned().unwrap_or_default(), &new.cloned().unwrap_or_default())
-        });
-        self.subscriptions.push(fleet.backends().on_change(entries));
-        self.subscriptions.push(fleet.drains().on_change(self.callback(OrderLine::of_drain)));
-    }
-
-    pub(super) fn follow_rules(&mut self, rules: &LimitRules) {
+    pub(super) fn follow_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
         self.subscriptions
-            .push(rules.on_change(self.callback(|name, _, new| vec![OrderLine::of_rule(name, new)])));
+            .push(fleet.backends().on_change(self.callback(cluster, OrderLine::of_changed_entry)));
+        self.subscriptions.push(fleet.drains().on_change(self.callback(cluster, OrderLine::of_drain)));
     }
 
+    pub(super) fn follow_rules(&mut self, cluster: &Cluster, rules: &LimitRules) {
+        self.subscriptions.push(rules.on_change(self.callback(cluster, OrderLine::of_changed_rule)));
+    }
+
+    /// The callback looks the signer up at once, since the record may be replaced while its line waits for a note.
     fn callback<V>(
         &self,
-        lines: fn(&str, Option<&V>, Option<&V>) -> Vec<OrderLine>,
+        cluster: &Cluster,
+        lines: LinesOfChange<V>,
     ) -> impl Fn(&Change<V>) + Send + Sync + use<V> {
-        let sender = self.lines.clone();
+        let (cluster, sender) = (cluster.clone(), self.lines.clone());
         move |change| {
             let is_whole = match change {
-                Change::Changed { key, old, new } => lines(key, old.as_deref(), new.as_deref())
+                Change::Changed { key, old, new } => lines(&cluster, key, old.as_deref(), new.as_deref())
                     .into_iter()
                     .all(|line| sender.try_send((line, clock::monotonic())).is_ok()),
                 Change::Lagged { .. } => false,
@@ -239,12 +305,12 @@ impl Drop for Journal {
 pub(super) async fn keep(service: &Service) {
     let control = &service.shared.control;
     let (mut waiting, mut used) = (control.journal.waiting.lock().await, BTreeMap::new());
-    let mut signatures = [service.cluster().watch(&StateType::shared(SIGNATURES))];
+    let mut notes = [service.cluster().watch(&StateType::shared(NOTES))];
     loop {
         let (line, noticed) = tokio::select! {
             biased;
             Some(line) = waiting.recv() => line,
-            (_, change) = next(&mut signatures) => match OrderLine::of_signature(change) {
+            (_, change) = next(&mut notes) => match OrderLine::of_note(service.cluster(), change) {
                 Some(line) => (line, clock::monotonic()),
                 None => continue,
             },
@@ -266,15 +332,20 @@ pub(super) async fn keep(service: &Service) {
         let why = line.why.strip_suffix(&format!(" ({who})")).unwrap_or(&line.why);
         let why = if why.strip_prefix("by ") == Some(&who) { "" } else { why };
         text.extend((!why.is_empty()).then(|| format!(": {why}")));
-        tracing::info!("{}", shown::one_line(&text));
+        let signed = line.signer.as_ref().map_or_else(String::new, |OrderSigner { node_id, serial }| {
+            format!("{node_id} (certificate {serial}) signed the ")
+        });
+        tracing::info!("{signed}{}", shown::one_line(&text));
         let timestamp = moment(at.min(clock::wall_now()));
         control.history.add(json!({
-            "kind": "order", "what": line.what, "who": who, "node_id": node, "why": why, "timestamp": timestamp, "text": text,
+            "kind": "order", "what": line.what, "who": who, "node_id": node, "why": why, "timestamp": timestamp,
+            "signer": line.signer, "text": signed + &text,
         }));
     }
 }
 
-/// Finds who gave an order, at which node and when. `used` has the version of each signature that a line has had.
+/// Finds who gave an order, at which node and when. `used` has the time of each note that a line has had.
+/// The version would not do, because an adoption changes it.
 async fn author(
     cluster: &Cluster,
     line: &OrderLine,
@@ -284,25 +355,26 @@ async fn author(
     let (of, name) = match &line.author {
         OrderAuthor::Known { who, node } => return (who.clone(), Some(node.clone()), line.at),
         OrderAuthor::Nobody => return (String::new(), None, line.at),
-        OrderAuthor::Signed(of, name) => (StateType::shared(*of), name),
+        OrderAuthor::Noted(of, name) => (StateType::shared(*of), name),
     };
-    let (signatures, key) = (StateType::shared(SIGNATURES), line.key());
+    let (notes, key) = (StateType::shared(NOTES), line.key());
     let record = cluster.get(&of, name);
+    let signer = line.signer.as_ref().map(|signer| &signer.node_id);
     if used.len() >= WAITING_MAX {
         used.clear();
     }
     loop {
-        if let Some(signed) =
-            cluster.get(&signatures, &key).filter(|signed| used.get(&key) != Some(&signed.version))
-            && let Ok(Signature { who, at_ms }) = signed.value.decode()
+        if let Some(stored) = cluster.get(&notes, &key)
+            && signer.is_none_or(|signer| *signer == stored.source_node)
+            && let Ok(note) = stored.value.decode::<AuthorNote>()
+            && used.insert(key.clone(), note.at_ms) != Some(note.at_ms)
         {
-            used.insert(key, signed.version);
-            let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(at_ms));
-            return (who, Some(signed.source_node), at.unwrap_or(line.at));
+            let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(note.at_ms));
+            return (note.who, Some(stored.source_node), at.unwrap_or(line.at));
         }
-        if noticed.elapsed() >= SIGNATURE_WITHIN {
+        if noticed.elapsed() >= NOTE_WITHIN {
             let at = record.as_ref().map_or(line.at, |record| record.timestamp);
-            return (String::new(), record.map(|record| record.source_node), at);
+            return (String::new(), signer.cloned().or(record.map(|record| record.source_node)), at);
         }
         sleep(POLL).await;
     }

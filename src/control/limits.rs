@@ -64,7 +64,7 @@ pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) ->
     };
     rules.set(name, rule)?;
     if answer.old.as_ref() != Some(&answer.rule) {
-        line.sign(service.cluster(), who);
+        line.note_author(service.cluster(), who);
     }
     Ok(answer)
 }
@@ -73,7 +73,7 @@ pub(super) fn remove(service: &Service, name: &str, who: &str) -> Result<RuleRem
     let line = OrderLine::of_rule(name, None);
     let removed = service.limit_rules()?.remove(name)?;
     if removed {
-        line.sign(service.cluster(), who);
+        line.note_author(service.cluster(), who);
     }
     Ok(RuleRemoval { removed, current: service.is_current() })
 }
@@ -107,7 +107,7 @@ pub(super) async fn reset(
         }
     }
     if !rules.is_empty() {
-        OrderLine::of_reset(&key, only).sign(service.cluster(), who);
+        OrderLine::of_reset(&key, only).note_author(service.cluster(), who);
     }
     fault
         .map_or_else(|| Ok(KeyUsage { key, rules, current: service.is_current() }), |fault| Err(fault.into()))

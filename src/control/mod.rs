@@ -15,8 +15,10 @@
 //! # }
 //! ```
 //!
-//! Only the program's user and root may connect. `docs/agent.md` in the repository describes the protocol.
+//! Only the program's user and root may connect, unless [`Control::with_readers`] admits a group for reading.
+//! `docs/agent.md` in the repository describes the protocol.
 
+mod access;
 mod answer;
 #[allow(missing_docs, reason = "docs/agent.md describes the answers")]
 mod answers;
@@ -37,6 +39,7 @@ mod path_lock;
 #[doc(hidden)]
 pub mod protocol;
 mod refusal;
+mod signer;
 mod socket;
 mod summary;
 mod targets;
@@ -120,6 +123,7 @@ pub struct Control {
     fleet: Option<Fleet>,
     limit_rules: Option<LimitRules>,
     config_file: Option<PathBuf>,
+    readers: Option<u32>,
     reload: Option<Callback<Result<Reloaded, String>>>,
     leave: Option<Callback<Result<(), String>>>,
     history: History,
@@ -143,6 +147,7 @@ impl Control {
             fleet: None,
             limit_rules: None,
             config_file: None,
+            readers: None,
             reload: None,
             leave: None,
             history: History::of(cluster, Arc::clone(&end)),
@@ -155,7 +160,7 @@ impl Control {
     #[must_use]
     pub fn with_fleet(mut self, fleet: &Fleet) -> Self {
         self.history.follow(fleet);
-        self.journal.follow_fleet(fleet);
+        self.journal.follow_fleet(&self.cluster, fleet);
         self.fleet = Some(fleet.clone());
         self
     }
@@ -163,7 +168,7 @@ impl Control {
     /// Enables the requests of `phalanx limits`.
     #[must_use]
     pub fn with_limit_rules(mut self, rules: &LimitRules) -> Self {
-        self.journal.follow_rules(rules);
+        self.journal.follow_rules(&self.cluster, rules);
         self.limit_rules = Some(rules.clone());
         self
     }
@@ -172,6 +177,16 @@ impl Control {
     #[must_use]
     pub fn with_config_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.config_file = Some(path.into());
+        self
+    }
+
+    /// Opens the socket to the group with this id, for reading only. Its members can read all shared state.
+    ///
+    /// The program's user must be root or in the group. Readers must be able to enter the socket's directory, and their
+    /// commands refuse another user's socket in a directory that everybody can write to.
+    #[must_use]
+    pub fn with_readers(mut self, group_id: u32) -> Self {
+        self.readers = Some(group_id);
         self
     }
 
@@ -206,7 +221,7 @@ impl Control {
         Handle::try_current().map_err(|_| Error::NoRuntime)?;
         let opened = timeout(HANDED_OVER_WITHIN, async {
             loop {
-                match ControlSocket::open(path) {
+                match ControlSocket::open_with(path, self.readers) {
                     Err(Error::SocketTaken { .. }) => sleep(POLL).await,
                     opened => return opened,
                 }

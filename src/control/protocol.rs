@@ -17,6 +17,14 @@ pub const REQUEST_LEN_MAX: usize = 1 << 20;
 /// The default `limit` of a request.
 pub const LIMIT: usize = 1_000;
 
+/// The type of record that edits of the shared list write.
+pub const BACKENDS: &str = "backend";
+/// The type of record that `drain` and `undrain` write.
+pub const DRAINS: &str = "drain";
+/// The type of record that `forget` needs the grant for.
+pub const FORGETS: &str = "lb-forget";
+pub(super) const LIMIT_RULES: &str = "lb-limit-rule";
+
 /// A control request. Its answer is any number of lines with `"item"`, then one line with `"ok"`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -235,6 +243,16 @@ pub enum Request {
         name: String,
         #[serde(default, skip_serializing_if = "String::is_empty")]
         who: String,
+    },
+    /// Asks for the node's [`RolesStatus`](crate::RolesStatus).
+    Roles {},
+    /// Writes the disputed orders that a peer holds in this node's name.
+    AdoptOrders {
+        from: String,
+    },
+    /// Asks whether this client may write records of a type through this node.
+    CheckWrite {
+        state_type: String,
     },
 }
 

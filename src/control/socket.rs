@@ -3,24 +3,30 @@
 use std::{
     fs,
     io::{self, ErrorKind},
-    os::unix::{
-        fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt},
-        net,
+    os::{
+        fd::OwnedFd,
+        unix::{
+            fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt, lchown},
+            net,
+        },
     },
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
+use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::{
     net::{UnixListener, UnixStream},
-    sync::Semaphore,
+    sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
     time::{sleep, timeout},
 };
 
 use super::{
-    Service, answer,
+    Service,
+    access::ClientAccess,
+    answer,
     client::{ControlClient, failure, line},
     path_lock::PathLock,
     protocol::me,
@@ -28,6 +34,12 @@ use super::{
 use crate::{Error, types::error::OneLine};
 
 const CLIENTS_MAX: usize = 64;
+/// Readers are counted apart, so that they cannot lock the owner out.
+const READERS_MAX: usize = 32;
+/// The system lowers this to its own maximum.
+const BACKLOG: i32 = i32::MAX;
+/// The id that Linux reports for every user whom a user namespace does not map.
+const OVERFLOW_USER: u32 = 65_534;
 /// Time allowed for a complete request before the connection is closed.
 const REQUEST_WITHIN: Duration = Duration::from_secs(60);
 /// Pause after a failed `accept`, as when file descriptors run out.
@@ -39,6 +51,7 @@ pub struct ControlSocket {
     path: PathBuf,
     /// Identifies our file, which another agent may have replaced.
     inode: u64,
+    has_readers: bool,
 }
 
 impl ControlSocket {
@@ -47,14 +60,21 @@ impl ControlSocket {
     /// # Errors
     /// [`Error::SocketTaken`], [`Error::Socket`].
     pub fn open(path: &Path) -> Result<Self, Error> {
-        let (listener, _lock) = bind(path)?;
-        let listener = listener.set_nonblocking(true).and_then(|()| UnixListener::from_std(listener));
-        let listener = listener.map_err(|error| unusable(path, "it cannot be opened", &error))?;
-        // A client that connects before the mode is set still has its credentials checked.
-        fs::set_permissions(path, fs::Permissions::from_mode(0o600))
-            .and_then(|()| fs::metadata(path))
-            .map(|file| Self { listener, inode: file.ino(), path: path.into() })
-            .map_err(|error| unusable(path, "its mode cannot be set", &error))
+        Self::open_with(path, None)
+    }
+
+    /// Binds `path` for this user, and for reading by the group `readers`.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn open_with(path: &Path, readers: Option<u32>) -> Result<Self, Error> {
+        let (socket, _lock) = bind(path, readers)?;
+        // Only the file's mode keeps strangers from reading, so the socket listens after that is set.
+        let opened = set_access(path, readers).and_then(|inode| {
+            let listener = listen(socket).map_err(|error| unusable(path, "it cannot be opened", &error))?;
+            Ok(Self { listener, path: path.into(), inode, has_readers: readers.is_some() })
+        });
+        opened.inspect_err(|_| drop(fs::remove_file(path)))
     }
 
     /// Checks that `path` can be bound, and leaves nothing behind.
@@ -63,7 +83,7 @@ impl ControlSocket {
     /// See [`open`](Self::open).
     pub fn check(path: &Path) -> Result<(), Error> {
         let made = missing_dir(path);
-        let bound = bind(path).map(|_locked| {
+        let bound = bind(path, None).map(|_locked| {
             let _ = fs::remove_file(path); // an agent would replace it
         });
         if let Some(dir) = made {
@@ -80,7 +100,7 @@ impl ControlSocket {
 
     /// Accepts clients until the service stops, then finishes requests in progress.
     pub(super) async fn serve(self, service: &Service) {
-        let room = Arc::new(Semaphore::new(CLIENTS_MAX));
+        let room = ClientSlots::new();
         let mut clients = JoinSet::new();
         let (mut failures, mut refusals) = (LogLimit::default(), LogLimit::default());
         loop {
@@ -98,17 +118,16 @@ impl ControlSocket {
                 },
                 () = service.stopped() => break,
             };
-            let fault = match (refusal(&stream), Arc::clone(&room).try_acquire_owned()) {
-                (None, Ok(place)) => {
+            let fault = match self.access_of(&stream).and_then(|access| Ok((access, room.take(access)?))) {
+                Ok((access, place)) => {
                     let service = service.clone();
                     clients.spawn(async move {
-                        let _ = serve_client(ControlClient::new(stream), &service).await; // the client is gone
+                        let _ = serve_client(ControlClient::new(stream), access, &service).await; // the client is gone
                         drop(place);
                     });
                     continue;
                 }
-                (Some(fault), _) => fault,
-                (None, Err(_)) => format!("{CLIENTS_MAX} clients are connected; end one, or try again"),
+                Err(fault) => fault,
             };
             if let Some(times) = refusals.note() {
                 tracing::warn!(fault, times, "the control socket refused a client");
@@ -117,6 +136,21 @@ impl ControlSocket {
         }
         drop(self); // frees the path for a successor
         while clients.join_next().await.is_some() {}
+    }
+
+    /// The rights of a client, or the reason to refuse it.
+    fn access_of(&self, stream: &UnixStream) -> Result<ClientAccess, String> {
+        let mine = me();
+        match stream.peer_cred() {
+            Ok(peer) if peer.uid() == mine || peer.uid() == 0 => Ok(ClientAccess::Full),
+            // The credentials lack supplementary groups, but the kernel has checked those against the file.
+            Ok(_) if self.has_readers => Ok(ClientAccess::ReadOnly),
+            Ok(peer) => Err(format!(
+                "user {} may not control the agent of user {mine}; become that user, or root",
+                peer.uid()
+            )),
+            Err(error) => Err(format!("cannot read the client's credentials ({error})")),
+        }
     }
 }
 
@@ -128,23 +162,84 @@ impl Drop for ControlSocket {
     }
 }
 
+/// The connections that each kind of client may still open.
+struct ClientSlots {
+    full: Arc<Semaphore>,
+    read_only: Arc<Semaphore>,
+}
+
+impl ClientSlots {
+    fn new() -> Self {
+        Self { full: Semaphore::new(CLIENTS_MAX).into(), read_only: Semaphore::new(READERS_MAX).into() }
+    }
+
+    fn take(&self, access: ClientAccess) -> Result<OwnedSemaphorePermit, String> {
+        let (slots, max, kind) = match access {
+            ClientAccess::Full => (&self.full, CLIENTS_MAX, "clients"),
+            ClientAccess::ReadOnly => (&self.read_only, READERS_MAX, "readers"),
+        };
+        let slot = Arc::clone(slots).try_acquire_owned();
+        slot.map_err(|_| format!("{max} {kind} are connected; end one, or try again"))
+    }
+}
+
 /// Binds the socket. No other agent touches the path until the lock is dropped.
-fn bind(path: &Path) -> Result<(net::UnixListener, PathLock), Error> {
+fn bind(path: &Path, readers: Option<u32>) -> Result<(Socket, PathLock), Error> {
     if let Some(dir) = missing_dir(path) {
         let made = fs::DirBuilder::new().mode(0o700).create(dir);
+        // A second call, because the umask applies to the first.
+        let made = made.and_then(|()| readers.map_or(Ok(()), |_| set_mode(dir, 0o711)));
         let made = made.or_else(|error| if dir.is_dir() { Ok(()) } else { Err(error) });
         made.map_err(|error| unusable(path, "its directory cannot be made", &error))?;
     }
     let unopened = |error| unusable(path, "it cannot be opened", &error);
     let lock = PathLock::take(path).map_err(unopened)?;
-    let listener = match net::UnixListener::bind(path) {
+    let address = SockAddr::unix(path).map_err(unopened)?;
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None).map_err(unopened)?;
+    let bound = match socket.bind(&address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
             remove_stale(path)?;
-            net::UnixListener::bind(path)
+            socket.bind(&address)
         }
         bound => bound,
     };
-    Ok((listener.map_err(unopened)?, lock))
+    bound.map(|()| (socket, lock)).map_err(unopened)
+}
+
+/// Sets the group and mode of the socket's file, and returns its inode.
+fn set_access(path: &Path, readers: Option<u32>) -> Result<u64, Error> {
+    let unset = |error| unusable(path, "its mode cannot be set", &error);
+    let file = fs::symlink_metadata(path).map_err(unset)?;
+    if readers.is_some() && me() == OVERFLOW_USER {
+        let fault =
+            "in a user namespace, readers look like the user nobody; run the program as a user of its own";
+        return Err(faulty(path, fault.into()));
+    }
+    // A sandbox may forbid the call, so it is made only if needed.
+    if let Some(group) = readers.filter(|group| *group != file.gid()) {
+        // To `chown`, the greatest id means "unchanged", which would admit the file's present group.
+        let given = if group == u32::MAX {
+            Err(ErrorKind::InvalidInput.into())
+        } else {
+            lchown(path, None, Some(group))
+        };
+        given.map_err(|error| {
+            let remedy = "add this user to the group, and allow chown in its sandbox";
+            faulty(path, format!("it cannot be opened to group {group} ({error}); {remedy}"))
+        })?;
+    }
+    set_mode(path, if readers.is_some() { 0o660 } else { 0o600 }).map_err(unset)?;
+    Ok(file.ino())
+}
+
+fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+}
+
+fn listen(socket: Socket) -> io::Result<UnixListener> {
+    socket.listen(BACKLOG)?;
+    socket.set_nonblocking(true)?;
+    UnixListener::from_std(OwnedFd::from(socket).into())
 }
 
 fn missing_dir(path: &Path) -> Option<&Path> {
@@ -179,19 +274,6 @@ fn remove_stale(path: &Path) -> Result<(), Error> {
     }
 }
 
-/// The reason to refuse a client, if its credentials give one.
-fn refusal(stream: &UnixStream) -> Option<String> {
-    let mine = me();
-    match stream.peer_cred() {
-        Ok(peer) if peer.uid() == mine || peer.uid() == 0 => None,
-        Ok(peer) => Some(format!(
-            "user {} may not control the agent of user {mine}; become that user, or root",
-            peer.uid()
-        )),
-        Err(error) => Some(format!("cannot read the client's credentials ({error})")),
-    }
-}
-
 /// Sends a refused client the reason, without waiting for it to be read.
 async fn refuse(stream: UnixStream, fault: String) {
     let _ = timeout(ACCEPT_PAUSE, stream.writable()).await; // `try_write` needs a readiness event first
@@ -199,7 +281,7 @@ async fn refuse(stream: UnixStream, fault: String) {
 }
 
 /// Answers a client's requests in order, until it disconnects or the service stops.
-async fn serve_client(mut client: ControlClient, service: &Service) -> io::Result<()> {
+async fn serve_client(mut client: ControlClient, access: ClientAccess, service: &Service) -> io::Result<()> {
     loop {
         let read = tokio::select! {
             read = timeout(REQUEST_WITHIN, client.read()) => read,
@@ -210,7 +292,7 @@ async fn serve_client(mut client: ControlClient, service: &Service) -> io::Resul
             return client.send(&failure(&fault)).await;
         };
         match request? {
-            Ok(request) => answer::answer(request, service, &mut client).await?,
+            Ok(request) => answer::answer(request, access, service, &mut client).await?,
             Err(fault) => client.send(&failure(&fault)).await?,
         }
     }

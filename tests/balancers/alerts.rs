@@ -40,6 +40,7 @@ fn expected() -> Vec<(&'static str, Value)> {
         ("PhalanxBalancerUnattended", json!({"agent": "lb-3", "balancer": "orphan"})),
         ("PhalanxVersionsMixed", json!({})),
         ("PhalanxLimitOverflows", json!({"node_id": "lb-2"})),
+        ("PhalanxOrdersRefused", json!({"node_id": "lb-2"})),
         ("PhalanxLimitsUnmatched", json!({"node_id": "lb-1"})),
         ("PhalanxLimitDeniesMost", json!({"rule": "tight"})),
     ]
@@ -166,6 +167,14 @@ impl Prometheus {
             "source_labels": ["__name__", "node_id"], "regex": "phalanx_probes_total;lb-2",
             "target_label": "__name__", "replacement": "phalanx_limit_overflows_total",
         });
+        // Enforcing roles would keep this cluster from taking the test's orders, so another counter stands in here too.
+        let no_refusals = json!({
+            "source_labels": ["__name__", "node_id"], "regex": "phalanx_orders_refused_total;lb-2", "action": "drop",
+        });
+        let refusals = json!({
+            "source_labels": ["__name__", "node_id"], "regex": "phalanx_messages_sent_total;lb-2",
+            "target_label": "__name__", "replacement": "phalanx_orders_refused_total",
+        });
         let config = json!({
             "global": {"scrape_interval": "1s", "evaluation_interval": "500ms"},
             "rule_files": ["alerts.yml"],
@@ -173,7 +182,7 @@ impl Prometheus {
                 {"job_name": "healthy", "static_configs": [{"targets": [ports.healthy]}]},
                 {
                     "job_name": "troubled", "static_configs": [{"targets": ports.troubled}],
-                    "metric_relabel_configs": [other_version, overflows],
+                    "metric_relabel_configs": [other_version, overflows, no_refusals, refusals],
                 },
             ],
         });
@@ -240,6 +249,7 @@ impl Prometheus {
         for series in [
             r#"phalanx_balancer_condition{job="healthy",balancer="good",condition="ok"}"#,
             r#"phalanx_pool_backends_ready{job="healthy",pool="web"}"#,
+            r#"count(phalanx_orders_refused_total{job="healthy"})"#,
             r#"count(phalanx_limit_overflows_total{job="healthy"})"#,
             r#"rate(phalanx_limit_checks_total{job="healthy",outcome="unmatched"}[1m])"#,
         ] {

@@ -539,9 +539,11 @@ fn the_example_configuration_is_one_that_an_agent_starts_with() {
     let desk = Desk::new();
     desk.authority.issue(&id("lb-1")).unwrap().write_to(desk.path("etc")).unwrap();
     let example = include_str!("../../contrib/agent.toml");
-    // Once as shipped and once with its commented settings, except those that need a missing file or feature.
+    // Once as shipped and once with its commented settings, except those that need a missing file, group or feature.
     let is_usable = |setting: &str| {
-        !setting.contains("tls.crl") && (cfg!(feature = "envoy-limits") || !setting.contains("limits-envoy"))
+        !setting.contains("tls.crl")
+            && !setting.contains("socket-readers")
+            && (cfg!(feature = "envoy-limits") || !setting.contains("limits-envoy"))
     };
     let whole: Vec<_> = example
         .lines()

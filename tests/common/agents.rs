@@ -72,6 +72,12 @@ impl Desk {
         fs::write(self.path(&format!("{name}.toml")), text).unwrap();
     }
 
+    /// Gives a node a certificate with a grant, such as `operator`. Call it before `configure`.
+    pub(crate) fn grant(&self, name: &str, grant: &str) {
+        let identity = self.authority.issue_granted(&id(name), &grant.parse().unwrap()).unwrap();
+        identity.write_to(self.path(name)).unwrap();
+    }
+
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
         command.args(arguments).current_dir(self.dir.path());

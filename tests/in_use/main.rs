@@ -29,8 +29,10 @@ mod network;
 mod openssl;
 mod orders;
 mod processes;
+mod readers;
 mod released;
 mod restarts;
+mod roles;
 #[path = "../common/rolling.rs"]
 mod rolling;
 mod skipping;

@@ -70,6 +70,10 @@ async fn start_with(
         &format!("bind-port = {port}\nstate-dir = 'state'\npersist-state = true\nsign = 'all'"),
         settings,
     );
+    start_configured(desk, program, name).await
+}
+
+async fn start_configured(desk: &Desk, program: &OsStr, name: &str) -> Agent {
     let ready = desk.path(&format!("{name}.ready"));
     let _ = fs::remove_file(&ready);
     let log = fs::File::create(desk.path(&format!("{name}.log"))).unwrap();
@@ -203,6 +207,7 @@ async fn a_command_that_came_later_works_with_the_other_version_or_says_that_the
             ("limits set logins login/* 5/min", "logins"),
             ("limits", "login/*"),
             ("limits remove logins", "logins"),
+            ("roles", "lb-1"),
         ] {
             if !knows(&desk, server, line) {
                 assert!(run(&desk, client, line, 3).contains("the agent is older"), "{line}");
@@ -267,6 +272,45 @@ async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
             .await;
         }
     }
+}
+
+#[tokio::test]
+#[ignore = "needs the released program"]
+async fn a_released_node_shares_orders_under_report_and_receives_them_under_enforce() {
+    let Some([old, new]) = programs() else { return };
+    let desk = Desk::new();
+    desk.configure("lb-1", "bind-port = 0", "");
+    let released = start_configured(&desk, &old, "lb-1").await;
+    // The release drops signatures that it does not require, so an enforcing node cannot get its orders back from there.
+    let state = "state-dir = 'state'\npersist-state = true";
+    let start_operator = async |roles: &str| {
+        desk.configure(
+            "ops",
+            &format!("bind-port = 0\nseeds = ['{}']\nroles = '{roles}'\n{state}", released.address),
+            "",
+        );
+        start_configured(&desk, &new, "ops").await
+    };
+    let writers = |agent: &Agent| -> Vec<Value> {
+        let records = desk.json(agent, &["get", "backend"])["records"].take();
+        records.as_array().unwrap().iter().map(|record| record["source_node"].clone()).collect()
+    };
+    desk.grant("ops", "operator");
+    let mut operator = start_operator("report").await;
+    run(&desk, &old, "set backend web-1 10.0.0.1:80", 0);
+    run(&desk, &new, "backends add web-2 10.0.0.2:80 --socket ops.sock", 0);
+    until("the release has both orders in the operator's name", || writers(&released) == ["ops"; 2]).await;
+    let text = desk.fails(&operator, &["roles", "--check"], 1);
+    assert!(text.contains("lb-1: roles are off, or the version is older"), "{text}");
+
+    operator.signal("TERM");
+    assert_eq!(operator.ended().await, Some(0));
+    let operator = start_operator("enforce").await;
+    until("the operator has kept its orders", || writers(&operator).len() == 2).await;
+    run(&desk, &new, "backends add web-3 10.0.0.3:80 --socket ops.sock", 0);
+    until("the release gets a new order", || writers(&released).len() == 3).await;
+    desk.ok(&operator, &["remove", "backend", "web-1"]);
+    until("the release gets a removal", || writers(&released).len() == 2).await;
 }
 
 #[test]

@@ -48,6 +48,7 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     let ready_file = settings.ready_file().filter(|path| path.parent() != socket.parent());
     found.faults.extend(ready_file.and_then(|path| ReadyFile::check(path).err()));
     found.faults.extend(settings.port_used_twice());
+    found.faults.extend(settings.socket_readers().err());
     if !found.is_running {
         found.faults.extend(ControlSocket::check(&socket).err().map(|error| error.to_string()));
         for (setting, address) in settings.ports() {

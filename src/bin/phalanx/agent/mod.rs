@@ -4,6 +4,7 @@ mod balancers;
 mod checks;
 mod clock;
 mod doctor;
+mod group;
 mod input;
 mod issuer;
 mod limits;
@@ -124,7 +125,8 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
     // Created before the start, so that the history has every event.
     let control = commands(&cluster, &fleet, &options.config, &orders, &ended).with_limit_rules(&rules);
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
-    let socket = ControlSocket::open(&settings.socket()).map_err(|error| error.to_string())?;
+    let socket = ControlSocket::open_with(&settings.socket(), settings.socket_readers()?)
+        .map_err(|error| error.to_string())?;
     settings.ready_file().map_or(Ok(()), |path| ReadyFile::make_room(path, host))?;
     let limit_ports = LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
     let sites = web::sites(settings.metrics, settings.ui)?;

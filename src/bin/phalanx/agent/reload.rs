@@ -53,6 +53,8 @@ fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
     now.zone = kept.zone;
     now.sign = kept.sign;
     now.sign_types = kept.sign_types;
+    now.roles = kept.roles;
+    now.guard_types = kept.guard_types;
     now.tls.shared_certificate = kept.tls.shared_certificate;
     now.names = kept.names;
     now

@@ -16,7 +16,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 
 use crate::{
     agent::{
-        balancers, checks,
+        balancers, checks, group,
         input::{self, address, path_below},
         issuer::IssuerSettings,
         limits::{Dialect, LimitSettings},
@@ -56,6 +56,8 @@ impl<'a> Start<'a> {
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub(super) struct AgentSettings {
     socket: Option<PathBuf>,
+    #[serde(deserialize_with = "name_or_number")]
+    socket_readers: Option<String>,
     log: Option<String>,
     ready_file: Option<PathBuf>,
     #[serde(deserialize_with = "address")]
@@ -88,6 +90,10 @@ pub(super) struct AgentSettings {
     /// From the command line only. The file has it as `tls.token-file`.
     #[serde(skip)]
     pub(super) token_file: Option<PathBuf>,
+}
+
+fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    input::text(deserializer).map(Some)
 }
 
 fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
@@ -187,6 +193,7 @@ impl AgentSettings {
     fn under(self, options: &AgentOptions, socket: Option<PathBuf>) -> Self {
         Self {
             socket: socket.or(self.socket),
+            socket_readers: options.socket_readers.clone().or(self.socket_readers),
             token_file: options.token_file.clone(),
             log: options.log.clone().or(self.log),
             ready_file: options.ready_file.clone().or(self.ready_file),
@@ -226,6 +233,11 @@ impl AgentSettings {
 
     pub(super) fn socket(&self) -> PathBuf {
         self.socket.clone().unwrap_or_else(|| default_sockets(me()).swap_remove(0))
+    }
+
+    /// The id of the group that may read from the socket.
+    pub(super) fn socket_readers(&self) -> Result<Option<u32>, String> {
+        self.socket_readers.as_deref().map(group::id_of).transpose()
     }
 
     /// Parses the log filter.
@@ -303,7 +315,9 @@ impl AgentSettings {
 
     /// The settings that are valid, but are probably not what their writer meant.
     pub(super) fn warnings(&self) -> Vec<String> {
-        self.checks.iter().flat_map(|check| check.warnings.iter().cloned()).collect()
+        let readers = self.socket_readers().ok().flatten();
+        let closed = readers.and_then(|readers| group::closed_directory(&self.socket(), readers));
+        self.checks.iter().flat_map(|check| check.warnings.iter().cloned()).chain(closed).collect()
     }
 
     /// The differences from `new` that need a restart.
@@ -329,9 +343,10 @@ impl AgentSettings {
             .collect()
     }
 
-    fn fixed(&self) -> [(&'static str, String); 8] {
+    fn fixed(&self) -> [(&'static str, String); 9] {
         let Self {
             socket: _,
+            socket_readers,
             log: _,
             ready_file,
             metrics,
@@ -357,6 +372,7 @@ impl AgentSettings {
             limits_trusted_proxies.iter().map(ToString::to_string).reduce(|all, next| all + ", " + &next);
         [
             ("socket", shown(Some(path(&self.socket())))),
+            ("socket-readers", shown(socket_readers.clone())),
             ("ready-file", shown(ready_file.as_deref().map(path))),
             ("metrics", shown(metrics.as_ref().map(ToString::to_string))),
             ("ui", shown(ui.as_ref().map(ToString::to_string))),

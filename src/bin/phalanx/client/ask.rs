@@ -15,7 +15,8 @@ use crate::{
         limits,
         options::{Ask, BackendsCommand, Floor, Which},
         orders,
-        protocol::{LIMIT, REQUEST_LEN_MAX, Request},
+        protocol::{FORGETS, LIMIT, REQUEST_LEN_MAX, Request},
+        roles,
         show::{
             MEMBER, ago, array, clean, counted, counters, happening, has_colours, member, painted, plural,
             report_of, shortened, table, value,
@@ -30,13 +31,14 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
     let request = request(ask, json)?;
     let mut agent = Agent::connect(socket).await?;
     if let Ask::Forget { node } = ask {
+        agent.check_write(FORGETS).await?;
         // `forget` has one error for all refusals, but an unknown node needs exit code 1.
         let (_, known) = agent.ask(&Request::Explain { node: node.clone() }).await?;
         if known["explanation"].is_null() {
             return Ok(unknown(node));
         }
     }
-    if !json && !confirm::ask_for_consent(&mut agent, &request).await {
+    if !json && !confirm::ask_for_consent(&mut agent, &request).await? {
         return Ok(Report::new("nothing was changed").no());
     }
     if let Ask::Drain { wait: Some(_), .. } = ask {
@@ -122,6 +124,9 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
             let weight = weight(words.pop().filter(|_| !words.is_empty() || zone.is_some()))?;
             let (backend, also, zone) = Which { backends: words, zone }.into_fields();
             Request::Weight { backend, also, zone, who, weight, force, below_floor }
+        }
+        Ask::Roles { adopt_from, .. } => {
+            adopt_from.map_or(Request::Roles {}, |from| Request::AdoptOrders { from })
         }
         Ask::Freeze => Request::Freeze {},
         Ask::Thaw => Request::Thaw {},
@@ -218,6 +223,8 @@ pub(super) fn report(
         | Ask::Disable { .. }
         | Ask::Weight { .. } => orders::changed(&typed(answer)?),
         Ask::Drain { wait, then_close, .. } => orders::drained(waited(*wait, *then_close), &typed(answer)?),
+        Ask::Roles { adopt_from: Some(from), .. } => roles::adopted(from, &typed(answer)?),
+        Ask::Roles { check, .. } => roles::status(&typed(answer)?, *check),
         Ask::Undrain { .. } => orders::undrained(&typed(answer)?),
         Ask::Limits { about, .. } => limits::report(about.as_ref(), answer)?,
     })

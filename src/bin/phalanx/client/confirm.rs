@@ -2,17 +2,20 @@
 
 use std::io::{IsTerminal as _, stderr, stdin};
 
-use crate::client::{
-    connection::Agent,
-    orders::pool,
-    protocol::{MarginList, Request},
-    show::clean,
+use crate::{
+    client::{
+        connection::Agent,
+        orders::pool,
+        protocol::{BACKENDS, DRAINS, MarginList, Request},
+        show::clean,
+    },
+    report::Failure,
 };
 
 /// Returns whether the request may be sent, after asking the user where that is needed.
-pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> bool {
+pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> Result<bool, Failure> {
     let (backend, also, zone) = match request.clone() {
-        _ if !(stdin().is_terminal() && stderr().is_terminal()) => return true,
+        _ if !(stdin().is_terminal() && stderr().is_terminal()) => return Ok(true),
         Request::Drain { backend, also, zone, below_floor: false, .. }
         | Request::Disable { backend, also, zone, below_floor: false, .. }
         | Request::Weight { backend, also, zone, weight: Some(0), below_floor: false, .. } => {
@@ -20,7 +23,7 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> boo
         }
         Request::AddBackend { backend, weight: Some(0), below_floor: false, .. }
         | Request::RemoveBackend { backend, below_floor: false, .. } => (backend, Vec::new(), None),
-        _ => return true,
+        _ => return Ok(true),
     };
     let taken = if also.is_empty() && zone.is_none() {
         format!("{} is", clean(&backend))
@@ -30,13 +33,14 @@ pub(super) async fn ask_for_consent(agent: &mut Agent, request: &Request) -> boo
     // An older agent does not know this request; any other failure shows again with the order itself.
     let Ok(MarginList { margins, .. }) = agent.ask_for(&Request::Margins { backend, also, zone }).await
     else {
-        return true;
+        return Ok(true);
     };
     let emptied: Vec<_> = margins.iter().filter(|margin| margin.is_last).map(pool).collect();
     if emptied.is_empty() || margins.iter().any(|margin| margin.crosses_floor) {
-        return true; // the agent refuses an order that crosses a floor
+        return Ok(true); // the agent refuses an order that crosses a floor
     }
+    agent.check_write(if matches!(request, Request::Drain { .. }) { DRAINS } else { BACKENDS }).await?;
     eprint!("{taken} the last ready backend of {}. Continue? [y/N] ", emptied.join(" and "));
     let mut answer = String::new();
-    stdin().read_line(&mut answer).is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+    Ok(stdin().read_line(&mut answer).is_ok() && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

@@ -16,7 +16,10 @@ use tokio::{
 };
 
 use crate::{
-    client::protocol::{Request, default_sockets, me},
+    client::{
+        protocol::{Request, WriteCheck, default_sockets, me},
+        socket_owner,
+    },
     report::Failure,
 };
 
@@ -79,20 +82,21 @@ impl Agent {
                         _ if is_something_else(place) => format!("{shown}: it is not a socket"),
                         io::ErrorKind::ConnectionRefused => format!("{shown}: its agent is gone"),
                         io::ErrorKind::PermissionDenied => {
-                            format!("{shown}: it is another user's (try sudo)")
+                            format!("{shown}: it is another user's (try sudo, or join the group of socket-readers)")
                         }
                         _ => format!("{shown}: {error}"),
                     });
                     continue;
                 }
             };
-            let theirs = stream.peer_cred().map(|peer| peer.uid());
-            if me() == 0 || theirs.as_ref().is_ok_and(|theirs| *theirs == me() || *theirs == 0) {
+            if stream.peer_cred().is_ok_and(|peer| socket_owner::is_trusted(place, peer.uid())) {
                 let stream = BufReader::new(stream);
                 let agent = Self { stream, line: Vec::new(), patience: ANSWER_WITHIN, is_older: false };
                 return Ok((agent, place.clone()));
             }
-            faults.push(format!("{shown}: another user's program listens there"));
+            faults.push(format!(
+                "{shown}: another user's program listens there, at a path that is not reserved for that user"
+            ));
         }
         let fault = format!(
             "no agent answers ({}); start one with phalanx agent --config FILE, or name its socket with --socket",
@@ -112,6 +116,15 @@ impl Agent {
     pub(super) async fn ask_for<T: DeserializeOwned>(&mut self, request: &Request) -> Result<T, Failure> {
         let (_, end) = self.ask(request).await?;
         typed(end)
+    }
+
+    /// Fails if the agent would refuse this client's write of a type.
+    pub(super) async fn check_write(&mut self, state_type: &str) -> Result<(), Failure> {
+        match self.ask_for(&Request::CheckWrite { state_type: state_type.into() }).await {
+            Ok(WriteCheck { refusal: Some(refusal), .. }) => Err(Failure::new(refusal)),
+            // An older agent does not know this request; any other failure shows again with the next one.
+            _ => Ok(()),
+        }
     }
 
     /// Sends a request, passes each item to `take` as it arrives, and returns the final line.

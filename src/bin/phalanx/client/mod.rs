@@ -8,8 +8,10 @@ mod connection;
 mod limits;
 pub(crate) mod options;
 mod orders;
+mod roles;
 mod screen;
 mod show;
+mod socket_owner;
 mod top;
 mod watch;
 

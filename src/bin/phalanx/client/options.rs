@@ -16,6 +16,9 @@ pub(crate) struct AgentOptions {
     /// one, with the certificate beside it. The variable `PHALANX_TOKEN` may hold the token instead
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
+    /// A group, by name or number, whose members may use the control socket for reading only
+    #[arg(long, value_name = "GROUP")]
+    pub(crate) socket_readers: Option<String>,
     /// The log filter: error, warn, info (the default), debug, trace, or `info,phalanx::net=debug`
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log: Option<String>,
@@ -188,6 +191,22 @@ pub(crate) enum Ask {
         every: Every,
         #[command(subcommand)]
         about: Option<LimitsCommand>,
+    },
+    /// Show which members may give orders, and what is in the way of enforcing that
+    ///
+    /// ORPHANS counts the orders that a member holds without a valid signature of a certificate with the grant. An
+    /// operator's agent also lists the orders that it has adopted, and the disputed ones, which it refuses.
+    #[command(after_help = "\
+Examples:
+  phalanx roles --check && echo 'ready for roles = \"enforce\"'
+  phalanx roles --adopt-from lb-1")]
+    Roles {
+        /// Exit with code 1 while there is an obstacle
+        #[arg(long)]
+        check: bool,
+        /// At an operator: sign the disputed orders that NODE holds. Name only a node that you trust
+        #[arg(long, value_name = "NODE", conflicts_with = "check")]
+        adopt_from: Option<String>,
     },
     /// Show one record, or all records of a type
     Get {

@@ -37,9 +37,18 @@ const PARTS: usize = 4;
 const PART_ROWS: usize = 8;
 /// Rows needed to start another section.
 const ROWS_MIN: usize = 4;
-/// Types of records that the table of backends shows.
-const OF_BACKENDS: [&str; 7] =
-    ["backend", "health", "circuit-breaker", "drain", "lb-drain-progress", "lb-balancers", "lb-order"];
+/// Types of records that the table of backends shows, or that are internal.
+const OF_BACKENDS: [&str; 9] = [
+    "backend",
+    "health",
+    "circuit-breaker",
+    "drain",
+    "lb-drain-progress",
+    "lb-balancers",
+    "lb-order",
+    "lb-roles",
+    "lb-forget",
+];
 const KEYS: &str = "Tab: next section   /: filter   q: quit";
 
 pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), Failure> {

@@ -1,0 +1,42 @@
+//! Decides whether the program behind a socket may be taken for the agent.
+//!
+//! Any user can bind a free path in `/tmp`, and would then receive orders and invent answers. A service's socket differs in
+//! that root has set its directory aside for the service's user.
+
+use std::{io, os::unix::fs::MetadataExt as _, path::Path};
+
+use crate::client::protocol::me;
+
+/// The depth to which symbolic links are followed.
+const LINKS_MAX: u8 = 8;
+const WRITABLE_BY_OTHERS: u32 = 0o022;
+const STICKY: u32 = 0o1000;
+
+/// Whether the user `listener` may serve at `socket`.
+pub(super) fn is_trusted(socket: &Path, listener: u32) -> bool {
+    me() == 0 || is_me_or_root(listener) || is_reserved(socket, listener, LINKS_MAX).unwrap_or(false)
+}
+
+fn is_me_or_root(user: u32) -> bool {
+    user == 0 || user == me()
+}
+
+/// Whether no part of the path can have been taken by whoever came first.
+fn is_reserved(path: &Path, listener: u32, links_left: u8) -> io::Result<bool> {
+    let path = std::path::absolute(path)?;
+    for (part, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
+        let (entry, dir) = (part.symlink_metadata()?, parent.metadata()?);
+        // Only its owner can replace an entry of a sticky directory. A file there may be a stranger's hard link.
+        let is_pinned = dir.mode() & STICKY != 0 && entry.is_dir() && is_me_or_root(entry.uid());
+        let is_protected = dir.mode() & WRITABLE_BY_OTHERS == 0 || is_pinned;
+        if !is_protected || !(is_me_or_root(entry.uid()) || entry.uid() == listener) {
+            return Ok(false);
+        }
+        if entry.is_symlink()
+            && (links_left == 0 || !is_reserved(&parent.join(part.read_link()?), listener, links_left - 1)?)
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
