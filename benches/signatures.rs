@@ -1,5 +1,5 @@
 //! Measures the cost of signed records: signing and verifying on one core, and update latency among eight nodes and
-//! join time over loopback, with and without signatures.
+//! join time over loopback, with and without signatures. Also times a drain with roles off and enforced.
 //! `cargo bench --bench signatures [-- <records> <updates>]`; a record has a key of 16 bytes and a value of 32.
 
 #![expect(clippy::disallowed_methods, clippy::cast_precision_loss, reason = "a benchmark measures real time")]
@@ -11,7 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use phalanx::{Authority, Cluster, Config, NodeId, Sign, StateType, SyncableState, Value};
+use phalanx::lb::{Change, Drain, Drains};
+use phalanx::{Authority, Cluster, Config, Grants, NodeId, Roles, Sign, StateType, SyncableState, Value};
 
 const OF: &str = "records";
 const NODES: usize = 8;
@@ -32,7 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         spread(&authority, sign, updates)?;
         join(&authority, sign, records)?;
     }
-    Ok(())
+    drain(updates)
 }
 
 /// Signs and verifies a record-sized message with the default curve and provider.
@@ -81,7 +82,7 @@ fn node(
     authority: &Authority,
     name: &str,
     seed: Option<&Cluster>,
-    sign: Sign,
+    (sign, roles): (Sign, Roles),
 ) -> Result<Node, Box<dyn Error>> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let mut config = Config::default();
@@ -89,19 +90,21 @@ fn node(
     config.bind_address = Ipv4Addr::LOCALHOST.into();
     config.bind_port = 0;
     config.sign = sign;
+    config.roles = roles;
     config.seeds = seed.iter().map(|seed| seed.local_node().address.to_string()).collect();
-    config.identity = Some(authority.issue(&NodeId::new(name)?)?);
+    let grants = if seed.is_none() { Grants::operator() } else { Grants::default() };
+    config.identity = Some(authority.issue_granted(&NodeId::new(name)?, &grants)?);
     let cluster = Cluster::new(config)?;
     runtime.block_on(cluster.start())?;
     Ok((runtime, cluster))
 }
 
-/// How long one small update takes to all of eight nodes in one process.
-fn spread(authority: &Authority, sign: Sign, updates: usize) -> Result<(), Box<dyn Error>> {
-    let mut fleet = vec![node(authority, "n0", None, sign)?];
+/// Eight nodes in one process, all connected. The first is an operator.
+fn fleet(authority: &Authority, settings: (Sign, Roles)) -> Result<Vec<Node>, Box<dyn Error>> {
+    let mut fleet = vec![node(authority, "n0", None, settings)?];
     for number in 1..NODES {
         let seed = fleet[0].1.clone();
-        fleet.push(node(authority, &format!("n{number}"), Some(&seed), sign)?);
+        fleet.push(node(authority, &format!("n{number}"), Some(&seed), settings)?);
     }
     wait(|| fleet.iter().all(|(_, node)| node.cluster_size() == NODES))?;
     let linked = |(_, node): &Node| {
@@ -109,6 +112,52 @@ fn spread(authority: &Authority, sign: Sign, updates: usize) -> Result<(), Box<d
         peers.into_iter().all(|peer| node.explain(&peer).is_some_and(|why| why.connection.is_some()))
     };
     wait(|| fleet.iter().all(linked))?;
+    Ok(fleet)
+}
+
+/// How long a drain takes until every node has obeyed it and the operator knows that. The two clusters take turns.
+fn drain(drains: usize) -> Result<(), Box<dyn Error>> {
+    let mut clusters = Vec::new();
+    for roles in [Roles::Off, Roles::Enforce] {
+        let fleet = fleet(&Authority::generate("bench")?, (Sign::Claims, roles))?;
+        let tables = fleet.iter().map(|(_, node)| Drains::attach(node)).collect::<Result<Vec<_>, _>>()?;
+        for ((runtime, node), table) in fleet.iter().zip(&tables) {
+            runtime.block_on(node.wait_synced(LIMIT))?;
+            let own = table.clone();
+            let _ = table.on_change(move |change| {
+                if let Change::Changed { key, old: None, .. } = change {
+                    let _ = own.complete(key);
+                }
+            });
+        }
+        clusters.push((roles, fleet, tables, Vec::new()));
+    }
+    for number in 0..drains {
+        for (_, fleet, tables, times) in &mut clusters {
+            let (target, runtime, begun) = (format!("web-{number}"), &fleet[0].0, Instant::now());
+            tables[0].start(&target, Drain::new("web", "bench", ""))?;
+            runtime.block_on(tables[0].wait_drained(&target, LIMIT))?;
+            times.push(begun.elapsed());
+            tables[0].cancel(&target)?;
+            // Let this drain's traffic end before the next.
+            runtime.block_on(async { tokio::time::sleep(Duration::from_millis(30)).await });
+        }
+    }
+    for (roles, _, _, times) in &mut clusters {
+        times.sort_unstable();
+        let at = |percent: usize| times[(times.len() - 1) * percent / 100];
+        println!(
+            "roles {roles}: a drain is confirmed by {NODES} nodes: median {:.2?}, 99 % {:.2?}",
+            at(50),
+            at(99)
+        );
+    }
+    Ok(())
+}
+
+/// How long one small update takes to all nodes.
+fn spread(authority: &Authority, sign: Sign, updates: usize) -> Result<(), Box<dyn Error>> {
+    let fleet = fleet(authority, (sign, Roles::Off))?;
     let of = StateType::from(OF);
     let bytes = || fleet.iter().map(|(_, node)| node.stats().gossip.counters.bytes_sent).sum::<u64>();
     let before = bytes();
@@ -141,7 +190,7 @@ fn spread(authority: &Authority, sign: Sign, updates: usize) -> Result<(), Box<d
 
 /// How long a joiner takes to take over that many records.
 fn join(authority: &Authority, sign: Sign, records: usize) -> Result<(), Box<dyn Error>> {
-    let (runtime, seed) = node(authority, "seed", None, sign)?;
+    let (runtime, seed) = node(authority, "seed", None, (sign, Roles::Off))?;
     let id = seed.node_id();
     for first in (0..records).step_by(BATCH) {
         let record = |number: usize| {
@@ -154,7 +203,7 @@ fn join(authority: &Authority, sign: Sign, records: usize) -> Result<(), Box<dyn
     }
     wait(|| seed.stats().gossip.counters.records_spread >= records as u64)?;
     let begun = Instant::now();
-    let (_kept, joiner) = node(authority, "joiner", Some(&seed), sign)?;
+    let (_kept, joiner) = node(authority, "joiner", Some(&seed), (sign, Roles::Off))?;
     wait(|| joiner.stats().gossip.counters.records_held >= records as u64)?;
     let took = begun.elapsed();
     let bytes = seed.stats().gossip.counters.sync_bytes_sent;

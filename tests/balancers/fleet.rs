@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use phalanx::Roles;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -51,6 +52,15 @@ impl Site {
 
     /// `settings` continue each agent's table `[agent]`. With any, Pingora gets a floor of half and a network.
     pub(crate) async fn start_with(balancers: &[&'static str], settings: &str) -> Option<Self> {
+        Self::start_as(balancers, settings, Roles::Off).await
+    }
+
+    /// Only the operator's agent may give orders.
+    pub(crate) async fn start_enforcing(balancers: &[&'static str]) -> Option<Self> {
+        Self::start_as(balancers, "", Roles::Enforce).await
+    }
+
+    async fn start_as(balancers: &[&'static str], settings: &str, roles: Roles) -> Option<Self> {
         let turn = TURN.lock().await;
         let (desk, network) = (Desk::new(), Network::default());
         let backends =
@@ -74,7 +84,7 @@ impl Site {
         }
         let mut site =
             Self { load: Vec::new(), agents: Vec::new(), programs, backends, network, desk, _turn: turn };
-        site.configure(settings).await;
+        site.configure(settings, roles).await;
         for (name, _) in &NODES[..=OPERATOR] {
             site.agents.push(site.desk.start_configured(name).await);
         }
@@ -97,14 +107,15 @@ impl Site {
     }
 
     /// Like the first node of many clusters, lb-2 has no seeds, so it founds a cluster whenever it starts alone.
-    async fn configure(&self, settings: &str) {
+    async fn configure(&self, settings: &str, roles: Roles) {
+        self.desk.grant(NODES[OPERATOR].0, "operator");
         let mut seeds = Vec::new();
         for node in [LON, FRA, OPERATOR, NODES.len() - 1] {
             let (name, zone) = NODES[node];
             let port = self.network.add(zone).await;
             self.desk.configure(name, "", ""); // issues the certificate
             let mut text = format!(
-                "[cluster]\nenabled = true\nzone = {zone:?}\nseeds = {seeds:?}\nping-interval-ms = 400\n\
+                "[cluster]\nenabled = true\nroles = '{roles}'\nzone = {zone:?}\nseeds = {seeds:?}\nping-interval-ms = 400\n\
                  ping-timeout-ms = 200\nbind-address = {HIDDEN:?}\nbind-port = {port}\n\
                  advertise-address = '127.0.0.1:{port}'\n\
                  tls = {{ ca = '{name}/ca.pem', cert = '{name}/cert.pem', key = '{name}/key.pem' }}\n"

@@ -23,13 +23,22 @@ mod http;
 #[path = "../common/issuers.rs"]
 mod issuers;
 mod limits;
+#[path = "../common/mint.rs"]
+mod mint;
 mod network;
 mod own_files;
+#[path = "../abuse/peer.rs"]
+#[expect(dead_code, reason = "the abuse tests use the rest")]
+mod peer;
 mod programs;
 mod renewal;
+mod roles;
 mod settings;
 mod stick_tables;
 mod story;
 mod twin;
 mod verdicts;
 mod wait;
+#[path = "../abuse/wire.rs"]
+#[expect(dead_code, reason = "the abuse tests use the rest")]
+mod wire;

@@ -381,7 +381,7 @@ mod slow {
         seeds(0..1, |world| {
             let (plain, revoked) = cluster(world, Roles::Enforce);
             (2..=10_000).for_each(|number| {
-                drop(world.broadcast(&revoked, &backend(), &format!("web-{number}"), "x"))
+                drop(world.broadcast(&revoked, &backend(), &format!("web-{number}"), "x"));
             });
             world.run(secs(5));
             world.crash(&revoked);
