@@ -324,10 +324,17 @@ impl Drains {
     pub fn cancel(&self, target: impl AsRef<str>) -> Result<bool, Error> {
         let driver = self.sharing_driver()?;
         let keys = self.0.table.look(|logic| logic.keys(target.as_ref()));
+        if keys.is_empty() {
+            driver.command(|protocol, now| protocol.check_grant(&StateType::DRAIN, now)).transpose()?;
+        }
         for key in &keys {
             let _silence = self.0.table.pause_feeder();
-            let removed = driver.command(|protocol, now| protocol.remove(&StateType::DRAIN, key, now));
-            if removed.ok_or(Error::NotRunning)?.is_some() {
+            let removed = driver.command(|protocol, now| {
+                protocol
+                    .check_grant(&StateType::DRAIN, now)
+                    .map(|()| protocol.remove(&StateType::DRAIN, key, now))
+            });
+            if removed.ok_or(Error::NotRunning)??.is_some() {
                 self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
             }
         }
@@ -337,7 +344,6 @@ impl Drains {
     /// The node's driver, unless orders cannot be shared.
     fn sharing_driver(&self) -> Result<Arc<Driver>, Error> {
         let driver = self.0.table.driver().ok_or(Error::NotRunning)?;
-        driver.command(|protocol, now| protocol.check_grant(&StateType::DRAIN, now)).transpose()?;
         match driver.switch_off(&StateType::DRAIN) {
             None => Ok(driver),
             Some(key) => Err(Error::TypeDisabled { state_type: StateType::DRAIN.to_string(), key }),
