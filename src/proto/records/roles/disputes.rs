@@ -24,7 +24,8 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// The disputes settled in one review, which bounds its signatures and messages.
 const SETTLED_AT_ONCE: usize = 256;
 
-/// The hash of an order without its proof, which a relay can encode in other ways.
+/// The hash of an order without its proof and its dot, either of which would split the vote. A relay can encode the proof in
+/// other ways, and a writer that raises its epoch repeats its orders under new dots.
 type OrderHash = Bytes;
 
 /// The orders of one push-pull that this node has refused, although they would have won.
@@ -293,8 +294,8 @@ pub(super) fn overruling(store: &Store, disputed: &RecordBatch, now: Now) -> Pac
 
 fn order_hash(crypto: &dyn CoreCrypto, batch: &RecordBatch, record: &WireRecord) -> OrderHash {
     let ttl_ms = record.ttl_ms.filter(|_| !record.deleted).map(|_| 0);
-    let record = WireRecord { ttl_ms, proof: Bytes::new(), ..record.clone() };
-    crypto.digest(&codec::encode(&(&batch.state_type, &batch.source, batch.epoch, record)))
+    let record = WireRecord { seq: 0, ttl_ms, proof: Bytes::new(), ..record.clone() };
+    crypto.digest(&codec::encode(&(&batch.state_type, &batch.source, record)))
 }
 
 #[cfg(test)]
