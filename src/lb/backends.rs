@@ -42,6 +42,12 @@ pub struct Backend {
     /// The backend's group: HAProxy's backend, Envoy's cluster, nginx's upstream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
+    /// The backend's pools besides `pool`. Releases up to 0.1.0 know only `pool`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_pools: Vec<String>,
+    /// Free-form facts about the backend, which templates see.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// If set, the reason why no balancer may send the backend new requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disabled: Option<String>,
@@ -55,6 +61,11 @@ impl Backend {
     #[must_use]
     pub fn at(address: impl Into<String>) -> Self {
         Self { address: Some(address.into()), ..Self::default() }
+    }
+
+    /// All pools that the backend is in, beginning with `pool`.
+    pub fn pools(&self) -> impl Iterator<Item = &str> {
+        self.pool.iter().chain(&self.other_pools).map(String::as_str)
     }
 
     /// The reason why the entry disables the backend, if it does.
@@ -115,12 +126,14 @@ impl<'de> Deserialize<'de> for Backend {
                     weight: Option<u32>,
                     zone: Option<String>,
                     pool: Option<String>,
+                    other_pools: Vec<String>,
+                    labels: BTreeMap<String, String>,
                     disabled: Option<String>,
                     below_floor: bool,
                 }
-                let Fields { address, weight, zone, pool, disabled, below_floor } =
+                let Fields { address, weight, zone, pool, other_pools, labels, disabled, below_floor } =
                     Fields::deserialize(de::value::MapAccessDeserializer::new(fields))?;
-                Ok(Backend { address, weight, zone, pool, disabled, below_floor })
+                Ok(Backend { address, weight, zone, pool, other_pools, labels, disabled, below_floor })
             }
         }
 

@@ -1,6 +1,6 @@
 //! The desired state of a backend, combined from the shared list and the fleet's tables.
 
-use std::net::SocketAddr;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use phalanx::{
     NodeId,
@@ -26,6 +26,8 @@ pub(super) struct DesiredBackend {
     pub(super) scope_weight: Option<u32>,
     pub(super) zone: Option<String>,
     pub(super) pool: Option<String>,
+    pub(super) other_pools: Vec<String>,
+    pub(super) labels: BTreeMap<String, String>,
     pub(super) state: BackendState,
     pub(super) why: String,
     /// A drain is in force, even if this node holds it.
@@ -86,6 +88,8 @@ impl DesiredBackend {
                 || view.drain.iter().flat_map(|it| &it.orders).any(|order| order.drain.below_floor),
             zone: entry.zone.clone(),
             pool: entry.pool.clone(),
+            other_pools: entry.other_pools.clone(),
+            labels: entry.labels.clone(),
             state: view.state,
             why: view.why.clone(),
             verdict: Verdict::new(view, me, checks),
