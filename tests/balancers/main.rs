@@ -22,6 +22,7 @@ mod floor;
 mod http;
 #[path = "../common/issuers.rs"]
 mod issuers;
+mod jinja;
 mod limits;
 #[path = "../common/mint.rs"]
 mod mint;
@@ -33,6 +34,7 @@ mod peer;
 mod programs;
 mod renewal;
 mod roles;
+mod scale;
 mod settings;
 mod stick_tables;
 mod story;

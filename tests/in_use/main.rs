@@ -10,11 +10,14 @@
 
 #[path = "../common/agents.rs"]
 mod agents;
+mod apply;
 mod backends;
 mod certificates;
+mod checks;
 mod commands;
 #[path = "../common/mod.rs"]
 mod common;
+mod defaults;
 mod enrolment;
 mod files;
 mod grants;
@@ -36,5 +39,6 @@ mod roles;
 #[path = "../common/rolling.rs"]
 mod rolling;
 mod skipping;
+mod sources;
 mod trust;
 mod vault;

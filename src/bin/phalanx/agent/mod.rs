@@ -5,6 +5,7 @@ mod checks;
 mod clock;
 mod doctor;
 mod group;
+mod http_client;
 mod input;
 mod issuer;
 mod limits;
