@@ -27,6 +27,7 @@ pub(crate) mod live_nodes;
 pub(crate) mod observations;
 pub(crate) mod registers;
 mod sharded;
+mod small_map;
 pub(crate) mod steering;
 pub(crate) mod table;
 #[cfg(test)]
@@ -37,7 +38,7 @@ pub(crate) mod views;
 #[cfg(feature = "tower")]
 pub use self::limit_layer::{LimitLayer, RateLimited};
 pub use self::{
-    backends::{Backend, Backends},
+    backends::{Backend, BackendLabels, Backends},
     circuit_breaker::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
     conntrack::{Conntrack, ConntrackRules, ConntrackStats, Flow, FlowKey, FlowProtocol, FlowView, Handover},
     counters::{CounterPart, CounterView, Counters},
@@ -45,7 +46,7 @@ pub use self::{
         BalancerCondition, BalancerStatus, BalancerView, Carried, Drain, DrainAnswer, DrainRules, DrainState,
         DrainView, Drains, NodeProgress, Order, PoolServer,
     },
-    fleet::{BackendState, BackendView, Balancer, Fleet, FleetRules, Open},
+    fleet::{BackendState, BackendView, Balancer, Fleet, FleetRules, LoadQueries, LoadQuery, Open},
     health::{
         CheckKind, CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthTable, HealthView,
         Opinion, service_target,

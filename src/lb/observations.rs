@@ -1,6 +1,6 @@
 //! Generic logic for tables of per-node observations: each key has one register per node, and a rule computes the view.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::{sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
@@ -155,7 +155,7 @@ impl<R: ViewRule> TableLogic for Observations<R> {
 
     fn on_change(&mut self, change: &StateChange, epoch: u64, _: Moment, changes: &mut Changes<R::View>) {
         let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else { return };
-        let is_void = |reports: &BTreeMap<_, _>| {
+        let is_void = |reports: &NodeReports<_>| {
             reports.get(&self.live.me).is_some_and(|own| R::is_void(own, reports, &self.live))
         };
         if self.registers.get(&key).is_some_and(is_void) {

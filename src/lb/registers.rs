@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::live_nodes::{Live, LiveNode, Liveness, Moment};
+use super::small_map::SmallMap;
 use crate::util::sync::DeferredLogs;
 use crate::{Error, NodeId, Options, StateChange, StateType, SyncableState, Value, types::error::OneLine};
 
@@ -22,7 +23,7 @@ pub(crate) struct TableWrite {
 }
 
 /// The reports under one key, by node.
-pub(crate) type NodeReports<V> = BTreeMap<NodeId, Register<V>>;
+pub(crate) type NodeReports<V> = SmallMap<NodeId, Register<V>>;
 
 /// One node's report under one key.
 #[derive(Clone, Debug, PartialEq)]
@@ -146,7 +147,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.keys.values().map(BTreeMap::len).sum()
+        self.keys.values().map(SmallMap::len).sum()
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
@@ -303,7 +304,7 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     pub(super) fn earlier(&self, live: &Live) -> Vec<Arc<str>> {
         let Some(me) = live.get(&self.me) else { return Vec::new() };
         let is_earlier =
-            |registers: &BTreeMap<_, Register<V>>| registers.get(&self.me).is_some_and(|own| !own.is_of(me));
+            |registers: &NodeReports<V>| registers.get(&self.me).is_some_and(|own| !own.is_of(me));
         self.keys
             .iter()
             .filter(|(_, registers)| is_earlier(registers))

@@ -1,11 +1,12 @@
 //! Counts the requests and connections that this node's program and external balancers have open, for drain progress.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, RwLock};
 
-use super::evidence::{BalancerCondition, BalancerView, Carried, DrainAnswer, PoolServer};
+use super::evidence::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer};
 use crate::lb::{failures::Failures, views::Views};
 use crate::util::sync::{read, write};
 
@@ -114,6 +115,25 @@ impl Locals {
         balancers.get_mut(name).filter(|old| **old != view).map(|old| *old = view).is_some()
     }
 
+    pub(in crate::lb) fn amend(&self, name: &str, part: BalancerView) {
+        if let Some(balancer) = write(&self.balancers).get_mut(name) {
+            balancer.amend(part);
+        }
+    }
+
+    /// Marks a balancer as silent. Returns whether that changed anything.
+    pub(in crate::lb) fn silence(&self, name: &str, fault: BalancerStatus) -> bool {
+        let mut balancers = write(&self.balancers);
+        let Some(balancer) = balancers.get_mut(name) else { return false };
+        let is_news = !balancer.is_silent || balancer.fault.as_ref() != Some(&fault);
+        (balancer.is_silent, balancer.fault) = (true, Some(fault));
+        is_news
+    }
+
+    pub(in crate::lb) fn answer(&self, name: &str, target: &str) -> Option<DrainAnswer> {
+        read(&self.balancers).get(name)?.answer(target)
+    }
+
     pub(in crate::lb) fn remove(&self, name: &str) {
         write(&self.balancers).remove(name);
     }
@@ -139,7 +159,14 @@ impl Locals {
     pub(in crate::lb) fn servers(&self, words: &[String]) -> BTreeSet<PoolServer> {
         let balancers = read(&self.balancers);
         let all = || balancers.values().flat_map(|balancer| &balancer.servers);
-        let meant = all().filter(|server| words.iter().any(|word| server.is_meant_by(word)));
+        // Most words are names, and need not be parsed for each server.
+        let is_name = |word: &&str| !word.contains(['/', ':', '[', ']']) && word.parse::<IpAddr>().is_err();
+        let (plain, others): (BTreeSet<_>, _) = words.iter().map(String::as_str).partition(is_name);
+        let meant = all().filter(|server| {
+            plain.contains(server.name.as_str())
+                || server.host.as_deref().is_some_and(|host| plain.contains(host))
+                || others.iter().any(|word| server.is_meant_by(word))
+        });
         let names: BTreeSet<_> = meant.map(|server| &server.name).collect();
         all().filter(|server| names.contains(&server.name)).cloned().collect()
     }

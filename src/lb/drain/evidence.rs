@@ -219,6 +219,22 @@ impl BalancerView {
         })
     }
 
+    /// Takes over all that `part` says of the backends in its `carried`.
+    pub(super) fn amend(&mut self, part: Self) {
+        for (notes, mut new) in [
+            (&mut self.differs, part.differs),
+            (&mut self.unusable, part.unusable),
+            (&mut self.unknown, part.unknown),
+            (&mut self.lingering, part.lingering),
+        ] {
+            for name in part.carried.keys() {
+                notes.remove(name);
+                notes.extend(new.remove_entry(name));
+            }
+        }
+        self.carried.extend(part.carried);
+    }
+
     /// Judges the balancer as a whole.
     #[must_use]
     pub fn status(&self) -> BalancerStatus {

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
 use std::{collections::BTreeMap, fmt};
 
-use super::Inner;
+use super::{Inner, LoadQueries};
 use crate::lb::drain::{Carried, Count};
-use crate::lb::{BalancerView, Breaker, CircuitState, PoolMember};
+use crate::lb::{BalancerStatus, BalancerView, Breaker, CircuitState, DrainAnswer, PoolMember};
 
 /// A guard that counts as one open request or connection until it is dropped: see
 /// [`Fleet::opened`](super::Fleet::opened).
@@ -109,11 +109,49 @@ impl Balancer {
         }
     }
 
+    /// Replaces the load and the notes of the backends in `part.carried`. The rest of the last report stays.
+    pub fn report_part(&self, part: BalancerView) {
+        self.fleet.drains.locals().amend(&self.name, part);
+        self.fleet.drains.note_locals(None);
+    }
+
     /// Reports that the balancer does not answer. Drains of its backends wait until it does.
     pub fn report_unreachable(&self) {
         if self.fleet.drains.locals().update(&self.name, |balancer| balancer.is_silent = true) {
             self.fleet.drains.note_locals(None);
         }
+    }
+
+    /// Reports that nothing can be said of the balancer's backends, and why. Their drains wait for the next report.
+    pub fn report_silence(&self, fault: BalancerStatus) {
+        if self.fleet.drains.locals().silence(&self.name, fault) {
+            self.fleet.drains.note_locals(None);
+        }
+    }
+
+    /// Returns the balancer's answer on a drain, by its last report; `None` if it does not have that backend.
+    #[must_use]
+    pub fn answer(&self, backend: impl AsRef<str>) -> Option<DrainAnswer> {
+        self.fleet.drains.locals().answer(&self.name, backend.as_ref())
+    }
+
+    /// Makes each node's [`Fleet::everywhere`](super::Fleet::everywhere) wait for a fresh report. A balancer whose
+    /// connections are costly to count then needs to count only for these queries, and while a drain waits for it.
+    ///
+    /// # Examples
+    /// ```
+    /// # async fn example(nginx: phalanx::lb::Balancer) {
+    /// # let count_connections = std::collections::BTreeMap::new;
+    /// let mut queries = nginx.load_queries();
+    /// while let Some(query) = queries.recv().await {
+    ///     nginx.report(count_connections());
+    ///     drop(query);
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn load_queries(&self) -> LoadQueries {
+        self.fleet.on_demand.add()
     }
 
     /// Reports all manual settings on the balancer that differ from the fleet's state: one readable line per backend.

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::task::JoinSet;
 
-use super::{Fleet, Inner};
+use super::{Fleet, Inner, recount::COUNTS_WITHIN};
 use crate::lb::{BalancerView, PoolMargin, PoolServer, live_nodes::has_tables, steering::Taken};
 use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus, Value, util::sync::lock};
 
@@ -24,9 +24,26 @@ fn out_of_reach(node: &NodeId, channel: &str, helper: &NodeId) -> Error {
 impl Inner {
     /// Registers the handlers for other nodes' queries.
     pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
-        self.answer(cluster, LOAD, |fleet, (): ()| fleet.balancers())?;
+        self.answer_load(cluster)?;
         self.answer(cluster, MARGINS, |fleet, taken: Vec<Taken>| fleet.margins_of(&taken, false))?;
         self.answer(cluster, SERVERS, |fleet, words: Vec<String>| fleet.0.drains.locals().servers(&words))
+    }
+
+    fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
+        let fleet = Arc::downgrade(self);
+        let subscription = cluster.on_value(LOAD, move |_, (): ()| {
+            let counting =
+                fleet.upgrade().and_then(|fleet| fleet.steering.driver().zip(fleet.on_demand.ask()));
+            let fleet = fleet.clone();
+            async move {
+                if let Some((driver, counted)) = counting {
+                    let _ = driver.within(COUNTS_WITHIN, counted).await; // a late balancer has its last report
+                }
+                Ok(fleet.upgrade().map(|fleet| Fleet(fleet).balancers()).unwrap_or_default())
+            }
+        })?;
+        lock(&self.subscriptions).push(subscription);
+        Ok(())
     }
 
     fn answer<Q: DeserializeOwned + Send + 'static, A: Serialize + Default + Send + 'static>(

@@ -18,7 +18,7 @@ impl Fleet {
     #[must_use]
     pub fn entries(&self) -> BTreeMap<String, Backend> {
         let all = self.0.shown.steered.all().into_iter();
-        all.filter_map(|(name, steered)| Some((name, steered.entry.clone()?))).collect()
+        all.filter_map(|(name, steered)| Some((name, steered.entry.as_deref()?.clone()))).collect()
     }
 
     /// Declares the pools of the program's own configuration, by name, so that the [floor](crate::lb::FloorRules)

@@ -1,23 +1,27 @@
 //! One handle for the backend list, health, circuit breakers and drains.
 //!
 //! `views` combines the tables, `gate` serves the request path, `balancer` reports local load, `everywhere` queries it.
-//! `local` has the floor, freezing and the allowed networks, and `memory_file` saves their state.
+//! `recount` has balancers count for such a query. `local` has the floor, freezing and the allowed networks, and
+//! `memory_file` saves their state.
 
 mod balancer;
 mod everywhere;
 mod gate;
 mod local;
 mod memory_file;
+mod recount;
 mod views;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::{collections::BTreeMap, fmt, path::PathBuf, time::Duration};
+use std::{fmt, path::PathBuf, time::Duration};
 
 pub use self::{
     balancer::{Balancer, Open},
+    recount::{LoadQueries, LoadQuery},
     views::{BackendState, BackendView},
 };
-use self::{gate::Exclusion, memory_file::MemoryFile, views::FleetViews};
+use self::{gate::Exclusion, memory_file::MemoryFile, recount::OnDemand, views::FleetViews};
 use super::live_nodes::has_tables;
 use super::steering::{Steering, SteeringRules};
 use super::table::AttachedTable;
@@ -135,6 +139,7 @@ struct Inner {
     open_for: Duration,
     local: SteeringRules,
     memory: Option<Arc<MemoryFile>>,
+    on_demand: OnDemand,
     /// The handlers for other nodes' queries, and the writer of the memory file.
     subscriptions: Mutex<Vec<Subscription>>,
 }
@@ -194,6 +199,7 @@ impl Fleet {
             open_for,
             local,
             memory,
+            on_demand: OnDemand::default(),
         });
         inner.note_may_hold();
         inner.answer_queries(cluster)?;
@@ -268,6 +274,13 @@ impl Fleet {
     pub fn all(&self) -> BTreeMap<String, BackendView> {
         self.0.catch_up();
         self.0.shown.all()
+    }
+
+    /// The names of [all](Self::all) backends, without the cost of their views.
+    #[must_use]
+    pub fn names(&self) -> BTreeSet<String> {
+        self.0.catch_up();
+        self.0.shown.names()
     }
 
     /// Calls `callback` with every change of a backend's view, in order, on a dedicated thread.

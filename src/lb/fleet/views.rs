@@ -81,6 +81,9 @@ pub struct BackendView {
     /// The backend is new and has passed no check: see [`FleetRules::first_check`](super::FleetRules::first_check).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_check: bool,
+    /// The pools that should not use this failing backend. It is ready only because the floor of another pool keeps it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub down_in: Vec<String>,
 }
 
 type FleetSubscribers = Subscribers<Change<BackendView>>;
@@ -151,8 +154,8 @@ impl FleetViews {
             shown.follow_views(&shown.drains, |shown, name, view| shown.note(name, Fact::of_drain(view)));
         });
         backends.table().look(|_| {
-            shown.follow_views(&shown.backends, |shown, name, entry| {
-                shown.note(name, Fact::Listed(entry.cloned(), clock::wall_now()));
+            shown.follow_views(&shown.backends, |shown, name, _| {
+                shown.note(name, Fact::Listed(shown.backends.get(name), clock::wall_now()));
             });
         });
         health.table().on_synced(shown.synced_hook(0b0001));
@@ -277,12 +280,13 @@ impl FleetViews {
         let steered = self.steered.get(name).unwrap_or_default();
         let view = BackendView {
             name: name.into(),
-            entry: steered.entry.clone().unwrap_or_default(),
+            entry: steered.entry.as_deref().cloned().unwrap_or_default(),
             health: self.judge.shown(self.health.get(name).as_deref()),
             circuit: self.circuits.look(name, |view| view.cloned().unwrap_or_default()),
             drain: self.drains.get(name).map(Arc::unwrap_or_clone),
             held: steered.hold.clone(),
             awaits_check: steered.awaits_check,
+            down_in: if self.judge.fails_open() { Vec::new() } else { steered.down_in.clone() },
             ..BackendView::default()
         };
         let (state, why, since) = self.state(&view, &steered, self.gate.get(name));

@@ -266,7 +266,7 @@ impl HealthLogic {
                 let is_near = |peer: &crate::lb::live_nodes::LiveNode| {
                     rules.joins(peer.zone.as_deref(), zone) && is_present(report, peer)
                 };
-                **node != live.me && is_known(report) && live.get(node).is_some_and(is_near)
+                *node != live.me && is_known(report) && live.get(node).is_some_and(is_near)
             });
         let (mut reporters, mut before) = (0, 0);
         for (node, report) in others {

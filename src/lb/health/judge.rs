@@ -202,6 +202,7 @@ impl ViewRule for Judge {
         if opinions.is_empty() {
             return None;
         }
+        opinions.shrink_to_fit();
         let (verdict, reason) = self.verdict(key, &deciding, lines);
         Some(HealthView { status: verdict, verdict, fails_open: false, opinions, reason })
     }

@@ -1,6 +1,6 @@
 //! The steering's inputs, reduced from the tables' views to what decides.
 
-use std::{net::SocketAddr, time::SystemTime};
+use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
 use crate::NodeId;
 use crate::lb::{Backend, CircuitState, CircuitView, DrainView, HealthStatus, HealthView};
@@ -9,7 +9,7 @@ use crate::lb::{Backend, CircuitState, CircuitView, DrainView, HealthStatus, Hea
 #[derive(Clone, Debug)]
 pub(crate) enum Fact {
     /// Its entry in the shared list, and the time of the change.
-    Listed(Option<Backend>, SystemTime),
+    Listed(Option<Arc<Backend>>, SystemTime),
     Drain(Option<DrainOrder>),
     Health(Results),
     Circuit(Results),

@@ -1,14 +1,14 @@
 //! One backend: what the fleet wants of it, what this node has obeyed, and its health.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::{net::SocketAddr, time::SystemTime};
+use std::collections::BTreeSet;
+use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use super::fact::{DrainOrder, Results};
 use super::network::{self, IpNetwork};
 use super::{floor::Evidence, pool::PoolEntry};
-use crate::lb::{Backend, HealthStatus, live_nodes::Moment};
+use crate::lb::{Backend, HealthStatus, live_nodes::Moment, small_map::SmallMap};
 
 /// A backend in a balancer's own configuration: see [`Balancer::report_pools`](crate::lb::Balancer::report_pools).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum PoolMember {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Orders {
-    pub(super) entry: Option<Backend>,
+    pub(super) entry: Option<Arc<Backend>>,
     pub(super) is_drained: bool,
 }
 
@@ -38,16 +38,15 @@ impl Orders {
         self.is_drained || self.entry.as_ref().is_some_and(|entry| entry.off().is_some())
     }
 
-    /// The entry's pool. An entry with an address but no pool is in the pool without a name.
-    fn pool(&self) -> Option<&str> {
-        let entry = self.entry.as_ref()?;
-        entry.pool.as_deref().or(entry.address.as_ref().map(|_| ""))
+    fn pools(&self) -> impl Iterator<Item = &str> {
+        self.entry.as_deref().into_iter().flat_map(pools_of)
     }
 
     /// Removes the drain, `disabled` and a weight of 0, for which `weight` stands in.
     pub(super) fn without_exclusions(mut self, weight: Option<u32>) -> Self {
         self.is_drained = false;
-        if let Some(entry) = &mut self.entry {
+        if let Some(entry) = self.entry.as_mut().filter(|it| it.off().is_some() || it.below_floor) {
+            let entry = Arc::make_mut(entry);
             (entry.disabled, entry.below_floor) = (None, false);
             entry.weight = if entry.weight == Some(0) { weight } else { entry.weight };
         }
@@ -55,9 +54,14 @@ impl Orders {
     }
 }
 
+/// An entry's pools. An entry with an address but no pool is in the pool without a name.
+pub(super) fn pools_of(entry: &Backend) -> impl Iterator<Item = &str> {
+    entry.pools().chain((entry.address.is_some() && entry.pools().next().is_none()).then_some(""))
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PoolBackend {
-    pub(super) listed: Option<Backend>,
+    pub(super) listed: Option<Arc<Backend>>,
     /// When the entry last changed, by this node's clock.
     pub(super) listed_at: Option<SystemTime>,
     pub(super) drain: Option<DrainOrder>,
@@ -66,7 +70,7 @@ pub(super) struct PoolBackend {
     /// The listed host name has resolved only to addresses outside the networks; this is one of them.
     pub(super) resolved_outside: Option<SocketAddr>,
     /// The pools in which this node's balancers have the backend configured, by pool and balancer.
-    pub(super) configured: BTreeMap<(String, String), PoolMember>,
+    pub(super) configured: SmallMap<(String, String), PoolMember>,
     pub(super) health: Results,
     pub(super) circuit: Results,
     /// The backend is new and has passed no check. From this time on it is used if nobody has checked it.
@@ -75,7 +79,7 @@ pub(super) struct PoolBackend {
     /// The floor holds an order.
     pub(super) is_held: bool,
     /// The backend's current part in the counts of the pools.
-    pub(super) seats: Vec<PoolEntry>,
+    pub(super) seats: Box<[PoolEntry]>,
 }
 
 impl PoolBackend {
@@ -89,7 +93,7 @@ impl PoolBackend {
     pub(super) fn wanted(&self, networks: &[IpNetwork]) -> Orders {
         let mut entry = self.listed.clone();
         if let Some(entry) = entry.as_mut().filter(|_| self.listed_outside(networks).is_some()) {
-            entry.address = self.obeyed.entry.as_ref().and_then(|entry| entry.address.clone());
+            Arc::make_mut(entry).address = self.obeyed.entry.as_ref().and_then(|entry| entry.address.clone());
         }
         Orders { entry, is_drained: self.drain.is_some() }
     }
@@ -127,7 +131,7 @@ impl PoolBackend {
         let is_off_below_floor = |entry: &Backend| entry.below_floor && entry.off().is_some();
         let fails = self.health.failures() != (false, false);
         self.drain.is_some_and(|drain| drain.below_floor)
-            || wanted.entry.as_ref().is_some_and(is_off_below_floor)
+            || wanted.entry.as_deref().is_some_and(is_off_below_floor)
             || (self.leaves(wanted) && (self.is_waived || fails))
     }
 
@@ -140,22 +144,25 @@ impl PoolBackend {
         let mut pools: BTreeSet<_> = self.configured.keys().map(|(pool, _)| pool.as_str()).collect();
         // An entry that only names a pool gives no balancer a backend.
         let has_address = orders.entry.as_ref().is_some_and(|entry| entry.address.is_some());
-        pools.extend(orders.pool().filter(|_| has_address));
+        pools.extend(orders.pools().filter(|_| has_address));
         pools
     }
 
-    /// The pool whose floor applies to the backend's health: the listed one, else a configured one, else the one
+    /// The pools whose floors apply to the backend's health: the listed ones, else a configured one, else the one
     /// without a name.
-    pub(super) fn health_pool(&self) -> Option<&str> {
-        let listed = self.obeyed.entry.as_ref().and_then(|entry| entry.pool.as_deref());
-        let configured = || self.configured.keys().next().map(|(pool, _)| pool.as_str());
+    pub(super) fn health_pools(&self) -> Vec<&str> {
+        let listed: Vec<_> = self.obeyed.entry.iter().flat_map(|entry| entry.pools()).collect();
+        if !listed.is_empty() {
+            return listed;
+        }
+        let configured = self.configured.keys().next().map(|(pool, _)| pool.as_str());
         let has_results = self.health != Results::default() || self.circuit != Results::default();
-        listed.or_else(configured).or(self.obeyed.pool()).or(has_results.then_some(""))
+        Vec::from_iter(configured.or(self.obeyed.pools().next()).or(has_results.then_some("")))
     }
 
     /// Whether only balancers with checks of their own have the backend. No floor overrules those.
     pub(super) fn is_judged_by_balancers(&self) -> bool {
-        self.obeyed.pool().is_none()
+        self.obeyed.pools().next().is_none()
             && !self.configured.is_empty()
             && self.configured.values().all(|member| *member != PoolMember::Unchecked)
     }
@@ -170,19 +177,21 @@ impl PoolBackend {
         }
     }
 
-    pub(super) fn current_seats(&self, networks: &[IpNetwork]) -> Vec<PoolEntry> {
+    pub(super) fn current_seats(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {
         let wanted = self.wanted(networks);
-        let (served, wanted_in, health_pool) =
-            (self.served(&self.obeyed), self.served(&wanted), self.health_pool());
+        let (served, wanted_in, health_pools) =
+            (self.served(&self.obeyed), self.served(&wanted), self.health_pools());
         let waits_in = if self.is_held { self.taken_from(&wanted) } else { BTreeSet::new() };
-        let pools: BTreeSet<_> = served.union(&wanted_in).copied().chain(health_pool).collect();
+        let pools: BTreeSet<_> =
+            served.union(&wanted_in).copied().chain(health_pools.iter().copied()).collect();
         let seat = |pool: &str| PoolEntry {
             pool: pool.into(),
             is_wanted: wanted_in.contains(pool),
             is_allowed: served.contains(pool) && !self.obeyed.excludes() && !self.is_ordered_in(pool),
             waits_since: waits_in.contains(pool).then(|| self.ordered_at()),
-            evidence: (health_pool == Some(pool)).then(|| self.evidence()),
-            has_verdict: self.obeyed.pool() == Some(pool) && self.health.fleet != HealthStatus::Unknown,
+            evidence: health_pools.contains(&pool).then(|| self.evidence()),
+            has_verdict: self.obeyed.pools().any(|own| own == pool)
+                && self.health.fleet != HealthStatus::Unknown,
         };
         pools.into_iter().map(seat).collect()
     }

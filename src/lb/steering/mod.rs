@@ -53,7 +53,7 @@ pub(crate) struct SteeringRules {
 #[derive(Default)]
 pub(crate) struct Steering {
     rules: SteeringRules,
-    members: BTreeMap<Arc<str>, PoolBackend>,
+    members: BTreeMap<Arc<str>, Box<PoolBackend>>,
     pools: BTreeMap<String, PoolCounts>,
     /// The last report of each balancer.
     configured: BTreeMap<String, Pools>,
@@ -105,8 +105,8 @@ impl Steering {
         match fact {
             Fact::Listed(entry, at) => {
                 let changes_pool =
-                    |new: &Backend| member.listed.as_ref().is_some_and(|old| old.pool != new.pool);
-                member.is_waived &= entry.as_ref().is_none_or(changes_pool);
+                    |new: &Backend| member.listed.as_ref().is_some_and(|old| old.pools().ne(new.pools()));
+                member.is_waived &= entry.as_deref().is_none_or(changes_pool);
                 member.awaits_check = member.awaits_check.filter(|_| entry.is_some());
                 (member.listed, member.listed_at, member.resolved_outside) = (entry, Some(at), None);
             }
@@ -126,10 +126,12 @@ impl Steering {
             !member.configured.is_empty()
                 || member.obeyed.entry.as_ref().is_some_and(|old| old.address.is_some())
         };
-        let is_new =
-            self.has_synced && entry.address.is_some() && !self.members.get(name).is_some_and(is_in_use);
-        let pool = self.pools.get(entry.pool.as_deref().unwrap_or_default())?;
-        self.rules.first_check.filter(|_| is_new && pool.verdicts > 0).map(|wait| now + wait)
+        let is_new = self.has_synced
+            && entry.address.is_some()
+            && !self.members.get(name).is_some_and(|it| is_in_use(it));
+        let is_checked =
+            member::pools_of(entry).filter_map(|pool| self.pools.get(pool)).any(|pool| pool.verdicts > 0);
+        self.rules.first_check.filter(|_| is_new && is_checked).map(|wait| now + wait)
     }
 
     /// Replaces the pools of a balancer's own configuration.
@@ -155,7 +157,7 @@ impl Steering {
             match state {
                 Some(state) => configured.insert(key, state),
                 None => configured.remove(&key),
-            };
+            }
             affected.insert(name);
         }
         self.configured.insert(balancer.into(), new);
@@ -207,7 +209,7 @@ impl Steering {
         for name in &names {
             self.recount(name);
         }
-        names.sort_by_cached_key(|name| self.members.get(name).map(PoolBackend::ordered_at));
+        names.sort_by_cached_key(|name| self.members.get(name).map(|member| member.ordered_at()));
         for name in &names {
             self.revise(name, now, changes);
         }
@@ -229,11 +231,12 @@ impl Steering {
             self.obey(name);
         }
         // The outcome of this backend may turn its pool's trust, and must not be shown under the old one.
-        if let Some(pool) = self.members.get(name).and_then(PoolBackend::health_pool).map(str::to_owned) {
+        let pools = self.members.get(name).into_iter().flat_map(|member| member.health_pools());
+        for pool in pools.map(str::to_owned).collect::<Vec<_>>() {
             self.settle_trust(&pool, now, changes);
         }
         self.show(name, changes);
-        if self.members.get(name).is_some_and(PoolBackend::is_forgotten) {
+        if self.members.get(name).is_some_and(|member| member.is_forgotten()) {
             self.members.remove(name);
         }
     }
@@ -275,8 +278,8 @@ impl Steering {
     fn settle_trust(&mut self, name: &str, now: Moment, changes: &mut Changes<Steered>) {
         let (floor, is_frozen) = (self.rules.floors.for_health(name), self.is_frozen());
         if self.pools.get_mut(name).is_some_and(|pool| pool.settle_trust(floor, is_frozen, now)) {
-            for member in &self.pools[name].members {
-                self.show(member, changes);
+            for member in self.pools[name].members.keys().cloned().collect::<Vec<_>>() {
+                self.show(&member, changes);
             }
         }
     }
@@ -304,7 +307,16 @@ impl Steering {
         }
     }
 
-    fn show(&self, name: &Arc<str>, changes: &mut Changes<Steered>) {
+    /// Publishes the decision on a backend, and counts it in the pools in which it takes requests.
+    fn show(&mut self, name: &Arc<str>, changes: &mut Changes<Steered>) {
+        if let Some(member) = self.members.get(name) {
+            for seat in &member.seats {
+                let is_ready = self.is_ready_in(member, seat);
+                if let Some(pool) = self.pools.get_mut(&seat.pool) {
+                    pool.set_ready(name, is_ready);
+                }
+            }
+        }
         let new = self.members.get(name).map(|member| self.outcome(member));
         changes.show(&self.views, name, new.filter(|new| *new != Steered::default()));
     }

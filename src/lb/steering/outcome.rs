@@ -7,7 +7,11 @@ use std::{fmt, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use super::member::{Orders, PoolBackend, PoolMember};
-use super::{Steering, floor::Trusted, pool::PoolCounts};
+use super::{
+    Steering,
+    floor::Trusted,
+    pool::{PoolCounts, PoolEntry},
+};
 use crate::lb::Backend;
 
 /// The cause for which a node does not follow the fleet on a backend.
@@ -82,11 +86,13 @@ pub(crate) type Taken = (String, Option<String>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "independent grounds for an exclusion")]
 pub(crate) struct Steered {
-    pub(crate) entry: Option<Backend>,
+    pub(crate) entry: Option<Arc<Backend>>,
     pub(crate) is_drained: bool,
     pub(crate) is_disabled: bool,
     pub(crate) is_down: bool,
     pub(crate) is_broken: bool,
+    /// The pools in which health excludes the backend, if another pool keeps it.
+    pub(crate) down_in: Vec<String>,
     /// The backend is new and has passed no check, whether or not the floor keeps it in use.
     pub(crate) awaits_check: bool,
     /// This node checks the backend even if it is not its turn.
@@ -115,8 +121,11 @@ fn pool_named(pool: &str) -> String {
 impl Steering {
     pub(super) fn outcome(&self, member: &PoolBackend) -> Steered {
         let wanted = member.wanted(&self.rules.networks);
-        let pool = member.health_pool().and_then(|pool| self.pools.get(pool));
-        let trusted = self.trusted_for(member);
+        let pools = member.health_pools();
+        let (failed, kept): (Vec<&str>, Vec<_>) = pools.iter().partition(|pool| self.fails_in(member, pool));
+        // A program that knows no pools must use the backend if any of them needs it.
+        let deciding = kept.first().or(failed.first()).copied().unwrap_or_default();
+        let trusted = self.trusted_in(member, deciding);
         let ((down, down_here), (broken, broken_here)) =
             (member.health.failures(), member.circuit.failures());
         let awaits_check = member.awaits_check.is_some();
@@ -129,14 +138,16 @@ impl Steering {
             is_disabled: in_force(&member.obeyed) || (is_undecided && in_force(&wanted)),
             is_down: trusted.excludes(down || awaits_check, down_here || awaits_check),
             is_broken: trusted.excludes(broken, broken_here),
+            down_in: failed.into_iter().filter(|_| !kept.is_empty()).map(Into::into).collect(),
             awaits_check,
-            is_checked_here: awaits_check || pool.is_some_and(PoolCounts::is_checked_here),
+            is_checked_here: awaits_check
+                || pools.iter().filter_map(|pool| self.pools.get(*pool)).any(PoolCounts::is_checked_here),
             hold: None,
             drain_hold: None,
         };
         let is_spared =
             (down || broken) && !(steered.is_down || steered.is_broken || member.obeyed.excludes());
-        steered.hold = self.hold(member, &wanted, is_spared);
+        steered.hold = self.hold(member, &wanted, is_spared.then_some(deciding));
         steered.drain_hold = match &steered.hold {
             _ if !wanted.is_drained => None,
             _ if self.rules.observe => Some("the balancer only observes".into()),
@@ -147,14 +158,20 @@ impl Steering {
         steered
     }
 
-    fn trusted_for(&self, member: &PoolBackend) -> Trusted {
-        let pool = member.health_pool().and_then(|pool| self.pools.get(pool));
-        pool.filter(|_| !member.is_judged_by_balancers()).map_or(Trusted::Fleet, |pool| pool.trusted)
+    fn trusted_in(&self, member: &PoolBackend, pool: &str) -> Trusted {
+        let pool = self.pools.get(pool).filter(|_| !member.is_judged_by_balancers());
+        pool.map_or(Trusted::Fleet, |pool| pool.trusted)
     }
 
-    fn hold(&self, member: &PoolBackend, wanted: &Orders, is_spared: bool) -> Option<Hold> {
+    /// Whether the results that count in a pool exclude the backend.
+    fn fails_in(&self, member: &PoolBackend, pool: &str) -> bool {
+        let evidence = member.evidence();
+        self.trusted_in(member, pool).excludes(evidence.fails_for_fleet, evidence.fails_here)
+    }
+
+    fn hold(&self, member: &PoolBackend, wanted: &Orders, spared_by: Option<&str>) -> Option<Hold> {
         let outside = member.listed_outside(&self.rules.networks).or(member.resolved_outside);
-        let (cause, why) = if self.is_frozen() && (*wanted != member.obeyed || is_spared) {
+        let (cause, why) = if self.is_frozen() && (*wanted != member.obeyed || spared_by.is_some()) {
             (HoldCause::Frozen, FROZEN.into())
         } else if member.is_held {
             let pools = member.taken_from(wanted);
@@ -168,8 +185,7 @@ impl Steering {
             (cause, format!("the {cause} is held, because {pool} is at its floor"))
         } else if let Some(address) = outside {
             (HoldCause::Address, format!("the address {address} is outside backend-networks"))
-        } else if is_spared {
-            let pool = pool_named(member.health_pool().unwrap_or_default());
+        } else if let Some(pool) = spared_by.map(pool_named) {
             (HoldCause::Health, format!("it fails, but is kept because too little of {pool} would remain"))
         } else {
             return None;
@@ -202,9 +218,8 @@ impl Steering {
         let margin = |(pool, names): (&str, BTreeSet<&str>)| {
             let counts = &self.pools[pool];
             let floor = self.rules.floors.for_orders(pool).of(counts.size());
-            let takes_ready = names.iter().any(|name| self.is_ready_in(name, pool));
-            let stays = |other: &&Arc<str>| !names.contains(&***other) && self.is_ready_in(other, pool);
-            let remaining = counts.members.iter().filter(stays).count();
+            let ready = names.iter().filter(|name| counts.members.get(**name) == Some(&true)).count();
+            let (takes_ready, remaining) = (ready > 0, counts.ready - ready);
             let crosses_floor =
                 !may_go && (counts.allowed < floor + names.len() || (takes_ready && remaining < floor));
             let is_last = takes_ready && remaining == 0;
@@ -213,14 +228,14 @@ impl Steering {
         by_pool.into_iter().map(margin).collect()
     }
 
-    fn is_ready_in(&self, name: &str, pool: &str) -> bool {
-        let Some(member) = self.members.get(name) else { return false };
-        let mut own = member.configured.iter().filter(|((of, _), _)| of == pool).map(|(_, state)| *state);
-        let passes = || {
-            let evidence = member.evidence();
-            !self.trusted_for(member).excludes(evidence.fails_for_fleet, evidence.fails_here)
+    pub(super) fn is_ready_in(&self, member: &PoolBackend, seat: &PoolEntry) -> bool {
+        let mut own =
+            member.configured.iter().filter(|((of, _), _)| *of == seat.pool).map(|(_, state)| *state);
+        let passes = || match seat.evidence {
+            Some(_) => !self.fails_in(member, &seat.pool),
+            None => member.health_pools().iter().any(|pool| !self.fails_in(member, pool)),
         };
-        member.seats.iter().any(|seat| seat.pool == pool && seat.is_allowed)
+        seat.is_allowed
             && own
                 .find(|state| *state != PoolMember::Unchecked)
                 .map_or_else(passes, |own| own == PoolMember::Passing)
@@ -228,10 +243,7 @@ impl Steering {
 
     /// The number of backends in each pool that has any, and how many of them take requests.
     pub(crate) fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
-        let sizes = |(name, pool): (&String, &PoolCounts)| {
-            let ready = pool.members.iter().filter(|member| self.is_ready_in(member, name)).count();
-            (name.clone(), (pool.wanted, ready))
-        };
-        self.pools.iter().filter(|(_, pool)| pool.wanted > 0).map(sizes).collect()
+        let pools = self.pools.iter().filter(|(_, pool)| pool.wanted > 0);
+        pools.map(|(name, pool)| (name.clone(), (pool.wanted, pool.ready))).collect()
     }
 }

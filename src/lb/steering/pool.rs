@@ -1,6 +1,6 @@
 //! The counts of one pool, kept up to date with each change so that a decision costs the same in a pool of any size.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -23,7 +23,7 @@ pub(super) struct PoolEntry {
     pub(super) is_allowed: bool,
     /// The age of a held order that would take it out.
     pub(super) waits_since: Option<SystemTime>,
-    /// Set in the one pool that decides on the backend's health.
+    /// Set in the pools that decide on the backend's health.
     pub(super) evidence: Option<Evidence>,
     /// The backend is listed in this pool and has a verdict, so somebody checks the pool.
     pub(super) has_verdict: bool,
@@ -31,7 +31,9 @@ pub(super) struct PoolEntry {
 
 #[derive(Debug, Default)]
 pub(super) struct PoolCounts {
-    pub(super) members: BTreeSet<Arc<str>>,
+    /// Each backend, and whether it takes requests in this pool.
+    pub(super) members: BTreeMap<Arc<str>, bool>,
+    pub(super) ready: usize,
     /// The backends with held orders, oldest first.
     pub(super) waiting: BTreeSet<(SystemTime, Arc<str>)>,
     pub(super) allowed: usize,
@@ -48,17 +50,24 @@ pub(super) struct PoolCounts {
 
 impl PoolCounts {
     pub(super) fn seat(&mut self, name: &Arc<str>, seat: &PoolEntry) {
-        self.members.insert(Arc::clone(name));
+        self.members.insert(Arc::clone(name), false);
         self.waiting.extend(seat.waits_since.map(|since| (since, Arc::clone(name))));
         self.count(seat, 1);
     }
 
     pub(super) fn unseat(&mut self, name: &Arc<str>, seat: &PoolEntry) {
-        self.members.remove(name);
+        self.ready -= usize::from(self.members.remove(name) == Some(true));
         if let Some(since) = seat.waits_since {
             self.waiting.remove(&(since, Arc::clone(name)));
         }
         self.count(seat, -1);
+    }
+
+    pub(super) fn set_ready(&mut self, name: &str, is_ready: bool) {
+        if let Some(was_ready) = self.members.get_mut(name) {
+            self.ready = self.ready + usize::from(is_ready) - usize::from(*was_ready);
+            *was_ready = is_ready;
+        }
     }
 
     fn count(&mut self, seat: &PoolEntry, step: isize) {

@@ -61,7 +61,7 @@ impl Node {
     }
 
     fn list(&mut self, name: char, entry: Option<Backend>) {
-        self.learn(name, Fact::Listed(entry, std::time::UNIX_EPOCH + self.now));
+        self.learn(name, Fact::Listed(entry.map(Arc::new), std::time::UNIX_EPOCH + self.now));
     }
 
     fn drain(&mut self, name: char, below_floor: bool) {
@@ -149,6 +149,29 @@ fn a_node_without_memory_applies_the_floor_to_the_orders_of_its_first_sync() {
     assert!(node.of('a').is_drained && node.of('b').drain_hold.is_some(), "it neither uses nor confirms");
     node.act(Steering::on_synced);
     assert_eq!(node.ready(), "a");
+}
+
+#[test]
+fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
+    let mut node = Node::with(rules(), "abcd");
+    node.list('a', Some(Backend { other_pools: vec!["api".into()], ..entry("10.0.0.1:80") }));
+    node.drain('a', false);
+    assert_eq!(
+        node.of('a').hold.as_ref().unwrap().why,
+        "the order is held, because pool api is at its floor"
+    );
+    node.list('e', Some(Backend { pool: Some("api".into()), ..entry("10.0.0.1:80") }));
+    assert_eq!(node.ready(), "bcde");
+    assert_eq!(node.steering.pool_sizes(), [("api".into(), (2, 1)), ("web".into(), (4, 3))].into());
+}
+
+#[test]
+fn a_failing_backend_is_kept_only_in_the_pool_that_needs_it() {
+    let mut node = Node::with(rules(), "abcd");
+    node.list('a', Some(Backend { other_pools: vec!["api".into()], ..entry("10.0.0.1:80") }));
+    node.check('a', Unhealthy, Unhealthy);
+    assert_eq!((node.ready(), node.of('a').down_in.clone()), ("abcd".into(), vec!["web".into()]));
+    assert_eq!(node.steering.pool_sizes(), [("api".into(), (1, 1)), ("web".into(), (4, 3))].into());
 }
 
 #[test]
@@ -265,6 +288,7 @@ proptest! {
             }
             let (ready, ordered) = (node.ready(), |index: usize| drained[index] || off[index]);
             prop_assert!(ready.len() >= 3, "{ready}");
+            prop_assert_eq!(node.steering.pool_sizes()["web"], (5, ready.len()));
             prop_assert!((0..5).all(|index| !(was_out[index] && ordered(index) && ready.contains(NAMES[index]))));
             // Above the floor, the node agrees with the fleet.
             let wanted: String = (0..5).filter(|index| !ordered(*index) && !fails[*index]).map(|index| NAMES[index]).collect();

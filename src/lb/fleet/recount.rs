@@ -1,0 +1,58 @@
+//! Lets a balancer count its connections only when someone asks for them.
+
+use std::{sync::Mutex, time::Duration};
+
+use tokio::sync::{mpsc, oneshot};
+
+use crate::util::sync::lock;
+
+/// A query waits this long for the counts, and then gets the last reports. Agents wait a second for the answer.
+pub(super) const COUNTS_WITHIN: Duration = Duration::from_millis(600);
+/// The most queries that wait for one balancer. Further ones get its last report at once.
+const WAITING_MAX: usize = 256;
+
+/// The queries for a balancer's load: see [`Balancer::load_queries`](super::Balancer::load_queries).
+#[derive(Debug)]
+pub struct LoadQueries(mpsc::Receiver<LoadQuery>);
+
+/// A query that waits for a fresh report. It is answered when this is dropped, or after 600 ms.
+#[derive(Debug)]
+#[must_use = "the query is answered once this is dropped"]
+pub struct LoadQuery {
+    _answered: oneshot::Sender<()>,
+}
+
+impl LoadQueries {
+    /// Waits for the next query. Returns `None` once the fleet is gone. Cancelling the wait loses no query.
+    pub async fn recv(&mut self) -> Option<LoadQuery> {
+        self.0.recv().await
+    }
+}
+
+/// The balancers that count on demand.
+#[derive(Default)]
+pub(super) struct OnDemand(Mutex<Vec<mpsc::Sender<LoadQuery>>>);
+
+impl OnDemand {
+    pub(super) fn add(&self) -> LoadQueries {
+        let (sender, receiver) = mpsc::channel(WAITING_MAX);
+        let mut all = lock(&self.0);
+        all.retain(|sender| !sender.is_closed());
+        all.push(sender);
+        LoadQueries(receiver)
+    }
+
+    /// Asks each balancer, and returns the wait for their reports; `None` if there is none to wait for.
+    pub(super) fn ask(&self) -> Option<impl Future<Output = ()> + use<>> {
+        let ask = |balancer: &mpsc::Sender<LoadQuery>| {
+            let (sender, answer) = oneshot::channel();
+            balancer.try_send(LoadQuery { _answered: sender }).ok().map(|()| answer)
+        };
+        let answers: Vec<_> = lock(&self.0).iter().filter_map(ask).collect();
+        (!answers.is_empty()).then_some(async move {
+            for answer in answers {
+                let _ = answer.await; // the sender is only ever dropped
+            }
+        })
+    }
+}
