@@ -34,7 +34,6 @@ mod peer;
 mod programs;
 mod renewal;
 mod roles;
-mod scale;
 mod settings;
 mod stick_tables;
 mod story;

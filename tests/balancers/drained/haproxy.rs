@@ -22,7 +22,7 @@ const PLAIN: &str = "backend web\n server web-1 @0\n server web-2 @1";
 const SLOTS: &str = "backend web\n server web-1 @0\n server-template slot 1-2 unused.invalid:80 init-addr last,127.0.0.1 disabled";
 
 /// Configures an HAProxy whose frontend sends requests to section web. `sections` continues that frontend.
-async fn configured(sections: &str) -> Option<Host> {
+pub(super) async fn configured(sections: &str) -> Option<Host> {
     let host = Host::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await?;
     let (head, _) = include_str!("../haproxy.cfg").split_once("frontend").unwrap();
     let head = head.replace("@NAME", "haproxy") + " balance roundrobin\n";
@@ -33,19 +33,19 @@ async fn configured(sections: &str) -> Option<Host> {
     Some(host)
 }
 
-async fn started(sections: &str) -> Option<Host> {
+pub(super) async fn started(sections: &str) -> Option<Host> {
     let mut host = configured(sections).await?;
     start(&mut host).await;
     Some(host)
 }
 
-async fn start(host: &mut Host) {
+pub(super) async fn start(host: &mut Host) {
     host.start(0).await;
     host.settle().await;
 }
 
 /// The states of the servers of this name, as the statistics show them.
-fn states(host: &Host, server: &str) -> Vec<String> {
+pub(super) fn states(host: &Host, server: &str) -> Vec<String> {
     let rows = host.program.ask_haproxy("show stat -1 4 -1");
     let rows = rows.lines().map(|row| row.split(',').collect::<Vec<_>>());
     rows.filter(|row| row.get(1) == Some(&server)).map(|row| row[17].into()).collect()

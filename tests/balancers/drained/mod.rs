@@ -6,7 +6,9 @@
 mod envoy;
 mod haproxy;
 mod host;
+mod large;
 mod nginx;
+mod pools;
 mod recipes;
 mod templates;
 

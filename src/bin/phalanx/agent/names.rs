@@ -24,7 +24,7 @@ const UNUSED: Duration = Duration::from_secs(2 * 3_600);
 pub(super) struct Names {
     fleet: Fleet,
     known: Arc<Mutex<Known>>,
-    /// Notified when a lookup ends.
+    /// Notified when a first lookup ends, or a later one finds other addresses.
     ended: Arc<watch::Sender<()>>,
 }
 
@@ -47,23 +47,19 @@ impl Names {
         Self { fleet: fleet.clone(), known: Arc::default(), ended: Arc::default() }
     }
 
-    /// Returns a receiver that is notified when a lookup ends.
+    /// Returns a receiver that is notified when a lookup has a new result.
     pub(super) fn changes(&self) -> watch::Receiver<()> {
         self.ended.subscribe()
     }
 
-    /// Returns the address of each listed backend, and whether every first lookup has ended.
-    pub(super) fn of(&self, views: &BTreeMap<String, BackendView>) -> (BTreeMap<String, SocketAddr>, bool) {
-        let (mut addresses, mut is_complete) = (BTreeMap::new(), true);
-        for view in views.values() {
-            let Some(text) = &view.entry.address else { continue };
-            let found = self.lookup(text);
-            is_complete &= found.is_some();
-            let chosen = self.choose(view, text, &found.unwrap_or_default());
-            addresses.extend(chosen.first().map(|address| (view.name.clone(), *address)));
-        }
-        lock(&self.known).chosen.retain(|name, _| addresses.contains_key(name));
-        (addresses, is_complete)
+    /// Returns the address of a listed backend, and whether its first lookup is pending.
+    pub(super) fn of(&self, view: &BackendView) -> (Option<SocketAddr>, bool) {
+        let Some(text) = &view.entry.address else {
+            lock(&self.known).chosen.remove(&view.name);
+            return (None, false);
+        };
+        let found = self.lookup(text);
+        (self.choose(view, text, found.as_deref().unwrap_or_default()).first().copied(), found.is_none())
     }
 
     /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for the first lookup.
@@ -126,13 +122,12 @@ impl Names {
 
     async fn look_up(self, text: String) {
         let found: BTreeSet<_> = tokio::net::lookup_host(&text).await.into_iter().flatten().collect();
-        if let Some(lookup) = lock(&self.known).lookups.get_mut(&text) {
-            if !found.is_empty() {
-                lookup.found = found.into_iter().collect();
-            }
-            lookup.has_ended = true;
+        let (found, lookups) = (Vec::from_iter(found), &mut lock(&self.known).lookups);
+        let Some(lookup) = lookups.get_mut(&text) else { return };
+        if !lookup.has_ended || (!found.is_empty() && found != lookup.found) {
+            (lookup.found, lookup.has_ended) = (found, true);
+            self.ended.send_replace(());
         }
-        self.ended.send_replace(());
     }
 
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer asked for.
@@ -159,32 +154,30 @@ mod tests {
         (cluster, names)
     }
 
-    fn listed(backends: &[(&str, &str)]) -> BTreeMap<String, BackendView> {
-        let view = |(name, address): &(&str, &str)| {
-            let mut view = BackendView::default();
-            (view.name, view.entry.address) = ((*name).into(), Some((*address).into()));
-            (view.name.clone(), view)
-        };
-        backends.iter().map(view).collect()
+    fn listed(name: &str, address: &str) -> BackendView {
+        let mut view = BackendView::default();
+        (view.name, view.entry.address) = (name.into(), Some(address.into()));
+        view
     }
 
     #[tokio::test]
     async fn a_name_is_resolved_in_the_background() {
         let (_cluster, names) = names(&[]);
-        let views = listed(&[("a", "localhost:80"), ("c", "no such name:80")]);
-        assert_eq!(names.of(&views), (BTreeMap::new(), false), "it does not wait");
+        let (known, unknown) = (listed("a", "localhost:80"), listed("c", "no such name:80"));
+        assert_eq!(names.of(&known), (None, true), "it does not wait");
         assert_eq!(names.resolve("no such name:80").await, []);
         names.resolve("localhost:80").await;
-        let (known, is_complete) = names.of(&views);
-        assert!(is_complete && known.len() == 1 && known["a"].ip().is_loopback(), "{known:?}");
+        assert!(matches!(names.of(&known), (Some(address), false) if address.ip().is_loopback()));
+        assert_eq!(names.of(&unknown), (None, false));
     }
 
     #[tokio::test]
     async fn a_name_that_resolves_outside_the_networks_keeps_the_previous_address() {
         let (_cluster, names) = names(&["10.0.0.0/8"]);
-        let (before, _) = names.of(&listed(&[("a", "10.0.0.1:80")]));
+        let before = names.of(&listed("a", "10.0.0.1:80"));
         assert_eq!(names.of_listed("b", "localhost:80").await, [], "it is not checked");
-        assert_eq!(names.of(&listed(&[("a", "localhost:80"), ("b", "localhost:80")])), (before, true));
+        assert_eq!(names.of(&listed("a", "localhost:80")), before);
+        assert_eq!(names.of(&listed("b", "localhost:80")), (None, false));
     }
 
     #[tokio::test]

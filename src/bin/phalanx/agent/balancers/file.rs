@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -27,6 +27,8 @@ pub(super) struct GeneratedFile {
     path: PathBuf,
     written: Option<Vec<u8>>,
     neutral: Option<Vec<u8>>,
+    /// The inode, the size and the time of change that the file had at the last look.
+    stamp: Option<(u64, u64, i64, i64)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +44,7 @@ impl GeneratedFile {
         Self {
             written: fs::read(beside(&path, "last")).ok(),
             neutral: fs::read(beside(&path, "neutral")).ok(),
+            stamp: None,
             path,
         }
     }
@@ -55,6 +58,12 @@ impl GeneratedFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             found => found.map(Some),
         }
+    }
+
+    /// Whether the file was written, replaced or removed since the last call, by anyone.
+    pub(super) fn is_touched(&mut self) -> bool {
+        let stamp = fs::metadata(&self.path).ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
+        std::mem::replace(&mut self.stamp, stamp) != stamp
     }
 
     /// Whether [`Self::settle`] would write `contents` over `found`.
@@ -127,10 +136,16 @@ impl GeneratedFile {
 
     /// Writes a hidden copy that only the agent's user can read: the file may contain secrets.
     fn copy(&self, contents: &[u8], suffix: &str) -> io::Result<PathBuf> {
-        // Renamed into place, because the neutral copy may go live.
+        // Put into place whole, because the neutral copy may go live.
         let (new, path) = (beside(&self.path, "copy"), beside(&self.path, suffix));
+        let _ = fs::remove_file(&new); // after a crash it may be a link to another copy
         let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(contents).and_then(|()| fs::rename(new, &path)).map(|()| path)
+        file.write_all(contents)?;
+        // An Envoy with `watched_directory` loads all its files again at each rename, but not for a new link.
+        match fs::hard_link(&new, &path) {
+            Ok(()) => fs::remove_file(new).map(|()| path),
+            Err(_) => fs::rename(new, &path).map(|()| path),
+        }
     }
 }
 

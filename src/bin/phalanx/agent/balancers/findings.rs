@@ -1,7 +1,7 @@
 //! Merges the health checks of the local balancers into this node's single report on each service.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::SocketAddr,
     sync::{Arc, Mutex},
 };
@@ -25,7 +25,7 @@ pub(super) struct Finding {
     pub(super) address: Option<SocketAddr>,
 }
 
-/// The findings of all local balancers, by target and balancer.
+/// The findings of all local balancers, by balancer and target.
 #[derive(Clone, Default)]
 pub(super) struct Findings(Arc<Mutex<BTreeMap<String, BTreeMap<String, Finding>>>>);
 
@@ -33,28 +33,22 @@ impl Findings {
     /// Replaces the findings of `balancer` and reports them.
     pub(super) fn report(&self, fleet: &Fleet, balancer: &str, found: BTreeMap<String, Finding>) {
         let mut all = lock(&self.0);
-        let mut names: BTreeSet<String> = found.keys().cloned().collect();
-        for (name, findings) in &mut *all {
-            if findings.remove(balancer).is_some() {
-                names.insert(name.clone());
-            }
+        let before = all.insert(balancer.into(), found).unwrap_or_default();
+        let found = &all[balancer];
+        for name in found.keys().chain(before.keys().filter(|name| !found.contains_key(*name))) {
+            let findings =
+                all.iter().filter_map(|(balancer, found)| Some((balancer.as_str(), found.get(name)?)));
+            report(fleet, name, opinion(&findings.collect::<Vec<_>>()));
         }
-        for (name, finding) in found {
-            all.entry(name).or_default().insert(balancer.into(), finding);
-        }
-        for name in names {
-            report(fleet, &name, all.get(&name).and_then(opinion));
-        }
-        all.retain(|_, findings| !findings.is_empty());
     }
 }
 
 /// The majority of the local balancers. A tie counts as healthy, as it does among nodes.
-fn opinion(findings: &BTreeMap<String, Finding>) -> Option<Health> {
-    let down = findings.values().filter(|finding| !finding.is_up).count();
+fn opinion(findings: &[(&str, &Finding)]) -> Option<Health> {
+    let down = findings.iter().filter(|(_, finding)| !finding.is_up).count();
     let is_up = down * 2 <= findings.len();
     let (balancer, finding) = findings.iter().find(|(_, finding)| finding.is_up == is_up)?;
-    if findings.values().any(|other| (&other.pool, other.address) != (&finding.pool, finding.address)) {
+    if findings.iter().any(|(_, other)| (&other.pool, other.address) != (&finding.pool, finding.address)) {
         return None; // the balancers use the name for different services
     }
     let status = if is_up { HealthStatus::Healthy } else { HealthStatus::Unhealthy };
@@ -93,13 +87,12 @@ mod tests {
     #[test]
     fn the_balancers_of_a_host_have_one_opinion() {
         let of = |found: &[(&str, bool)]| {
-            let findings = found.iter().map(|(balancer, is_up)| {
-                (
-                    (*balancer).to_owned(),
-                    Finding { is_up: *is_up, reason: "é".repeat(2_000), ..Finding::default() },
-                )
-            });
-            opinion(&findings.collect()).map(|health| (health.status, health.reason))
+            let both =
+                [false, true]
+                    .map(|is_up| Finding { is_up, reason: "é".repeat(2_000), ..Finding::default() });
+            let findings: Vec<_> =
+                found.iter().map(|(balancer, is_up)| (*balancer, &both[usize::from(*is_up)])).collect();
+            opinion(&findings).map(|health| (health.status, health.reason))
         };
         assert_eq!(of(&[]), None);
         let (status, reason) = of(&[("a", false)]).unwrap();

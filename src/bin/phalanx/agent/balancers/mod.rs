@@ -2,11 +2,14 @@
 
 mod bridge;
 mod continuity;
+mod desired;
 mod envoy;
 mod file;
 mod findings;
 mod haproxy;
 mod http;
+mod inbox;
+mod node;
 mod process;
 mod report;
 mod scopes;
@@ -18,21 +21,22 @@ use std::{
     marker::PhantomData,
     path::{Path, PathBuf},
     pin::Pin,
+    sync::Arc,
 };
 
 use phalanx::{Cluster, Subscription, lb::Fleet};
 use serde::{Deserialize, Deserializer, de};
-use tokio::{sync::watch, task::JoinSet};
-
-use self::{
-    bridge::{Bridge, LocalNode},
-    findings::Findings,
+use tokio::{
+    sync::{oneshot, watch},
+    task::{JoinSet, spawn_blocking},
 };
+
+use self::{bridge::Bridge, findings::Findings, node::LocalNode};
 pub(super) use self::{
     envoy::EnvoySettings as Envoy, file::beside, haproxy::HaProxySettings as HaProxy,
     template::TemplateSettings as Template,
 };
-use crate::agent::{checks::CheckSettings, names::Names};
+use crate::agent::{checks::CheckSettings, names::Names, sync::lock};
 
 /// The `[haproxy]`, `[envoy]` and `[[template]]` tables of the agent's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,9 +130,11 @@ pub(super) struct BalancerSetup<'a> {
     pub(super) memory_file: &'a Path,
 }
 
+type Driving = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// The local balancers. Registered before the node starts, so that no drain completes without them.
 pub(super) struct Balancers {
-    drivers: Vec<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    drivers: Vec<Driving>,
     following: Subscription,
 }
 
@@ -141,8 +147,6 @@ impl Balancers {
         ended: &watch::Receiver<bool>,
     ) -> Self {
         let BalancerSetup { settings, checks, shared_pools, memory_file } = setup;
-        let (change, changed) = watch::channel(());
-        let following = fleet.on_change(move |_| _ = change.send(()));
         let node = LocalNode {
             cluster: cluster.clone(),
             fleet: fleet.clone(),
@@ -150,10 +154,13 @@ impl Balancers {
             names: names.clone(),
             checks: checks.into(),
             shared_pools: shared_pools.into(),
-            changed,
+            inboxes: Arc::default(),
             resolved: names.changes(),
             ended: ended.clone(),
         };
+        let inboxes = Arc::clone(&node.inboxes);
+        let following =
+            fleet.on_change(move |change| lock(&inboxes).iter().for_each(|inbox| inbox.note(change)));
         let mut all = Self { drivers: Vec::new(), following };
         for (number, settings) in settings.haproxy.iter().cloned().enumerate() {
             let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
@@ -176,8 +183,27 @@ impl Balancers {
 
     /// Drives the balancers until the agent stops. They then keep their orders, and lose the fleet's verdicts.
     pub(super) async fn run(self) {
-        let mut all: JoinSet<()> = self.drivers.into_iter().collect();
+        let mut all: JoinSet<()> = self.drivers.into_iter().map(on_own_thread).collect();
         while all.join_next().await.is_some() {}
         self.following.unsubscribe();
     }
+}
+
+/// A driver waits for the disk, and computes for tens of milliseconds at a large balancer. On the node's threads that would
+/// delay pings, and the allocator would keep the memory of a poll once for each thread.
+async fn on_own_thread(driver: Driving) {
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+        return driver.await;
+    };
+    let (_is_awaited, abandoned) = oneshot::channel::<()>();
+    let running = spawn_blocking(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                () = driver => {}
+                _ = abandoned => {}
+            }
+        });
+        runtime.shutdown_background(); // a DNS lookup can block a thread for a long time
+    });
+    let _ = running.await;
 }

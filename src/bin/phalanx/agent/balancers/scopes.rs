@@ -7,10 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use phalanx::lb::{BackendState, Fleet, PoolServer};
 
-use super::target::DesiredBackend;
+use super::target::{DesiredBackend, DesiredBackends};
 
 /// A pool, and the name of a backend in it.
 pub(super) type InPool = (String, String);
+
+/// Whether the target of an order may be a scope.
+pub(super) fn is_scope(name: &str) -> bool {
+    name.contains(['/', ':'])
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Scopes {
@@ -25,13 +30,16 @@ pub(super) struct Scopes {
 }
 
 impl Scopes {
-    pub(super) fn follow(&mut self, fleet: &Fleet, servers: &[PoolServer], targets: &[DesiredBackend]) {
-        let is_scope = |target: &&DesiredBackend| {
-            target.name.contains(['/', ':'])
-                && (target.has_drain || target.is_ordered() || target.weight.is_some())
+    pub(super) fn follow(&mut self, fleet: &Fleet, servers: &[PoolServer], targets: &DesiredBackends) {
+        let has_order = |target: &&DesiredBackend| {
+            is_scope(&target.name) && (target.has_drain || target.is_ordered() || target.weight.is_some())
         };
-        let scopes: BTreeMap<_, _> =
-            targets.iter().filter(is_scope).map(|target| (&target.name, target)).collect();
+        let scopes: BTreeMap<_, _> = targets
+            .values()
+            .map(AsRef::as_ref)
+            .filter(has_order)
+            .map(|target| (&target.name, target))
+            .collect();
         let (before, mut taken) = (std::mem::take(self), BTreeMap::<&str, usize>::new());
         self.has_begun = true;
         for server in servers.iter().filter(|_| !scopes.is_empty()) {
@@ -63,6 +71,10 @@ impl Scopes {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.orders.is_empty()
+    }
+
     /// The scopes of a server that have an order.
     pub(super) fn of(&self, place: &InPool) -> impl Iterator<Item = &str> {
         self.orders.get(place).into_iter().flatten().map(|order| order.name.as_str())
@@ -71,9 +83,7 @@ impl Scopes {
     /// The server's backend as the orders on its scopes leave it; `None` if there are none.
     pub(super) fn applied(&self, place: &InPool, backend: Option<&DesiredBackend>) -> Option<DesiredBackend> {
         let orders = self.orders.get(place)?;
-        let mut backend = backend
-            .cloned()
-            .unwrap_or_else(|| DesiredBackend { name: place.1.clone(), ..DesiredBackend::default() });
+        let mut backend = backend.cloned().unwrap_or_else(|| DesiredBackend::named(&place.1));
         for order in orders {
             // An entry with an address is a backend of its own that is named like a scope, and keeps its weight to itself.
             backend.scope_weight =

@@ -1,13 +1,19 @@
 //! The desired state of a backend, combined from the shared list and the fleet's tables.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use phalanx::{
     NodeId,
-    lb::{Backend, BackendState, BackendView, CircuitState, Health, HealthStatus, HoldCause, PoolServer},
+    lb::{
+        Backend, BackendLabels, BackendState, BackendView, CircuitState, Health, HealthStatus, HoldCause,
+        PoolServer,
+    },
 };
 
 use crate::agent::checks::CheckSettings;
+
+/// Backends by name.
+pub(super) type DesiredBackends = BTreeMap<String, Arc<DesiredBackend>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts of the list and of the orders")]
@@ -27,7 +33,9 @@ pub(super) struct DesiredBackend {
     pub(super) zone: Option<String>,
     pub(super) pool: Option<String>,
     pub(super) other_pools: Vec<String>,
-    pub(super) labels: BTreeMap<String, String>,
+    pub(super) labels: BackendLabels,
+    /// The pools in which health excludes the backend, although another pool keeps it ready.
+    pub(super) down_in: Vec<String>,
     pub(super) state: BackendState,
     pub(super) why: String,
     /// A drain is in force, even if this node holds it.
@@ -90,10 +98,45 @@ impl DesiredBackend {
             pool: entry.pool.clone(),
             other_pools: entry.other_pools.clone(),
             labels: entry.labels.clone(),
+            down_in: view.down_in.clone(),
             state: view.state,
             why: view.why.clone(),
             verdict: Verdict::new(view, me, checks),
         }
+    }
+
+    /// A backend of which the fleet wants nothing.
+    pub(super) fn named(name: &str) -> Self {
+        Self { name: name.into(), ..Self::default() }
+    }
+
+    pub(super) fn differs_only_in_state(&self, other: &Self) -> bool {
+        let Self { state, has_drain, below_floor, is_listed, .. } = *other;
+        Self { state, has_drain, below_floor, is_listed, why: other.why.clone(), ..self.clone() } == *other
+    }
+
+    pub(super) fn pools(&self) -> impl Iterator<Item = &str> {
+        self.pool.iter().chain(&self.other_pools).map(String::as_str)
+    }
+
+    /// Whether the backend's entry applies in a pool: it names that one, or none.
+    pub(super) fn applies_in(&self, pool: &str) -> bool {
+        self.pool.is_none() || self.pools().any(|own| own == pool)
+    }
+
+    /// The backend once for each of its pools, with that one as `pool` and the state that it has there.
+    pub(super) fn in_each_pool(self: &Arc<Self>) -> impl Iterator<Item = Arc<Self>> {
+        let in_pool = |pool: &str| {
+            let other_pools = self.pools().filter(|other| *other != pool).map(Into::into).collect();
+            let mut own = Self { pool: Some(pool.into()), other_pools, ..Self::clone(self) };
+            if self.is_ready() && self.down_in.iter().any(|down| down == pool) {
+                (own.state, own.why) =
+                    (BackendState::Down, "it fails, and only another pool needs it".into());
+            }
+            Arc::new(own)
+        };
+        let has_several = !self.other_pools.is_empty();
+        self.pools().filter(move |_| has_several).map(in_pool).chain((!has_several).then(|| Arc::clone(self)))
     }
 
     /// The backend as a server of its listed pool.
@@ -115,7 +158,7 @@ impl DesiredBackend {
 
     /// Whether an order excludes the backend.
     pub(super) fn is_ordered(&self) -> bool {
-        !self.is_ready() && !self.is_unhealthy()
+        is_order(self.state)
     }
 
     /// The backend as the orders alone leave it.
@@ -130,6 +173,11 @@ impl DesiredBackend {
     pub(super) fn is_ready(&self) -> bool {
         self.state == BackendState::Ready
     }
+}
+
+/// Whether a state is the result of an order.
+pub(super) const fn is_order(state: BackendState) -> bool {
+    !matches!(state, BackendState::Ready | BackendState::Down | BackendState::Broken)
 }
 
 /// Returns a function that scales weights proportionally so that none exceeds `limit`.

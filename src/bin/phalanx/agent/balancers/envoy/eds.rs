@@ -1,11 +1,14 @@
 //! Formats a pool's endpoints as an Envoy EDS file. Does no I/O.
 
-use std::{collections::BTreeMap, fmt::Write as _, net::SocketAddr};
+use std::{borrow::Cow, collections::BTreeMap, fmt::Write as _, net::SocketAddr};
 
 use phalanx::lb::BackendState;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::agent::balancers::target::{DesiredBackend, weights_up_to};
+
+const TYPE: &str = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment";
 
 /// The file name of a pool, percent-encoded so that it cannot leave the directory.
 pub(super) fn file_name(pool: &str) -> String {
@@ -20,55 +23,66 @@ pub(super) fn file_name(pool: &str) -> String {
     name + ".json"
 }
 
-/// The file's contents. Backends without a known address are omitted.
-pub(super) fn endpoints(pool: &str, targets: &[DesiredBackend]) -> String {
+/// The file's contents, with one line for each endpoint. Backends without a known address are omitted.
+pub(super) fn endpoints(pool: &str, targets: &[Cow<'_, DesiredBackend>]) -> String {
     // Envoy refuses endpoints of one locality whose weights add up to more than 32 bits.
     let limit = u32::MAX / u32::try_from(targets.len()).unwrap_or(u32::MAX).max(1);
     let weight = weights_up_to(limit, targets.iter().filter_map(|target| target.weight));
-    let mut localities: BTreeMap<Option<&str>, Vec<Value>> = BTreeMap::new();
+    let mut localities: BTreeMap<Option<&str>, String> = BTreeMap::new();
     for target in targets {
-        let Some(address) = target.address else { continue };
-        let address = json!({ "address": address.ip().to_string(), "port_value": address.port() });
-        let mut endpoint = json!({
-            "endpoint": { "address": { "socket_address": address } },
-            "health_status": status(target),
-            // A restarted agent learns from this whose requests are open at an address that has left the list.
-            "metadata": { "filter_metadata": { "phalanx": { "backend": target.name } } },
-        });
+        let Some((ip, port)) = target.address.map(|address| (address.ip(), address.port())) else { continue };
+        let (lines, status) = (localities.entry(target.zone.as_deref()).or_default(), status(target));
+        lines.push_str(if lines.is_empty() { "\n" } else { ",\n" });
+        let address = format!(r#"{{"socket_address": {{"address": "{ip}", "port_value": {port}}}}}"#);
+        let _ = write!(lines, r#"{{"endpoint": {{"address": {address}}}, "health_status": "{status}", "#);
         if let Some(given) = target.weight.filter(|weight| *weight > 0) {
-            endpoint["load_balancing_weight"] = weight(given).into();
+            let _ = write!(lines, r#""load_balancing_weight": {}, "#, weight(given));
         }
-        localities.entry(target.zone.as_deref()).or_default().push(endpoint);
+        // A restarted agent learns from this whose requests are open at an address that has left the list.
+        let name = json!(target.name);
+        let _ = write!(lines, r#""metadata": {{"filter_metadata": {{"phalanx": {{"backend": {name}}}}}}}}}"#);
     }
-    let localities = localities.into_iter().map(|(zone, endpoints)| match zone {
-        Some(zone) => json!({ "locality": { "zone": zone }, "lb_endpoints": endpoints }),
-        None => json!({ "lb_endpoints": endpoints }),
-    });
-    let assignment = json!({
-        "@type": "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment",
-        "cluster_name": pool,
-        "endpoints": localities.collect::<Vec<_>>(),
-    });
-    format!("{:#}\n", json!({ "resources": [assignment] }))
+    let locality = |(zone, lines): (Option<&str>, String)| {
+        let zone =
+            zone.map(|zone| format!(r#""locality": {{"zone": {}}}, "#, json!(zone))).unwrap_or_default();
+        format!("{{{zone}\"lb_endpoints\": [{lines}\n]}}")
+    };
+    let (pool, localities) =
+        (json!(pool), localities.into_iter().map(locality).collect::<Vec<_>>().join(", "));
+    format!(
+        r#"{{"resources": [{{"@type": "{TYPE}", "cluster_name": {pool}, "endpoints": [{localities}]}}]}}"#
+    ) + "\n"
 }
 
 /// The addresses in a file, each with the name of its backend. An address stands in for a missing name.
 pub(super) fn addresses(file: &[u8]) -> BTreeMap<SocketAddr, String> {
-    let file: Value = serde_json::from_slice(file).unwrap_or_default();
-    let localities = file["resources"][0]["endpoints"].as_array().into_iter().flatten();
-    let address = |endpoint: &Value| {
+    let file: Level = serde_json::from_slice(file).unwrap_or_default();
+    let localities = file.resources.into_iter().take(1).flat_map(|resource| resource.endpoints);
+    localities.flat_map(|locality| locality.lb_endpoints).filter_map(|endpoint| endpoint.0).collect()
+}
+
+/// The file, a resource or a locality. The whole file as a `Value` would take 5 kB for each endpoint.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Level {
+    resources: Vec<Self>,
+    endpoints: Vec<Self>,
+    lb_endpoints: Vec<NamedAddress>,
+}
+
+#[derive(Deserialize)]
+#[serde(from = "Value")]
+struct NamedAddress(Option<(SocketAddr, String)>);
+
+impl From<Value> for NamedAddress {
+    fn from(endpoint: Value) -> Self {
         let address = &endpoint["endpoint"]["address"]["socket_address"];
-        let (ip, port) =
-            (address["address"].as_str()?.parse().ok()?, address["port_value"].as_u64()?.try_into().ok()?);
-        let (address, name) =
-            (SocketAddr::new(ip, port), &endpoint["metadata"]["filter_metadata"]["phalanx"]["backend"]);
-        Some((address, name.as_str().map_or_else(|| address.to_string(), Into::into)))
-    };
-    localities
-        .filter_map(|locality| locality["lb_endpoints"].as_array())
-        .flatten()
-        .filter_map(address)
-        .collect()
+        let ip = address["address"].as_str().and_then(|ip| ip.parse().ok());
+        let port = address["port_value"].as_u64().and_then(|port| port.try_into().ok());
+        let name = endpoint["metadata"]["filter_metadata"]["phalanx"]["backend"].as_str();
+        let address = ip.zip(port).map(|(ip, port)| SocketAddr::new(ip, port));
+        Self(address.map(|address| (address, name.map_or_else(|| address.to_string(), Into::into))))
+    }
 }
 
 /// Envoy rejects a weight of 0, so such a backend is marked as draining.
@@ -107,7 +121,7 @@ mod tests {
             target(BackendState::Ready, Some(0), None, 4),
             DesiredBackend::default(),
         ];
-        let text = endpoints("we\"b", &targets);
+        let text = endpoints("we\"b", &targets.each_ref().map(Cow::Borrowed));
         assert!(
             addresses(text.as_bytes()).into_keys().eq(targets.iter().filter_map(|target| target.address))
         );

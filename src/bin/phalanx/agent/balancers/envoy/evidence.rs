@@ -1,17 +1,14 @@
 //! Turns the state of Envoy's endpoints into the report on each backend.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use phalanx::lb::BalancerCondition;
 
-use super::{Envoy, eds};
-use crate::agent::{
-    balancers::{
-        findings::Finding,
-        report::{BalancerReport, Gate},
-        target::DesiredBackend,
-    },
-    clock,
+use super::{Envoy, eds, pool::PoolFile};
+use crate::agent::balancers::{
+    findings::Finding,
+    report::{BalancerReport, Gate},
+    target::DesiredBackend,
 };
 
 /// Envoy loads a file within milliseconds. After this long it is taken not to watch it.
@@ -22,63 +19,64 @@ pub(super) fn unread(pool: &str) -> String {
 }
 
 impl Envoy {
-    /// `fault` says why the files cannot be written.
-    pub(super) fn report(&mut self, fault: Option<&str>) {
-        for (name, pool) in &mut self.pools {
-            let lags = pool.statuses.iter().any(|(address, status)| {
-                let loaded = self.endpoints.all.get(&(name.clone(), *address));
-                loaded.map_or(*status == "HEALTHY", |endpoint| endpoint.status != *status)
-            });
-            pool.lags_since = lags.then(|| pool.lags_since.unwrap_or_else(clock::now));
+    /// `fault` says why the files cannot be written. With `only`, no other backend has changed in the fleet.
+    pub(super) fn report(&mut self, fault: Option<&str>, mut only: Option<&BTreeSet<String>>) {
+        if !self.is_steered {
+            return self.bridge.report_unsteered();
         }
-        let Some(targets) = &self.targets else { return self.bridge.report_unsteered() };
+        for pool in self.pools.values_mut() {
+            let trouble = fault.map(Into::into).or_else(|| pool.find_trouble(self.bridge.is_observing()));
+            if std::mem::take(&mut pool.needs_full_report) || pool.trouble != trouble {
+                (pool.trouble, only) = (trouble, None);
+            }
+        }
+        match only {
+            Some(names) if names.is_empty() => {}
+            Some(names) if self.bridge.scopes.is_empty() => {
+                let mut report = BalancerReport::default();
+                for pool in self.pools.values() {
+                    for target in names.iter().filter_map(|name| pool.find(name)) {
+                        self.report_listed(&mut report, pool, target);
+                    }
+                }
+                self.bridge.cannot_close(&mut report);
+                self.bridge.report_part(names, report);
+            }
+            _ => self.report_all(),
+        }
+    }
+
+    fn report_all(&mut self) {
         let mut report = BalancerReport::default();
         report.view.pools = Some(self.pools.keys().cloned().collect());
-        for (name, pool) in &self.pools {
-            let listed = self.settings.targets(name, targets);
-            let is_unread = !self.endpoints.clusters.contains_key(name) && !listed.is_empty();
-            let is_late = pool.lags_since.is_some_and(|since| since.elapsed() >= LOADS_WITHIN);
-            let trouble = (fault.map(Into::into))
-                .or_else(|| is_unread.then(|| unread(name)))
-                .or_else(|| {
-                    pool.difference.clone().filter(|_| !self.bridge.is_observing() && !listed.is_empty())
-                })
-                .or_else(|| is_late.then(|| format!("Envoy has not loaded {}", pool.file.path().display())));
-            for target in &listed {
-                self.report_listed(&mut report, name, target, trouble.as_deref());
+        for pool in self.pools.values() {
+            for target in &pool.listed {
+                self.report_listed(&mut report, pool, target);
             }
             for (address, backend) in &pool.addresses {
-                let target =
-                    targets.binary_search_by(|target| target.name.cmp(backend)).ok().map(|at| &targets[at]);
-                if target.is_none_or(|target| {
-                    target.address != Some(*address) || !self.settings.has_in(name, target)
-                }) {
-                    let (open, gate) = self.load(name, *address, trouble.as_deref());
-                    let server = target.map_or((name.clone(), backend.clone()), DesiredBackend::in_pool);
+                let target = pool.find(backend);
+                if target.is_none_or(|target| target.address != Some(*address)) {
+                    let (open, gate) = self.load(pool, *address);
+                    let target = target.or(self.bridge.targets().get(backend).map(AsRef::as_ref));
+                    let server = target.map_or((pool.name.clone(), backend.clone()), DesiredBackend::in_pool);
                     self.bridge.count(&mut report, &server, open, &gate);
                 }
             }
-            report.add_fault(BalancerCondition::Outdated, trouble);
+            report.add_fault(BalancerCondition::Outdated, pool.trouble.clone());
         }
         self.bridge.cannot_close(&mut report);
         self.bridge.report(report);
     }
 
-    fn report_listed(
-        &self,
-        report: &mut BalancerReport,
-        pool: &str,
-        target: &DesiredBackend,
-        trouble: Option<&str>,
-    ) {
-        let backend = || target.name.clone();
+    fn report_listed(&self, report: &mut BalancerReport, pool: &PoolFile, target: &DesiredBackend) {
+        let (backend, name) = (|| target.name.clone(), &pool.name);
         let Some(address) = target.address else {
-            report.view.differs.insert(backend(), format!("{pool} lacks it: its address is not known"));
+            report.view.differs.insert(backend(), format!("{name} lacks it: its address is not known"));
             return self.bridge.count(report, &target.in_pool(), 0, &Gate::Closed);
         };
-        let (open, gate) = self.load(pool, address, trouble);
+        let (open, gate) = self.load(pool, address);
         self.bridge.count(report, &target.in_pool(), open, &gate);
-        if let Some(difference) = self.pools[pool].difference.as_deref().or(trouble) {
+        if let Some(difference) = pool.difference.as_ref().or(pool.trouble.as_ref()) {
             let status = if self.bridge.is_observing() {
                 format!(", with it {}", eds::status(target))
             } else {
@@ -86,36 +84,45 @@ impl Envoy {
             };
             report.view.differs.insert(backend(), format!("{difference}{status}"));
         }
-        let Some(is_up) = self.endpoints.all.get(&(pool.into(), address)).and_then(|endpoint| endpoint.is_up)
-        else {
+        let Some(is_up) = pool.loaded.endpoints.get(&address).and_then(|endpoint| endpoint.is_up) else {
             return;
         };
-        let reason = if is_up { "its health checks pass" } else { "its health checks fail" };
-        report
-            .findings
-            .insert(backend(), Finding { is_up, reason: reason.into(), pool: None, address: Some(address) });
+        // The result is shared for all pools of the backend, so it fails only if it does in each.
+        if is_up || !report.findings.contains_key(&target.name) {
+            let reason = if is_up { "its health checks pass" } else { "its health checks fail" }.into();
+            report.findings.insert(backend(), Finding { is_up, reason, pool: None, address: Some(address) });
+        }
         if !is_up && target.is_ready() {
-            report.view.unusable.insert(backend(), format!("Envoy's own checks fail in {pool}"));
+            report.view.unusable.insert(backend(), format!("Envoy's own checks fail in {name}"));
         }
     }
 
     /// The open requests at an address of a pool, and whether more can begin.
-    fn load(&self, pool: &str, address: SocketAddr, trouble: Option<&str>) -> (u64, Gate) {
-        let endpoint = self.endpoints.all.get(&(pool.into(), address));
-        let is_in_file = self.pools[pool].addresses.contains_key(&address);
+    fn load(&self, pool: &PoolFile, address: SocketAddr) -> (u64, Gate) {
+        let endpoint = pool.loaded.endpoints.get(&address);
         // In a panic Envoy uses every endpoint that it has.
-        let is_open =
-            endpoint.is_some_and(|it| it.status != "DRAINING" || (self.may_panic(pool) && is_in_file));
-        let gate = match trouble {
-            _ if self.endpoints.has_parent => {
+        let is_open = endpoint.is_some_and(|it| {
+            it.status != "DRAINING" || (pool.may_panic && pool.addresses.contains_key(&address))
+        });
+        let gate = match &pool.trouble {
+            _ if self.gauges.has_parent => {
                 Gate::Unknown("the old process of a hot restart still has connections".into())
             }
-            Some(cause) if is_open || !self.endpoints.clusters.contains_key(pool) => {
-                Gate::Unknown(cause.into())
-            }
+            Some(cause) if is_open || pool.loaded.clusters.is_empty() => Gate::Unknown(cause.clone()),
             _ if is_open => Gate::Open(None),
             _ => Gate::Closed,
         };
         (endpoint.map_or(0, |endpoint| endpoint.open), gate)
+    }
+}
+
+impl PoolFile {
+    /// The reason why Envoy does not have the pool as the fleet wants it.
+    fn find_trouble(&self, is_observing: bool) -> Option<String> {
+        let is_late = self.lags_since.is_some_and(|since| self.read_at >= since + LOADS_WITHIN);
+        (self.loaded.clusters.is_empty().then(|| unread(&self.name)))
+            .or_else(|| self.difference.clone().filter(|_| !is_observing))
+            .filter(|_| !self.listed.is_empty())
+            .or_else(|| is_late.then(|| format!("Envoy has not loaded {}", self.file.path().display())))
     }
 }

@@ -1,34 +1,31 @@
 //! Drives an Envoy through endpoint (EDS) files, and reads back its checks and active requests.
+//!
+//! `pool` writes one file, `polling` asks Envoy, and `evidence` reports.
 
 mod admin;
 mod eds;
 mod evidence;
+mod polling;
+mod pool;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     fs, io,
-    net::SocketAddr,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
-use phalanx::lb::{BackendState, BalancerCondition};
+use phalanx::lb::BalancerCondition;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use self::admin::{Endpoint, Endpoints};
+use self::{
+    admin::{ClusterGauges, LoadedPool},
+    pool::PoolFile,
+};
 use crate::agent::{
-    balancers::{
-        bridge::Bridge,
-        file::{self, FileStatus, GeneratedFile},
-        target::DesiredBackend,
-    },
-    clock,
+    balancers::{bridge::Bridge, desired::DesiredChanges, file, target::DesiredBackend},
     input::path_below,
 };
-
-/// While an order is in force, the panic thresholds are read this often.
-const THRESHOLDS: Duration = Duration::from_secs(10);
 
 /// An `[[envoy]]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -55,26 +52,23 @@ impl EnvoySettings {
         self
     }
 
-    /// The listed backends of a pool. A backend without a pool is included only if there is a single pool.
-    fn targets<'a>(&self, pool: &str, targets: &'a [DesiredBackend]) -> Vec<&'a DesiredBackend> {
-        targets.iter().filter(|target| self.has_in(pool, target)).collect()
-    }
-
-    fn has_in(&self, pool: &str, target: &DesiredBackend) -> bool {
-        target.is_listed && target.pool.as_ref().map_or(self.pools.len() == 1, |named| named == pool)
+    /// The pool of a listed backend. A backend that names none has one only if there is a single pool.
+    fn pool_of<'a>(&'a self, target: &'a DesiredBackend) -> Option<&'a String> {
+        let only = self.pools.first().filter(|_| self.pools.len() == 1);
+        target.pool.as_ref().or(only).filter(|_| target.is_listed)
     }
 }
 
 /// Returns a warning for each thing that the agent could not do.
 pub(super) async fn examine(settings: &EnvoySettings) -> Vec<String> {
     let (admin, mut warnings) = (&settings.admin, Vec::new());
-    match admin::endpoints(admin).await {
+    match admin::pools(admin, &BTreeSet::new()).await {
         _ if admin.contains('/') => warnings.push(format!("admin = {admin:?} is a URL; write HOST:PORT")),
         Err(error) => {
             warnings.push(format!("Envoy does not answer at {admin} ({error}); drains wait until it does"));
         }
-        Ok(endpoints) => {
-            let unread = settings.pools.iter().filter(|pool| !endpoints.clusters.contains_key(*pool));
+        Ok(loaded) => {
+            let unread = settings.pools.iter().filter(|pool| !loaded.contains_key(*pool));
             warnings.extend(unread.map(|pool| evidence::unread(pool)));
         }
     }
@@ -91,12 +85,14 @@ struct Envoy {
     bridge: Bridge,
     settings: EnvoySettings,
     pools: BTreeMap<String, PoolFile>,
-    /// The fleet's latest state; `None` until the node is synced.
-    targets: Option<Vec<DesiredBackend>>,
-    /// Envoy's last answer.
-    endpoints: Endpoints,
-    /// The endpoints that were draining and idle in the answer before it.
-    was_idle: BTreeSet<(String, SocketAddr)>,
+    /// The pools have had the fleet's state.
+    is_steered: bool,
+    gauges: ClusterGauges,
+    /// From the last read of everything: its time, the clusters with health checks, and the number of endpoints. The time is
+    /// `None` after a fault.
+    read_at: Option<Instant>,
+    checked: BTreeSet<String>,
+    size: usize,
     /// Envoy has answered this run of the agent. Until then, a closed port may as well be a wrong one.
     has_answered: bool,
     /// The clusters that are known never to panic, and when that was read.
@@ -104,35 +100,17 @@ struct Envoy {
     fault: Option<String>,
 }
 
-struct PoolFile {
-    file: GeneratedFile,
-    /// The addresses in the file, each with the name of its backend.
-    addresses: BTreeMap<SocketAddr, String>,
-    /// The status that the file gives each address.
-    statuses: BTreeMap<SocketAddr, &'static str>,
-    /// Since when Envoy's endpoints have differed from the file's.
-    lags_since: Option<Instant>,
-    /// The reason why the file does not follow the fleet.
-    difference: Option<String>,
-}
-
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
-    let pool = |name: &String| {
-        let file = GeneratedFile::new(settings.endpoints.join(eds::file_name(name)));
-        let addresses = eds::addresses(&file.read().ok().flatten().unwrap_or_default());
-        (
-            name.clone(),
-            PoolFile { file, addresses, statuses: BTreeMap::new(), lags_since: None, difference: None },
-        )
-    };
-    let (pools, endpoints) = (settings.pools.iter().map(pool).collect(), Endpoints::default());
+    let pool = |name: &String| (name.clone(), PoolFile::new(name, &settings.endpoints));
     let mut envoy = Envoy {
         bridge,
-        pools,
+        pools: settings.pools.iter().map(pool).collect(),
         settings,
-        targets: None,
-        endpoints,
-        was_idle: BTreeSet::new(),
+        is_steered: false,
+        gauges: ClusterGauges::default(),
+        read_at: None,
+        checked: BTreeSet::new(),
+        size: 0,
         has_answered: false,
         calm: None,
         fault: None,
@@ -141,11 +119,10 @@ pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
         envoy.warn(unwritable(&error));
     }
     // Before the first write, or a restart of the agent would lift the verdicts for a moment.
-    envoy.endpoints = admin::endpoints(&envoy.settings.admin).await.unwrap_or_default();
+    let _ = envoy.read(&BTreeSet::new(), false).await; // the first poll reports a fault
     loop {
         envoy.poll().await;
-        let backends = envoy.targets.as_ref().map_or(0, Vec::len);
-        if !envoy.bridge.wait(backends).await {
+        if !envoy.bridge.wait(envoy.pause()).await {
             break;
         }
     }
@@ -172,43 +149,22 @@ impl Envoy {
     }
 
     async fn poll(&mut self) {
-        let settings = &self.settings;
-        let has = |target: &DesiredBackend| settings.pools.iter().any(|pool| settings.has_in(pool, target));
-        let written = match self.bridge.listed_targets(has) {
-            Some(targets) => {
-                let written = self.write(&targets);
-                self.targets = Some(targets);
-                written
-            }
+        let (queries, changes) = (self.bridge.take_queries(), self.bridge.refresh());
+        let written = match &changes {
+            Some(changes) => self.follow(changes),
             None if self.bridge.is_adrift() => self.lift_verdicts(),
             None => Ok(()),
         };
-        let mut fault = written.err().map(|error| unwritable(&error));
-        match admin::endpoints(&self.settings.admin).await {
-            Ok(endpoints) => {
-                let before = std::mem::replace(&mut self.endpoints, endpoints).all.into_iter();
-                self.was_idle =
-                    before.filter(|(_, endpoint)| endpoint.is_idle()).map(|(key, _)| key).collect();
+        let (mut fault, mut awaited) =
+            (written.err().map(|error| unwritable(&error)), self.bridge.awaited_drains());
+        awaited.extend(changes.iter().flat_map(|changes| &changes.states).cloned());
+        match self.read(&awaited, !queries.is_empty()).await {
+            Ok(has_read_all) => {
                 self.has_answered = true;
-                self.read_thresholds().await;
-                self.report(fault.as_deref());
+                let is_partial = !has_read_all && changes.is_none_or(|changes| !changes.has_others);
+                self.report(fault.as_deref(), is_partial.then_some(&awaited));
             }
-            // A stopped Envoy has no connections and reads the files when it starts.
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && self.has_answered => {
-                (self.endpoints.all, self.calm) = (BTreeMap::new(), None);
-                match (&fault, &self.targets) {
-                    (Some(fault), _) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
-                    (None, None) => self.bridge.report_unsteered(),
-                    (None, Some(_)) => self.bridge.report_stopped("Envoy does not run"),
-                }
-                fault = fault.or_else(|| Some(format!("Envoy does not run: {error}")));
-            }
-            Err(error) => {
-                let why = format!("Envoy does not answer at {}: {error}", self.settings.admin);
-                self.bridge.report_silence(BalancerCondition::Unreachable, why);
-                fault =
-                    fault.or_else(|| Some(format!("Envoy does not answer, and drains wait for it: {error}")));
-            }
+            Err(error) => fault = fault.clone().or(Some(self.on_silence(&error, fault.as_deref()))),
         }
         match fault {
             Some(fault) => self.warn(fault),
@@ -216,117 +172,54 @@ impl Envoy {
         }
     }
 
-    async fn read_thresholds(&mut self) {
-        let is_due = self.calm.as_ref().is_none_or(|(_, at)| at.elapsed() >= THRESHOLDS);
-        if is_due && self.targets.iter().flatten().any(DesiredBackend::is_ordered) {
-            let calm = admin::clusters_without_panic(&self.settings.admin).await;
-            self.calm = Some((calm.unwrap_or_default(), clock::now()));
-        }
-    }
-
-    fn may_panic(&self, pool: &str) -> bool {
-        let (Some((calm, _)), Some(clusters)) = (&self.calm, self.endpoints.clusters.get(pool)) else {
-            return true;
-        };
-        clusters.iter().any(|cluster| !calm.contains(cluster))
-    }
-
-    /// Whether an endpoint may leave the file. Envoy's workers follow its admin port a moment later, so one answer is not
-    /// enough.
-    fn has_ended(&self, pool: &str, address: SocketAddr) -> bool {
-        let key = (pool.into(), address);
-        self.was_idle.contains(&key) && self.endpoints.all.get(&key).is_some_and(Endpoint::is_idle)
-    }
-
-    /// The addresses that have left a pool's list and may have requests. They stay in the file, draining, to be counted.
-    fn former(&self, name: &str, listed: &[DesiredBackend]) -> Vec<DesiredBackend> {
-        let listed: BTreeSet<_> = listed.iter().filter_map(|target| target.address).collect();
-        let is_used = |address: SocketAddr| {
-            self.endpoints.all.contains_key(&(name.into(), address)) && !self.has_ended(name, address)
-        };
-        let former = self.pools[name]
-            .addresses
-            .iter()
-            .filter(|(address, _)| !listed.contains(address) && is_used(**address));
-        let draining = |(address, name): (&SocketAddr, &String)| DesiredBackend {
-            name: name.clone(),
-            address: Some(*address),
-            state: BackendState::Draining,
-            ..DesiredBackend::default()
-        };
-        former.map(draining).collect()
-    }
-
-    /// The endpoints of a pool's file.
-    fn endpoints_of(&self, name: &str, targets: &[DesiredBackend]) -> Vec<DesiredBackend> {
-        // Only the absence from the file protects a backend in a panic. But Envoy counts only the requests of endpoints
-        // that it has, so a backend stays until its last request has ended.
-        let has_left = |target: &DesiredBackend| {
-            let Some(address) = target.address.filter(|_| target.is_ordered() && self.may_panic(name)) else {
-                return false;
+    /// Gives each pool its backends, and writes the files that are out of date.
+    fn follow(&mut self, changes: &DesiredChanges) -> io::Result<()> {
+        if !changes.is_empty() {
+            let has = |it: &DesiredBackend| {
+                self.settings.pool_of(it).is_some_and(|pool| self.pools.contains_key(pool))
             };
-            !self.pools[name].addresses.contains_key(&address) || self.has_ended(name, address)
-        };
-        // An Envoy that checks a cluster itself is its judge, and so is one that has not said whether it does.
-        let is_shared =
-            self.endpoints.unchecked.contains(name) || self.bridge.node.shared_pools.contains(name);
-        let judged = |target: &DesiredBackend| {
-            if is_shared || target.verdict.is_selected { target.clone() } else { target.without_verdict() }
-        };
-        self.settings
-            .targets(name, targets)
-            .into_iter()
-            .filter(|target| !has_left(target))
-            .map(judged)
-            .collect()
+            let mut listed: HashMap<_, _> =
+                self.settings.pools.iter().map(|pool| (pool.as_str(), Vec::new())).collect();
+            for target in self.bridge.listed_targets(changes, has) {
+                if let Some(pool) =
+                    self.settings.pool_of(&target).and_then(|pool| listed.get_mut(pool.as_str()))
+                {
+                    pool.push(target);
+                }
+            }
+            for (name, pool) in &mut self.pools {
+                pool.set_listed(listed.remove(name.as_str()).unwrap_or_default());
+            }
+            self.is_steered = true;
+        }
+        self.pools.values_mut().try_for_each(|pool| pool.update(&self.bridge.node))
     }
 
-    fn write(&mut self, targets: &[DesiredBackend]) -> io::Result<()> {
-        for name in &self.settings.pools {
-            let mut endpoints = self.endpoints_of(name, targets);
-            let is_empty = endpoints.iter().all(|target| target.address.is_none());
-            if !self.bridge.is_observing() {
-                endpoints.extend(self.former(name, &endpoints));
-            }
-            let Some(pool) = self.pools.get_mut(name) else { continue };
-            let (contents, path) = (eds::endpoints(name, &endpoints), pool.file.path().display().to_string());
-            if self.bridge.is_observing() {
-                let is_same = pool.file.read()?.is_some_and(|found| found == contents.as_bytes());
-                pool.difference = (!is_same).then(|| format!("the agent would write {path}"));
-                continue;
-            }
-            if pool.file.is_foreign() && is_empty {
-                pool.difference =
-                    Some(format!("{path} is not the agent's, and stays until its pool has a backend"));
-                continue;
-            }
-            let neutral = endpoints.iter().any(DesiredBackend::is_unhealthy).then(|| {
-                eds::endpoints(
-                    name,
-                    &endpoints.iter().map(DesiredBackend::without_verdict).collect::<Vec<_>>(),
-                )
-            });
-            pool.file.set_neutral(neutral.as_deref().map(str::as_bytes))?;
-            let status = pool.file.settle(contents.as_bytes())?;
-            if status == FileStatus::Written {
-                tracing::info!(%path, "wrote Envoy's endpoints");
-            }
-            pool.difference = (status == FileStatus::ByHand).then(|| format!("{path} was changed by hand"));
-            let placed = || endpoints.iter().filter_map(|target| Some((target.address?, target)));
-            pool.addresses = placed().map(|(address, target)| (address, target.name.clone())).collect();
-            pool.statuses = placed().map(|(address, target)| (address, eds::status(target))).collect();
+    /// Reports an Envoy that has not answered, and returns the text for the log. `fault` says why the files cannot be written.
+    fn on_silence(&mut self, error: &io::Error, fault: Option<&str>) -> String {
+        self.read_at = None;
+        if error.kind() != io::ErrorKind::ConnectionRefused || !self.has_answered {
+            let why = format!("Envoy does not answer at {}: {error}", self.settings.admin);
+            self.bridge.report_silence(BalancerCondition::Unreachable, why);
+            return format!("Envoy does not answer, and drains wait for it: {error}");
         }
-        Ok(())
+        // A stopped Envoy has no connections and reads the files when it starts.
+        self.calm = None;
+        for pool in self.pools.values_mut().filter(|pool| !pool.loaded.endpoints.is_empty()) {
+            pool.set_loaded(LoadedPool { endpoints: BTreeMap::new(), ..pool.loaded.clone() });
+            pool.set_calm(&BTreeSet::new());
+            pool.lags_since = None;
+        }
+        match fault {
+            Some(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
+            None if self.is_steered => self.bridge.report_stopped("Envoy does not run"),
+            None => self.bridge.report_unsteered(),
+        }
+        format!("Envoy does not run: {error}")
     }
 
     fn lift_verdicts(&mut self) -> io::Result<()> {
-        for pool in self.pools.values_mut().filter(|_| !self.bridge.is_observing()) {
-            if let Some(neutral) = pool.file.neutral() {
-                pool.file.settle(&neutral)?;
-                pool.file.set_neutral(None)?;
-            }
-        }
-        Ok(())
+        self.pools.values_mut().filter(|_| !self.bridge.is_observing()).try_for_each(PoolFile::lift_verdicts)
     }
 
     /// Logs a fault unless it repeats the previous one.

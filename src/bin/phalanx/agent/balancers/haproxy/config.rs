@@ -83,8 +83,8 @@ impl ConfigFiles {
         }
     }
 
-    /// Reads the files again if they have changed.
-    pub(super) fn refresh(&mut self) {
+    /// Reads the files again if they have changed, and returns whether they have.
+    pub(super) fn refresh(&mut self) -> bool {
         let files = self.paths.iter().flat_map(|path| match fs::read_dir(path) {
             Ok(dir) => {
                 let files = dir.flatten().map(|entry| entry.path());
@@ -100,12 +100,14 @@ impl ConfigFiles {
             Some((file, found.modified().ok()?, found.len()))
         };
         let stamps: Vec<_> = files.filter_map(stamp).collect();
-        if stamps != self.stamps {
+        let is_changed = stamps != self.stamps;
+        if is_changed {
             let texts = stamps.iter().filter_map(|(file, ..)| fs::read(file).ok());
             let text: String = texts.map(|text| String::from_utf8_lossy(&text).into_owned() + "\n").collect();
             (self.servers, self.persistence) = (servers(&text), persistence(&text));
             self.stamps = stamps;
         }
+        is_changed
     }
 
     /// The server's line, as the next start of HAProxy will read it.
@@ -181,7 +183,7 @@ fn servers(text: &str) -> BTreeMap<ServerId, Option<ServerLine>> {
             }
             _ => continue,
         };
-        for place in names.into_iter().filter_map(|name| Some((section?.to_owned(), name))) {
+        for place in names.into_iter().filter_map(|name| Some((section?.into(), name.into()))) {
             servers.entry(place).and_modify(|line| *line = None).or_insert_with(|| ServerLine::read(address));
         }
     }

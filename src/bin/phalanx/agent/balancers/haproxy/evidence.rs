@@ -17,7 +17,8 @@ use crate::agent::balancers::{
 impl HaProxy {
     pub(super) async fn report(&mut self) {
         let old = self.old.poll().await;
-        let findings = self.results.update(&self.last, &self.reconciler.slots, &self.targets, &self.settings);
+        let findings =
+            self.results.update(&self.last, &self.reconciler.slots, self.bridge.targets(), &self.settings);
         let mut report = BalancerReport { findings, ..BalancerReport::default() };
         (report.view.differs, report.view.unusable) = (self.differences.clone(), self.unusable.clone());
         report.view.pools = Some(self.last.sections(&self.settings).into_keys().map(Into::into).collect());
@@ -60,7 +61,7 @@ impl HaProxy {
             // A server that DNS has given another address keeps the connections to its previous one.
             let mut own: BTreeSet<String> = self.bridge.scopes.of(&backend).map(Into::into).collect();
             for former in self.scopes.get(&place).into_iter().flatten().filter(|_| traffic.open > 0) {
-                if self.targets.iter().any(|target| target.name == *former && target.has_drain)
+                if self.bridge.targets().get(former).is_some_and(|target| target.has_drain)
                     && own.insert(former.clone())
                 {
                     report.count(former, traffic.open, &Gate::Closed);
@@ -71,10 +72,10 @@ impl HaProxy {
             *fails_everywhere.entry(backend.1).or_insert(true) &= traffic.is_down;
         }
         self.scopes = scopes;
-        for target in
-            self.targets.iter().filter(|it| it.is_ready() && fails_everywhere.get(&it.name) == Some(&true))
-        {
-            note(&mut report.view.unusable, &target.name, "HAProxy's own checks fail");
+        for (name, fails) in fails_everywhere {
+            if fails && self.bridge.targets().get(&name).is_none_or(|target| target.is_ready()) {
+                note(&mut report.view.unusable, &name, "HAProxy's own checks fail");
+            }
         }
     }
 
@@ -91,7 +92,7 @@ impl HaProxy {
         }
         for server in &old.servers {
             let OldServer { worker, place: (pool, _), name, traffic, has_loose_clients } = server;
-            let is_renamed = !sections.contains(pool.as_str());
+            let is_renamed = !sections.contains(&**pool);
             let may_begin = *has_loose_clients
                 && (traffic.is_open || (traffic.is_draining && self.sticky.may_exist(pool)));
             if !(is_renamed || self.settings.has_pool(pool)) || (traffic.open == 0 && !may_begin) {
@@ -102,7 +103,7 @@ impl HaProxy {
             let heirs: Vec<_> = at_address.filter(|((of, _), _)| is_renamed || of == pool).collect();
             let mut backends: BTreeMap<_, _> =
                 heirs.iter().map(|(_, backend)| (&backend.1, backend.clone())).collect();
-            backends.entry(name).or_insert_with(|| (pool.clone(), name.clone()));
+            backends.entry(name).or_insert_with(|| (pool.to_string(), name.clone()));
             let why = format!("the replaced worker {worker} has clients that may still be sent there");
             let gate = if may_begin { Gate::Open(Some(why)) } else { Gate::Closed };
             for backend in backends.values() {
@@ -111,7 +112,7 @@ impl HaProxy {
             let is_closing = heirs
                 .iter()
                 .any(|(place, _)| self.reconciler.wanted(place).is_some_and(|(_, is_closing)| is_closing))
-                || self.targets.iter().any(|target| target.is_closing && target.name == *name);
+                || self.bridge.targets().get(name).is_some_and(|target| target.is_closing);
             if is_closing && traffic.open > 0 && !self.bridge.is_observing() {
                 self.old.close(server).await;
             }

@@ -7,7 +7,8 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
-    fs, io,
+    fs,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash},
     net::SocketAddr,
     path::PathBuf,
 };
@@ -31,7 +32,7 @@ const NOTES: &str = "# phalanx notes ";
 const UNMODIFIED: &str = "#unmodified:";
 
 /// The values that phalanx set on a server, saved so that a restarted agent can distinguish them from manual changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Notes {
     pub(super) order: Option<AdminState>,
@@ -54,8 +55,8 @@ pub(super) struct Notes {
 pub(super) struct StateFiles {
     state: Option<PathBuf>,
     notes: PathBuf,
-    /// The contents that were written last; `None` after a failure, or if they may have been overwritten.
-    written: [Option<String>; 2],
+    /// The hashes of what the notes and the state file were last written from; `None` after a failure, or if they may have been overwritten.
+    written: [Option<u64>; 2],
     /// The servers that have had a row since HAProxy started, or before.
     pub(super) pinned: BTreeSet<ServerId>,
     has_warned: bool,
@@ -84,20 +85,21 @@ impl StateFiles {
     pub(super) fn save(
         &mut self,
         report: &RuntimeState,
-        notes: &BTreeMap<ServerId, Notes>,
+        notes: &BTreeMap<&ServerId, &Notes>,
         config: &ConfigFiles,
     ) {
         let rows = state_rows(report, notes, config);
-        let state = rows.values().fold(STATE_HEAD.to_owned(), |text, row| text + row + "\n");
-        self.pinned.extend(rows.into_keys());
-        let files = [(Some(&self.notes), notes_file(&report.rows, notes)), (self.state.as_ref(), state)];
+        let state = || rows.values().fold(STATE_HEAD.to_owned(), |text, row| text + row + "\n");
+        let files: [(_, _, &dyn Fn() -> String); 2] = [
+            (Some(&self.notes), hash((&report.rows, notes)), &|| notes_file(&report.rows, notes)),
+            (self.state.as_ref(), hash(&rows), &state),
+        ];
+        self.pinned.extend(rows.keys().cloned());
         let mut fault = None;
-        for ((path, text), written) in files.into_iter().zip(&mut self.written) {
-            let Some(path) = path.filter(|path| written.as_ref() != Some(&text) || !path.exists()) else {
-                continue;
-            };
-            let result: io::Result<()> = file::replace(path, text.as_bytes());
-            *written = result.is_ok().then_some(text);
+        for ((path, hash, text), written) in files.into_iter().zip(&mut self.written) {
+            let Some(path) = path.filter(|path| *written != Some(hash) || !path.exists()) else { continue };
+            let result = file::replace(path, text().as_bytes());
+            *written = result.is_ok().then_some(hash);
             fault = result.err().map(|error| (error, path.display())).or(fault);
         }
         if let Some((error, path)) = fault.as_ref().filter(|_| !self.has_warned) {
@@ -107,6 +109,10 @@ impl StateFiles {
     }
 }
 
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+}
+
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
 fn read(text: &str) -> (Vec<Row>, BTreeMap<ServerId, Notes>) {
     let notes = text.lines().filter_map(|line| serde_json::from_str(line.strip_prefix(NOTES)?).ok());
@@ -114,13 +120,13 @@ fn read(text: &str) -> (Vec<Row>, BTreeMap<ServerId, Notes>) {
     (rows.filter_map(Row::read).collect(), notes.collect())
 }
 
-fn notes_file(rows: &[Row], notes: &BTreeMap<ServerId, Notes>) -> String {
+fn notes_file(rows: &[Row], notes: &BTreeMap<&ServerId, &Notes>) -> String {
     let mut text = NOTES_HEAD.to_owned();
     for row in rows {
         let _ = writeln!(text, "{}", row.lasting());
     }
     for entry in notes {
-        let _ = writeln!(text, "{NOTES}{}", serde_json::json!(entry));
+        let _ = writeln!(text, "{NOTES}{}", serde_json::to_string(&entry).unwrap_or_default());
     }
     text
 }
@@ -128,15 +134,16 @@ fn notes_file(rows: &[Row], notes: &BTreeMap<ServerId, Notes>) -> String {
 /// The rows of the servers that must not start as they are configured.
 fn state_rows(
     report: &RuntimeState,
-    notes: &BTreeMap<ServerId, Notes>,
+    notes: &BTreeMap<&ServerId, &Notes>,
     config: &ConfigFiles,
 ) -> BTreeMap<ServerId, String> {
     let open = report.traffic.iter().filter(|(_, traffic)| traffic.is_open);
     let serving: BTreeSet<_> = open.map(|((pool, _), _)| pool).collect();
+    let down: BTreeSet<_> =
+        report.traffic.iter().filter(|(_, it)| it.is_down).map(|(place, _)| place).collect();
     let (none, mut rows) = (Notes::default(), BTreeMap::new());
     for row in &report.rows {
-        let place = row.place();
-        let (notes, line) = (notes.get(&place).unwrap_or(&none), config.line(&place));
+        let notes = notes.get(&row.id).copied().unwrap_or(&none);
         let state = match row.order() {
             _ if notes.is_held => AdminState::Maint,
             state if notes.is_verdict && notes.order == Some(state) => AdminState::Ready,
@@ -147,16 +154,21 @@ fn state_rows(
             .filter(|address| notes.is_held || notes.configured.is_some_and(|own| own != *address));
         let weight = notes.weight.filter(|weight| *weight == row.weight() && *weight != row.initial_weight());
         // HAProxy's own finding is kept only for the same address, and only if the section has something better to use.
-        let is_unedited = line.is_some_and(|line| {
-            line.has_host_of(row) && Some(line.port) == row.address().map(|at| at.port())
-        });
-        let is_down = report.traffic.get(&place).is_some_and(|traffic| traffic.is_down)
+        let is_unedited = || {
+            config.line(&row.id).is_some_and(|line| {
+                line.has_host_of(row) && Some(line.port) == row.address().map(|at| at.port())
+            })
+        };
+        let is_down = down.contains(&row.id)
             && row.has_checks()
-            && serving.contains(&place.0)
-            && (is_unedited || moved.is_some());
+            && serving.contains(&row.id.0)
+            && (is_unedited() || moved.is_some());
         if state != row.configured_order() || moved.is_some() || weight.is_some() || is_down {
-            let port = moved.map(|address| address.port()).or(line.map(|line| line.port));
-            rows.insert(place, row.saved(state, weight, moved.map(|address| address.ip()), port, is_down));
+            let port = moved.map(|address| address.port()).or(config.line(&row.id).map(|line| line.port));
+            rows.insert(
+                row.place(),
+                row.saved(state, weight, moved.map(|address| address.ip()), port, is_down),
+            );
         }
     }
     rows
@@ -173,8 +185,9 @@ mod tests {
         server web-2 127.0.0.1:18052\nserver web-3 localhost:18051";
 
     fn rows(report: &RuntimeState, notes: &[(&str, Notes)], config: &str) -> Vec<String> {
-        let notes = notes.iter().map(|(server, notes)| (place(server), notes.clone())).collect();
-        let rows = state_rows(report, &notes, &ConfigFiles::of(config));
+        let notes: BTreeMap<_, _> =
+            notes.iter().map(|(server, notes)| (place(server), notes.clone())).collect();
+        let rows = state_rows(report, &notes.iter().collect(), &ConfigFiles::of(config));
         rows.into_iter().filter(|(server, _)| *server != place("slot1")).map(|(_, row)| row).collect()
     }
 
@@ -218,7 +231,7 @@ mod tests {
         let (mut files, rows, notes) = open();
         assert_eq!((rows.len(), notes[&place("web-1")].order), (2, Some(AdminState::Drain)));
         let report = RuntimeState { rows, ..RuntimeState::default() };
-        let mut save = || files.save(&report, &notes, &ConfigFiles::default());
+        let mut save = || files.save(&report, &notes.iter().collect(), &ConfigFiles::default());
         save();
         fs::write(&state, "1\n").unwrap();
         save();

@@ -10,7 +10,11 @@ use super::{
     settings::HaProxySettings,
     slots::SpareServers,
 };
-use crate::agent::balancers::{findings::Finding, report::tally, target::DesiredBackend};
+use crate::agent::balancers::{
+    findings::Finding,
+    report::tally,
+    target::{DesiredBackend, DesiredBackends},
+};
 
 /// A server with everything that its health depends on.
 pub(super) struct SectionServer<'a> {
@@ -27,7 +31,6 @@ impl SectionServer<'_> {
     /// Whether the verdict on the backend of the server's name is about this service.
     fn is_meant_by(&self, target: &DesiredBackend) -> bool {
         let (pool, address, verdict) = (self.row.pool(), self.row.address(), &target.verdict);
-        let is_of_pool = |named: &Option<String>| named.as_ref().is_none_or(|named| named == pool);
         let is_at_address = match (target.address, verdict.address) {
             (Some(_), _) => true, // the agent gives the listed address to the servers of the listed pool
             (None, Some(checked)) if Some(checked) == address => true,
@@ -37,7 +40,7 @@ impl SectionServer<'_> {
             }
             (None, None) => self.is_unique || target.pool.is_some(),
         };
-        is_of_pool(&target.pool) && is_of_pool(&verdict.pool) && is_at_address
+        target.applies_in(pool) && verdict.pool.as_ref().is_none_or(|named| named == pool) && is_at_address
     }
 }
 
@@ -51,8 +54,7 @@ pub(super) fn excluded(fleet: &Fleet, is_shared: bool, services: &[SectionServer
         let is_steered =
             is_shared || !traffic.is_judged(row) || verdict.is_some_and(|verdict| verdict.is_selected);
         let verdict = verdict.filter(|_| is_steered);
-        let is_usable = |address| fleet.health().is_usable(service_target(row.pool(), address));
-        let fails_by_address = is_steered && !row.address().is_none_or(is_usable);
+        let fails_by_address = is_steered && fails_by_address(fleet, row);
         let mut evidence = Evidence::default();
         evidence.is_ordered = is_ordered;
         evidence.fails_for_fleet =
@@ -66,6 +68,11 @@ pub(super) fn excluded(fleet: &Fleet, is_shared: bool, services: &[SectionServer
     excluded
         .map(|(is_excluded, service)| is_excluded && !service.traffic.is_down && !service.is_ordered)
         .collect()
+}
+
+/// Whether the fleet's verdict on the server's section and address is that it fails.
+pub(super) fn fails_by_address(fleet: &Fleet, row: &Row) -> bool {
+    row.address().is_some_and(|address| !fleet.health().is_usable(service_target(row.pool(), address)))
 }
 
 /// The servers that HAProxy is configured to use, by section and name, for the floor.
@@ -103,25 +110,26 @@ impl CheckResults {
         &mut self,
         report: &RuntimeState,
         slots: &SpareServers,
-        targets: &[DesiredBackend],
+        targets: &DesiredBackends,
         settings: &HaProxySettings,
     ) -> BTreeMap<String, Finding> {
         let mut before = std::mem::take(&mut self.0);
         let checked = || report.rows.iter().filter(|row| settings.has_pool(row.pool()) && row.has_checks());
         let sections = tally(checked().map(Row::name));
         let hosts = tally(checked().map(|row| (row.pool(), row.host_name())));
-        let listed: BTreeMap<_, _> = targets.iter().map(|target| (target.name.as_str(), target)).collect();
         let (mut findings, mut ambiguous) = (BTreeMap::new(), BTreeSet::new());
         for row in checked().filter(|row| row.order() != AdminState::Maint && !row.is_unresolved()) {
             let (place, pool) = (row.place(), row.pool());
             let (Some(name), Some(address)) = (slots.backend_at(&place), row.address()) else { continue };
             let earlier = || before.remove(&place).filter(|finding| finding.address == Some(address));
-            let Some(mut finding) = report.traffic_of(row).finding.clone().or_else(earlier) else { continue };
-            let target = listed.get(name);
+            let Some(mut finding) = report.traffic_of(row).finding().or_else(earlier) else { continue };
+            let target = targets.get(name);
             let (listed_pool, listed_at) = target.map_or((None, None), |it| (it.pool.as_deref(), it.address));
-            let is_named = slots.has(&place)
-                || (listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool)
-                    && listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address));
+            // Each pool of a backend may check it in another way.
+            let is_named = target.is_none_or(|it| it.other_pools.is_empty())
+                && (slots.has(&place)
+                    || (listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool)
+                        && listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address)));
             (finding.pool, finding.address) =
                 ((!is_named || listed_at.is_none()).then(|| pool.into()), Some(address));
             let key = if is_named { name.into() } else { service_target(pool, address) };

@@ -12,6 +12,7 @@ mod settings;
 mod slots;
 mod socket;
 mod sticky;
+mod targeted;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +22,7 @@ use std::{
 };
 
 use phalanx::lb::BalancerCondition;
+use tokio::time::Instant;
 
 pub(super) use self::examine::examine;
 pub(in crate::agent) use self::settings::HaProxySettings;
@@ -34,10 +36,18 @@ use self::{
     socket::{ask, runtime_state},
     sticky::StickyClients,
 };
-use crate::agent::balancers::{bridge::Bridge, target::DesiredBackend};
+use crate::agent::{
+    balancers::{
+        bridge::{Bridge, polling_pause},
+        inbox::times,
+    },
+    clock,
+};
 
 /// A command line must fit `tune.bufsize`, which is 16 kB by default and may be set as low as this.
 const LINE_MAX: usize = 1_000;
+/// The pause between two full polls, for each server. It keeps them at about 2 % of a core, in HAProxy and in the agent.
+const FULL_POLL_EACH: Duration = Duration::from_micros(500);
 
 pub(super) struct HaProxy {
     bridge: Bridge,
@@ -51,8 +61,11 @@ pub(super) struct HaProxy {
     files: StateFiles,
     config: ConfigFiles,
     results: CheckResults,
-    /// The inputs and the notes of the last plan.
-    targets: Vec<DesiredBackend>,
+    /// When the last full poll ended.
+    polled_at: Instant,
+    /// The commands that HAProxy has answered with an error since then, each with that error.
+    sent: Vec<(SetServer, String)>,
+    /// The notes of the last plan.
     differences: BTreeMap<String, String>,
     unusable: BTreeMap<String, String>,
     sticky: StickyClients,
@@ -82,7 +95,8 @@ impl HaProxy {
             files,
             config: ConfigFiles::default(),
             results: CheckResults::default(),
-            targets: Vec::new(),
+            polled_at: clock::now(),
+            sent: Vec::new(),
             differences: BTreeMap::new(),
             unusable: BTreeMap::new(),
             sticky: StickyClients::default(),
@@ -98,8 +112,8 @@ impl HaProxy {
 
     pub(super) async fn run(mut self) {
         loop {
-            self.poll().await;
-            if !self.bridge.wait(self.last.rows.len()).await {
+            let pause = self.poll().await;
+            if !self.bridge.wait(pause).await {
                 break;
             }
         }
@@ -110,11 +124,31 @@ impl HaProxy {
         }
     }
 
-    /// Reconciles HAProxy with the fleet once.
-    async fn poll(&mut self) {
-        let mut sent = Vec::new();
-        // Plan from the previous report: querying first would double the latency of a drain.
-        if self.bridge.has_news && self.is_settled && self.fault.is_none() {
+    /// Reconciles HAProxy with the fleet once, and returns the pause until the next time.
+    async fn poll(&mut self) -> Duration {
+        let (queries, changes, age) =
+            (self.bridge.take_queries(), self.bridge.refresh(), self.polled_at.elapsed());
+        let (pause, idle) =
+            (polling_pause(self.last.rows.len()), times(FULL_POLL_EACH, self.last.rows.len()));
+        let is_large = idle > pause;
+        // A small HAProxy is planned for from its previous report: querying first would double the latency of a drain.
+        // That of a large one is too old, and may lack an operator's change.
+        let plans_first = !is_large && changes.as_ref().is_some_and(|changes| !changes.is_empty());
+        if let Some(changes) = changes.filter(|changes| is_large && !changes.has_others) {
+            let names = &changes.states | &self.bridge.awaited_drains();
+            let is_due = age >= if queries.is_empty() { idle } else { pause };
+            if self.poll_only(&names).await.is_some() && !is_due {
+                return if names.is_empty() { pause } else { polling_pause(names.len()) };
+            }
+        }
+        self.poll_all(plans_first).await;
+        self.polled_at = clock::now();
+        polling_pause(self.last.rows.len())
+    }
+
+    async fn poll_all(&mut self, plans_first: bool) {
+        let mut sent = std::mem::take(&mut self.sent);
+        if plans_first && self.is_settled && self.fault.is_none() {
             let commands = self.settle();
             sent = self.order(commands).await;
         }
@@ -214,12 +248,14 @@ impl HaProxy {
 
     /// Plans the commands to send: none while the fleet's state is unknown.
     fn settle(&mut self) -> Vec<SetServer> {
-        let Some(targets) = self.bridge.targets() else { return Vec::new() };
+        if self.bridge.refresh().is_none() {
+            return Vec::new();
+        }
         let (is_new, steers) = (!std::mem::replace(&mut self.is_settled, true), self.steers());
         self.config.refresh();
         let mut commands = if is_new && steers { self.restore_ports() } else { Vec::new() };
-        self.reconciler.fill_slots(&self.last, &targets, &self.settings);
-        self.bridge.set_servers(self.reconciler.pool_servers(&self.last, &self.settings), &targets);
+        self.reconciler.fill_slots(&self.last, self.bridge.targets(), &self.settings);
+        self.bridge.set_servers(self.reconciler.pool_servers(&self.last, &self.settings));
         let is_ours = |place: &ServerId| self.reconciler.ordered(place) == Some(AdminState::Maint);
         let sealed = &self.sticky.sealed(&self.last, self.settings.sticky_timeout(), is_ours);
         let Bridge { node, scopes, .. } = &self.bridge;
@@ -228,8 +264,14 @@ impl HaProxy {
                 servers.first().is_some_and(|server| node.shared_pools.contains(server.row.pool()));
             health::excluded(&node.fleet, is_shared, servers)
         };
-        let inputs =
-            Inputs { targets: &targets, scopes, sealed, settings: &self.settings, is_new, judge: &judge };
+        let inputs = Inputs {
+            targets: self.bridge.targets(),
+            scopes,
+            sealed,
+            settings: &self.settings,
+            is_new,
+            judge: &judge,
+        };
         let plan = if steers {
             self.reconciler.settle(&mut self.last, &inputs)
         } else {
@@ -240,7 +282,7 @@ impl HaProxy {
         self.refused.retain(|place, _| {
             slots.backend_at(place).is_some_and(|name| plan.differences.contains_key(name))
         });
-        (self.targets, self.differences, self.unusable) = (targets, plan.differences, plan.unusable);
+        (self.differences, self.unusable) = (plan.differences, plan.unusable);
         commands
     }
 
@@ -300,7 +342,7 @@ impl HaProxy {
     /// Updates the files, so that a restarted HAProxy obeys from its first request.
     fn save(&mut self) {
         if self.steers() {
-            self.files.save(&self.last, &self.reconciler.notes(), &self.config);
+            self.files.save(&self.last, &self.reconciler.notes().collect(), &self.config);
         }
     }
 

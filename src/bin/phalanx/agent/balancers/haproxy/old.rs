@@ -64,6 +64,10 @@ impl OldProcesses {
         self.current.filter(|process| process.is_alive())
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.seen.is_empty()
+    }
+
     /// Takes note of a new worker. `old` is the one that has answered last, unless HAProxy was stopped since.
     pub(super) fn replace(&mut self, old: Option<u32>, new: u32, slots: &SpareServers) {
         let process = std::mem::replace(&mut self.current, visible(new));
@@ -110,7 +114,7 @@ impl OldProcesses {
             let (clients, servers): (Vec<_>, Vec<_>) = RuntimeState::read(&answer)
                 .traffic
                 .into_iter()
-                .partition(|((_, name), _)| name == "FRONTEND");
+                .partition(|((_, name), _)| &**name == "FRONTEND");
             if clients.is_empty() && worker.process.is_none_or(HostProcess::is_alive) {
                 old.unknown =
                     Some(format!("the replaced worker {id} does not answer through the master socket"));

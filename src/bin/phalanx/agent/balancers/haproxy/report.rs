@@ -1,9 +1,10 @@
 //! Parses the replies of HAProxy's runtime socket, whose rows are also those of its server-state file. Does no I/O.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
+    hash::{Hash, Hasher},
     net::{IpAddr, SocketAddr},
-    sync::LazyLock,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
@@ -18,10 +19,10 @@ pub(super) const QUERY: &str = "show cli level;show info;show servers state;show
 const TITLE: &str = "# be_id ";
 
 /// HAProxy's names of a `backend` section and one of its servers. Neither contains a space.
-pub(super) type ServerId = (String, String);
+pub(super) type ServerId = (Arc<str>, Arc<str>);
 
 /// A server's administrative state, from least to most restrictive.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(super) enum AdminState {
     #[default]
     Ready,
@@ -41,26 +42,26 @@ impl AdminState {
     }
 }
 
-/// The raw fields of a line of `show servers state`.
+/// A line of `show servers state`, without the fields that change with every check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Row(Vec<String>);
-
-/// Column numbers in version 1 of the format.
-mod field {
-    pub(super) const POOL: usize = 1;
-    pub(super) const NAME: usize = 3;
-    pub(super) const ADDRESS: usize = 4;
-    pub(super) const ADMIN: usize = 6;
-    pub(super) const WEIGHT: usize = 7;
-    pub(super) const INITIAL_WEIGHT: usize = 8;
-    pub(super) const CHECK_STATE: usize = 13;
-    pub(super) const AGENT_STATE: usize = 14;
-    pub(super) const HOST_NAME: usize = 17;
-    pub(super) const PORT: usize = 18;
-    pub(super) const SRV_RECORD: usize = 19;
-    /// The number of fields that HAProxy requires.
-    pub(super) const COUNT: usize = 20;
+pub(super) struct Row {
+    pub(super) id: ServerId,
+    /// HAProxy's numbers for the section and the server, and whether the configuration sets each.
+    pub(super) numbers: [u32; 2],
+    forced_numbers: [u32; 2],
+    ip: Option<IpAddr>,
+    port: u32,
+    admin: u32,
+    weight: u32,
+    initial_weight: u32,
+    check: u32,
+    agent: u32,
+    host_name: Option<Box<str>>,
+    srv_record: Option<Box<str>>,
 }
+
+/// The number of fields that HAProxy requires in version 1 of the format.
+const FIELDS: usize = 20;
 
 /// The bits of a check's state.
 const IN_PROGRESS: u32 = 0x01;
@@ -75,30 +76,54 @@ mod admin {
     pub(super) const UNRESOLVED: u32 = 0x20;
 }
 
+impl Hash for Row {
+    /// Leaves out whether an `agent-check` is under way, as [`Row::lasting`] does.
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        let agent = self.agent & (CONFIGURED | ENABLED);
+        let fields = [self.port, self.admin, self.weight, self.initial_weight, self.check, agent];
+        (&self.id, self.numbers, self.forced_numbers, self.ip, fields, &self.host_name, &self.srv_record)
+            .hash(state);
+    }
+}
+
 impl Row {
     pub(super) fn read(line: &str) -> Option<Self> {
-        let fields: Vec<String> = line.split(' ').take(field::COUNT).map(Into::into).collect();
-        (fields.len() == field::COUNT && !line.starts_with('#')).then_some(Self(fields))
+        let (mut words, mut fields) = (line.split_ascii_whitespace(), [""; FIELDS]);
+        for field in &mut fields {
+            *field = words.next()?;
+        }
+        let number = |at: usize| fields[at].parse::<u32>().unwrap_or_default();
+        let text = |at: usize| (fields[at] != "-").then(|| fields[at].into());
+        (!line.starts_with('#')).then(|| Self {
+            id: (fields[1].into(), fields[3].into()),
+            numbers: [number(0), number(2)],
+            ip: fields[4].parse().ok(),
+            admin: number(6),
+            weight: number(7),
+            initial_weight: number(8),
+            check: number(13) & ENABLED,
+            agent: number(14),
+            forced_numbers: [number(15), number(16)],
+            host_name: text(17),
+            port: number(18),
+            srv_record: text(19),
+        })
     }
 
     pub(super) fn pool(&self) -> &str {
-        &self.0[field::POOL]
+        &self.id.0
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.0[field::NAME]
+        &self.id.1
     }
 
     pub(super) fn place(&self) -> ServerId {
-        (self.pool().into(), self.name().into())
-    }
-
-    fn number(&self, field: usize) -> u32 {
-        self.0[field].parse().unwrap_or_default()
+        self.id.clone()
     }
 
     pub(super) fn order(&self) -> AdminState {
-        match self.number(field::ADMIN) {
+        match self.admin {
             bits if bits & admin::FORCED_MAINT != 0 => AdminState::Maint,
             bits if bits & admin::FORCED_DRAIN != 0 => AdminState::Drain,
             _ => AdminState::Ready,
@@ -107,16 +132,12 @@ impl Row {
 
     /// The state that the configuration gives the server: maintenance if its line says `disabled`.
     pub(super) fn configured_order(&self) -> AdminState {
-        if self.number(field::ADMIN) & admin::CONFIGURED_MAINT == 0 {
-            AdminState::Ready
-        } else {
-            AdminState::Maint
-        }
+        if self.admin & admin::CONFIGURED_MAINT == 0 { AdminState::Ready } else { AdminState::Maint }
     }
 
     /// Whether HAProxy keeps the server in maintenance because its name does not resolve.
     pub(super) fn is_unresolved(&self) -> bool {
-        self.number(field::ADMIN) & admin::UNRESOLVED != 0
+        self.admin & admin::UNRESOLVED != 0
     }
 
     /// Whether the server is no part of its pool for now: it is `disabled`, or an unfilled server of a DNS template.
@@ -126,22 +147,21 @@ impl Row {
     }
 
     pub(super) fn weight(&self) -> u32 {
-        self.number(field::WEIGHT)
+        self.weight
     }
 
     /// The weight in HAProxy's configuration.
     pub(super) fn initial_weight(&self) -> u32 {
-        self.number(field::INITIAL_WEIGHT)
+        self.initial_weight
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
-        let address: IpAddr = self.0[field::ADDRESS].parse().ok()?;
-        Some(SocketAddr::new(address, self.0[field::PORT].parse().ok()?))
+        Some(SocketAddr::new(self.ip?, self.port.try_into().ok()?))
     }
 
     /// The host name of the server's line. Without one, HAProxy restores only the port from the state file.
     pub(super) fn host_name(&self) -> Option<&str> {
-        Some(self.0[field::HOST_NAME].as_str()).filter(|name| *name != "-")
+        self.host_name.as_deref()
     }
 
     /// Whether the server is one of a DNS template, whose servers DNS fills in another order at each balancer. `hosts`
@@ -151,44 +171,53 @@ impl Row {
     }
 
     fn has_srv_record(&self) -> bool {
-        self.0[field::SRV_RECORD] != "-"
+        self.srv_record.is_some()
     }
 
     /// Whether checks are enabled, even if maintenance has paused them.
     pub(super) fn has_checks(&self) -> bool {
-        self.number(field::CHECK_STATE) & ENABLED != 0
+        self.check & ENABLED != 0
     }
 
     pub(super) fn has_agent_check(&self) -> bool {
-        self.number(field::AGENT_STATE) & CONFIGURED != 0
+        self.agent & CONFIGURED != 0
     }
 
     pub(super) fn is_agent_check_on(&self) -> bool {
-        self.number(field::AGENT_STATE) & ENABLED != 0
+        self.agent & ENABLED != 0
     }
 
     /// Whether an `agent-check` may still answer `ready`, which ends any drain.
     pub(super) fn may_be_readied(&self) -> bool {
-        self.number(field::AGENT_STATE) & (ENABLED | IN_PROGRESS) != 0
+        self.agent & (ENABLED | IN_PROGRESS) != 0
     }
 
     pub(super) fn set_agent_check(&mut self, is_on: bool) {
-        let state = self.number(field::AGENT_STATE) & !ENABLED;
-        self.0[field::AGENT_STATE] = (state | if is_on { ENABLED } else { 0 }).to_string();
+        let state = self.agent & !ENABLED;
+        self.agent = state | if is_on { ENABLED } else { 0 };
     }
 
     /// The row without the fields that change with every check.
     pub(super) fn lasting(&self) -> String {
-        let check = self.number(field::CHECK_STATE) & ENABLED;
-        self.unchecked_line(false, check, self.number(field::AGENT_STATE) & (CONFIGURED | ENABLED))
+        self.unchecked_line(false, self.check, self.agent & (CONFIGURED | ENABLED))
     }
 
     /// The row with these states of its check and its `agent-check`. Their other fields say "not checked yet".
     fn unchecked_line(&self, is_down: bool, check: u32, agent: u32) -> String {
         // The operational state is 0 for stopped and 2 for running.
         let running = if is_down { 0 } else { 2 };
-        let [server, orders, rest] = [&self.0[..5], &self.0[6..9], &self.0[15..]].map(|part| part.join(" "));
-        format!("{server} {running} {orders} 0 1 0 0 {check} {agent} {rest}")
+        let Self {
+            id: (pool, name), numbers: [section, server], admin, weight, initial_weight, port, ..
+        } = self;
+        let ([host, record], [forced_section, forced_server]) = (
+            [&self.host_name, &self.srv_record].map(|text| text.as_deref().unwrap_or("-")),
+            self.forced_numbers,
+        );
+        let ip = self.ip.map_or_else(|| "-".into(), |ip| ip.to_string());
+        format!(
+            "{section} {pool} {server} {name} {ip} {running} {admin} {weight} {initial_weight} 0 1 0 0 {check} {agent} \
+             {forced_section} {forced_server} {host} {port} {record}"
+        )
     }
 
     /// A row for the state file. `None` leaves a value to the configuration; for the port that is not possible, and
@@ -202,16 +231,15 @@ impl Row {
         is_down: bool,
     ) -> String {
         let mut row = self.clone();
-        row.0[field::ADMIN] = (self.number(field::ADMIN) & admin::CONFIGURED_MAINT).to_string();
+        row.admin = self.admin & admin::CONFIGURED_MAINT;
         row.set_order(state);
         row.set_weight(weight.unwrap_or(self.initial_weight()));
         // Only its host and its record tie a server of an SRV template to the machine that the state is meant for.
         if !self.has_srv_record() {
-            row.0[field::ADDRESS] = ip.map_or_else(|| "-".into(), |ip| ip.to_string());
-            row.0[field::HOST_NAME] = "-".into();
+            (row.ip, row.host_name) = (ip, None);
         }
         if let Some(port) = port {
-            row.0[field::PORT] = port.to_string();
+            row.port = port.into();
         }
         // An `agent-check` that is off stays off while the server is out, or it would end the order.
         let is_paused = self.has_agent_check() && !self.is_agent_check_on() && state != AdminState::Ready;
@@ -219,22 +247,21 @@ impl Row {
     }
 
     pub(super) fn set_order(&mut self, order: AdminState) {
-        let kept = self.number(field::ADMIN) & !(admin::FORCED_MAINT | admin::FORCED_DRAIN);
+        let kept = self.admin & !(admin::FORCED_MAINT | admin::FORCED_DRAIN);
         let forced = match order {
             AdminState::Ready => 0,
             AdminState::Drain => admin::FORCED_DRAIN,
             AdminState::Maint => admin::FORCED_MAINT,
         };
-        self.0[field::ADMIN] = (kept | forced).to_string();
+        self.admin = kept | forced;
     }
 
     pub(super) fn set_weight(&mut self, weight: u32) {
-        self.0[field::WEIGHT] = weight.to_string();
+        self.weight = weight;
     }
 
     pub(super) fn set_address(&mut self, address: SocketAddr) {
-        self.0[field::ADDRESS] = address.ip().to_string();
-        self.0[field::PORT] = address.port().to_string();
+        (self.ip, self.port) = (Some(address.ip()), address.port().into());
     }
 }
 
@@ -247,6 +274,8 @@ pub(super) struct Traffic {
     /// The requests or connections since the process started.
     pub(super) total: u64,
     pub(super) address: Option<SocketAddr>,
+    /// The state that commands have given the server, if its status shows that beyond doubt.
+    pub(super) order: Option<AdminState>,
     pub(super) has_cookie: bool,
     /// Only sticky clients get through.
     pub(super) is_draining: bool,
@@ -258,11 +287,15 @@ pub(super) struct Traffic {
     pub(super) has_passed: bool,
     /// The server follows the checks of another one.
     pub(super) is_tracking: bool,
-    /// `None` without checks, before the first, and in maintenance.
-    pub(super) finding: Option<Finding>,
+    /// The words for the last check; `None` without checks, before the first, and in maintenance.
+    checked: Option<String>,
 }
 
 impl Traffic {
+    pub(super) fn finding(&self) -> Option<Finding> {
+        Some(Finding { is_up: !self.is_down, reason: self.checked.clone()?, ..Finding::default() })
+    }
+
     /// Whether HAProxy judges the server's health itself: by its checks, an `agent-check`, or `track`.
     pub(super) fn is_judged(&self, row: &Row) -> bool {
         row.has_checks() || row.is_agent_check_on() || self.is_tracking
@@ -304,8 +337,8 @@ impl RuntimeState {
     /// The rows of each section that the agent manages.
     pub(super) fn sections(&self, settings: &HaProxySettings) -> BTreeMap<&str, Vec<&Row>> {
         let mut sections: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for row in &self.rows {
-            sections.entry(row.pool()).or_default().push(row);
+        for rows in self.rows.chunk_by(|row, next| row.pool() == next.pool()) {
+            sections.entry(rows[0].pool()).or_default().extend(rows);
         }
         sections.retain(|pool, _| settings.has_pool(pool));
         sections
@@ -313,67 +346,82 @@ impl RuntimeState {
 
     pub(super) fn traffic_of(&self, row: &Row) -> &Traffic {
         static NONE: LazyLock<Traffic> = LazyLock::new(Traffic::default);
-        self.traffic.get(&row.place()).unwrap_or(&NONE)
+        self.traffic.get(&row.id).unwrap_or(&NONE)
     }
 }
 
+/// The columns of `show stat` that a [`Traffic`] is made of.
+const TEXTS: [&str; 7] = ["svname", "status", "check_status", "last_chk", "addr", "cookie", "tracked"];
+const NUMBERS: [&str; 7] = ["scur", "qcur", "stot", "weight", "check_health", "check_rise", "check_fall"];
+
 /// Parses `show stat`, starting after the title of the first column.
-fn traffic(statistics: &str) -> BTreeMap<ServerId, Traffic> {
-    let mut lines = csv(statistics).into_iter();
-    let titles = lines.next().unwrap_or_default();
-    let columns: HashMap<&str, usize> =
-        titles.iter().enumerate().map(|(column, title)| (title.as_str(), column)).collect();
-    let servers = lines.filter_map(|line| {
-        let text = |title| columns.get(title).and_then(|column| line.get(*column)).map_or("", String::as_str);
-        let number = |title| text(title).parse::<u64>().unwrap_or_default();
-        let place = (line.first()?.clone(), text("svname").to_owned());
-        let checked = text("check_status").trim_start_matches("* "); // a check is under way
-        let parts: Vec<_> = [checked, text("last_chk")].into_iter().filter(|text| !text.is_empty()).collect();
-        let status = text("status");
+fn traffic(mut statistics: &str) -> BTreeMap<ServerId, Traffic> {
+    let (mut line, mut pool) = (Vec::new(), Arc::<str>::from(""));
+    read_csv_line(&mut statistics, &mut line);
+    let [texts, numbers] =
+        [TEXTS, NUMBERS].map(|titles| titles.map(|title| line.iter().position(|found| *found == title)));
+    let servers = std::iter::from_fn(|| {
+        read_csv_line(&mut statistics, &mut line)?;
+        let text =
+            |column: Option<usize>| column.and_then(|column| line.get(column).copied()).unwrap_or_default();
+        let [name, status, checked, last_check, address, cookie, tracked] = texts.map(text);
+        let [active, queued, total, weight, health, rise, fall] =
+            numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
+        let checked = checked.trim_start_matches("* "); // a check is under way
         let is_checked = !matches!(checked, "" | "INI") && !status.starts_with("MAINT");
         // Only the status tells: after a start, HAProxy 3.4 counts `check_health` up from 0 while the server is up.
-        let is_down = status.starts_with("DOWN");
-        let finding =
-            is_checked.then(|| Finding { is_up: !is_down, reason: parts.join(": "), ..Finding::default() });
-        let traffic = Traffic {
-            open: number("scur") + number("qcur"),
-            total: number("stot"),
-            address: text("addr").parse().ok(),
-            has_cookie: !text("cookie").is_empty(),
-            is_draining: status.starts_with("DRAIN") || status.starts_with("NOLB"),
-            is_open: status.starts_with("UP") || status == "no check",
-            is_down,
-            has_passed: is_checked
-                && number("check_health") + 1 >= number("check_rise") + number("check_fall"),
-            is_tracking: !text("tracked").is_empty(),
-            finding,
+        let (is_down, is_open) =
+            (status.starts_with("DOWN"), status.starts_with("UP") || status == "no check");
+        let reason = || match last_check {
+            "" => checked.into(),
+            _ => format!("{checked}: {}", last_check.replace("\"\"", "\"")),
         };
-        Some((place, traffic))
+        let traffic = Traffic {
+            open: active + queued,
+            total,
+            address: address.parse().ok(),
+            order: match status {
+                "MAINT" => Some(AdminState::Maint),
+                "DRAIN" if weight > 0 => Some(AdminState::Drain), // a weight of 0 has this status too
+                _ => is_open.then_some(AdminState::Ready),
+            },
+            has_cookie: !cookie.is_empty(),
+            is_draining: status.starts_with("DRAIN") || status.starts_with("NOLB"),
+            is_open,
+            is_down,
+            has_passed: is_checked && health + 1 >= rise + fall,
+            is_tracking: !tracked.is_empty(),
+            checked: is_checked.then(reason),
+        };
+        if *pool != *line[0] {
+            pool = line[0].into();
+        }
+        Some(((Arc::clone(&pool), name.into()), traffic))
     });
     servers.collect()
 }
 
-/// Parses comma-separated values with optional quotes.
-fn csv(text: &str) -> Vec<Vec<String>> {
-    let (mut lines, mut line, mut value) = (Vec::new(), Vec::new(), String::new());
-    let mut is_quoted = false;
-    let mut rest = text.chars().peekable();
-    while let Some(c) = rest.next() {
-        match c {
-            '"' if is_quoted && rest.next_if_eq(&'"').is_some() => value.push('"'),
-            '"' => is_quoted = !is_quoted,
-            ',' if !is_quoted => line.push(std::mem::take(&mut value)),
-            '\n' if !is_quoted => {
-                line.push(std::mem::take(&mut value));
-                let line = std::mem::take(&mut line);
-                if line.len() > 1 {
-                    lines.push(line);
+/// Moves the next whole line of several comma-separated values from `text` to `line`. Quotes inside a value stay doubled.
+fn read_csv_line<'a>(text: &mut &'a str, line: &mut Vec<&'a str>) -> Option<()> {
+    let (all, mut start, mut is_quoted) = (*text, 0, false);
+    line.clear();
+    for (at, byte) in all.bytes().enumerate() {
+        match byte {
+            b'"' => is_quoted = !is_quoted,
+            b'\n' if !is_quoted && line.is_empty() => start = at + 1,
+            b',' | b'\n' if !is_quoted => {
+                let value = &all[start..at];
+                line.push(value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value));
+                start = at + 1;
+                if byte == b'\n' {
+                    *text = &all[start..];
+                    return Some(());
                 }
             }
-            c => value.push(c),
+            _ => {}
         }
     }
-    lines
+    None
 }
 
 #[cfg(test)]
@@ -419,14 +467,17 @@ web,slot2,0,0,0,MAINT,,,,,,
         assert_eq!((report.rows[0].weight(), report.rows[0].initial_weight()), (7, 1));
         assert_eq!(report.rows[2].address(), Some("[::1]:42003".parse().unwrap()));
         let web = |server: &str| report.traffic[&place(server)].clone();
-        let finding = Some(Finding { is_up: true, reason: "L7OK".into(), ..Finding::default() });
+        let checked = Some("L7OK".into());
         assert_eq!(
             web("web-1"),
-            Traffic { open: 4, is_draining: true, has_passed: true, finding, ..Traffic::default() }
+            Traffic { open: 4, is_draining: true, has_passed: true, checked, ..Traffic::default() }
         );
-        assert_eq!(web("web-2"), Traffic { is_open: true, ..Traffic::default() });
+        assert_eq!(
+            web("web-2"),
+            Traffic { is_open: true, order: Some(AdminState::Ready), ..Traffic::default() }
+        );
         let reason = "L7STS: 503, \"busy\"\n\n# pxname".into();
-        assert_eq!(web("slot1").finding, Some(Finding { is_up: false, reason, ..Finding::default() }));
+        assert_eq!(web("slot1").finding(), Some(Finding { is_up: false, reason, ..Finding::default() }));
     }
 
     #[test]
@@ -442,7 +493,7 @@ web,slot2,0,0,0,MAINT,,,,,,
             let report = RuntimeState::read(answer);
             let found = |row: &Row| {
                 let traffic = report.traffic_of(row);
-                (traffic.finding.as_ref().map(|finding| finding.is_up), traffic.is_judged(row))
+                (traffic.finding().map(|finding| finding.is_up), traffic.is_judged(row))
             };
             report.rows.iter().map(found).collect::<Vec<_>>()
         };

@@ -7,7 +7,7 @@ use super::{
     report::{AdminState, Row, RuntimeState, ServerId},
     settings::HaProxySettings,
 };
-use crate::agent::balancers::target::DesiredBackend;
+use crate::agent::balancers::target::DesiredBackends;
 
 /// The backend assigned to each slot. A removed backend's slot is free once its last connection ends.
 #[derive(Clone, Debug, Default)]
@@ -23,13 +23,23 @@ impl SpareServers {
         self.0.get(place).map_or(Some(&place.1), Option::as_deref)
     }
 
+    /// The slots of these backends.
+    pub(super) fn places_of(&self, names: &BTreeSet<String>) -> BTreeSet<&ServerId> {
+        let taken = self.0.iter().filter(|(_, name)| name.as_ref().is_some_and(|name| names.contains(name)));
+        taken.map(|(place, _)| place).collect()
+    }
+
     /// Whether a server is a slot. The name is not enough: a working server may be called `slot1`.
-    pub(super) fn is_spare(row: &Row, notes: Option<&Notes>, settings: &HaProxySettings) -> bool {
-        let is_ours = notes.is_some_and(|notes| notes.order.is_some() && notes.address.is_some());
+    pub(super) fn is_spare<'a>(
+        row: &Row,
+        notes: impl Fn() -> Option<&'a Notes>,
+        settings: &HaProxySettings,
+    ) -> bool {
+        let is_ours = || notes().is_some_and(|notes| notes.order.is_some() && notes.address.is_some());
         let is_off =
-            row.configured_order() == AdminState::Maint && (row.order() == AdminState::Maint || is_ours);
+            || row.configured_order() == AdminState::Maint && (row.order() == AdminState::Maint || is_ours());
         let is_dummy = row.host_name().is_some_and(|name| name.trim_end_matches('.').ends_with(".invalid"));
-        settings.is_slot_name(row.name()) && (is_off || is_dummy)
+        settings.is_slot_name(row.name()) && (is_dummy || is_off())
     }
 
     /// Assigns free slots to the listed backends that have no server of their own name. Returns the backends that get
@@ -37,20 +47,18 @@ impl SpareServers {
     pub(super) fn fill<'a>(
         &mut self,
         report: &RuntimeState,
-        targets: &[DesiredBackend],
+        targets: &DesiredBackends,
         settings: &HaProxySettings,
         notes: impl Fn(&ServerId) -> Option<&'a Notes>,
     ) -> Shortage {
-        let is_slot = |row: &Row| {
-            settings.is_slot_name(row.name()) && Self::is_spare(row, notes(&row.place()), settings)
-        };
+        let is_slot = |row: &Row| Self::is_spare(row, || notes(&row.id), settings);
         let sections = report.sections(settings).into_iter();
         let sections: Vec<_> = sections.filter(|(_, rows)| rows.iter().any(|row| is_slot(row))).collect();
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        for target in targets.iter().filter(|target| target.address.is_some()) {
+        for target in targets.values().filter(|target| target.address.is_some()) {
             // A backend without a pool is placed only if the choice is unambiguous.
             let only = sections.first().filter(|_| sections.len() == 1).map(|(pool, _)| *pool);
-            if let Some(pool) = target.pool.as_deref().or(only) {
+            for pool in target.pools().chain(only.filter(|_| target.pool.is_none())) {
                 listed.entry(pool).or_default().push(target);
             }
         }
@@ -73,24 +81,24 @@ impl SpareServers {
                 wanted.iter().map(|target| (target.name.as_str(), *target)).collect();
             let by_address: BTreeMap<_, _> =
                 wanted.iter().map(|target| (target.address, &target.name)).collect();
+            let wanted_names: BTreeSet<_> = unplaced.keys().copied().collect();
             let mut free = Vec::new();
             for row in slots {
                 let place = row.place();
                 // Assignments of the agent's previous run are recognised by address.
-                let gave = notes(&place).and_then(|notes| notes.address);
                 let adopted = || {
+                    let gave = notes(&place).and_then(|notes| notes.address);
                     let address = gave.or(row.address().filter(|_| row.order() != AdminState::Maint))?;
                     by_address.get(&Some(address)).map(|name| (*name).clone())
                 };
-                let is_open = report.traffic.get(&place).is_some_and(|traffic| traffic.open > 0);
-                let recorded = || notes(&place).and_then(|notes| notes.tenant.clone()).filter(|_| is_open);
+                let is_open = || report.traffic_of(row).open > 0;
+                let recorded = || notes(&place).and_then(|notes| notes.tenant.clone()).filter(|_| is_open());
                 let tenant = before.get(&place).cloned().unwrap_or_else(|| recorded().or_else(adopted));
                 // Until the slot is closed, a request may have begun since the report was read.
-                let is_closing = |name: &String| {
-                    row.order() != AdminState::Maint && wanted.iter().all(|target| target.name != *name)
-                };
+                let is_closing =
+                    |name: &String| row.order() != AdminState::Maint && !wanted_names.contains(name.as_str());
                 let tenant = tenant
-                    .filter(|name| unplaced.remove(name.as_str()).is_some() || is_open || is_closing(name));
+                    .filter(|name| unplaced.remove(name.as_str()).is_some() || is_open() || is_closing(name));
                 if tenant.is_none() && row.address().is_some() && !row.is_unresolved() {
                     free.push(place.clone());
                 }

@@ -24,7 +24,9 @@ pub(super) async fn ask(socket: &Path, question: &str) -> io::Result<String> {
         stream.shutdown().await?; // the master process waits for end of input
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await?;
-        Ok(String::from_utf8_lossy(&answer).into_owned()) // check results quote arbitrary bytes
+        // Check results quote arbitrary bytes.
+        Ok(String::from_utf8(answer)
+            .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
     };
     timeout(TIMEOUT, asking).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

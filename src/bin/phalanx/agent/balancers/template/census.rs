@@ -35,6 +35,8 @@ pub(super) struct Census {
     /// When the count began.
     pub(super) at: Instant,
     pub(super) is_running: bool,
+    /// The first of the program's processes, which is usually its master.
+    pub(super) first: Option<HostProcess>,
     /// nginx's workers that accept requests, and the ones that a reload has replaced.
     pub(super) accepting: BTreeSet<HostProcess>,
     pub(super) retiring: BTreeMap<HostProcess, WorkerSockets>,
@@ -59,15 +61,15 @@ impl Finder {
     pub(super) fn take_census(&mut self) -> Census {
         let at = clock::now();
         let processes = self.processes();
-        let is_running = !processes.is_empty();
         let mut census = Census {
             at,
-            is_running,
+            is_running: !processes.is_empty(),
+            first: processes.first().copied(),
             accepting: BTreeSet::new(),
             retiring: BTreeMap::new(),
             open: Ok(BTreeSet::new()),
         };
-        if self.name.is_some() && !is_running {
+        if self.name.is_some() && processes.is_empty() {
             return census;
         }
         let mut retiring = Vec::new();

@@ -26,6 +26,12 @@ use crate::agent::{
 /// A program that has not loaded a file within this time has rejected it.
 const LOADS_WITHIN: Duration = Duration::from_secs(10);
 
+const IN_OTHER_POOLS: &str =
+    "the backend stays in another pool, and a connection does not show its pool; drain it by its name";
+
+/// A trial has at most this many other backends, or draining a zone would render the whole list for each of its backends.
+const TRIAL_OTHERS: usize = 32;
+
 /// A file that was written, and is not yet known to be in use.
 pub(super) struct AwaitedLoad {
     since: Instant,
@@ -77,6 +83,10 @@ pub(super) struct Trials {
 }
 
 impl Trials {
+    pub(super) fn has_written_addresses(&self) -> bool {
+        !self.written.is_empty()
+    }
+
     pub(super) fn ignores(&self, backend: &str) -> bool {
         self.is_ignored.get(backend) == Some(&true)
     }
@@ -100,24 +110,26 @@ impl Program {
         awaited.shown_at.is_some_and(|at| census.at >= at.max(awaited.trusted_from))
     }
 
-    /// Renders the template with one backend in another state, or without it.
-    fn render_with(&self, name: &str, state: Option<BackendState>) -> String {
-        let others = self.targets.iter().flatten().filter(|target| target.name != name).cloned();
-        let own = self.targets.iter().flatten().find(|target| target.name == name);
-        let mut targets: Vec<_> = others
-            .chain(own.cloned().zip(state).map(|(own, state)| DesiredBackend {
-                state,
-                weight: Some(1),
-                why: String::new(),
-                ..own
-            }))
-            .collect();
-        targets.sort_by(|a, b| a.name.cmp(&b.name));
-        // With two more backends in its pool, the file cannot differ by `.only` alone.
-        let (pool, address) = (own.and_then(|own| own.pool.clone()), Some((Ipv4Addr::UNSPECIFIED, 0).into()));
-        let filler = DesiredBackend { name: "~".into(), pool, address, ..DesiredBackend::default() };
-        targets.extend([filler.clone(), filler]);
-        self.rendered(&targets).ok().flatten().unwrap_or_default()
+    /// Renders the template with one backend in another state, or without it; `None` if that fails.
+    fn render_with(&self, name: &str, state: Option<BackendState>) -> Option<String> {
+        let all = || self.targets.iter().flatten();
+        let own: Vec<_> = all().filter(|target| target.name == name).collect();
+        let render = |others: usize| {
+            let mut targets: Vec<_> =
+                all().filter(|target| target.name != name).take(others).cloned().collect();
+            for own in &own {
+                let plain =
+                    |state| DesiredBackend { state, weight: Some(1), why: String::new(), ..(*own).clone() };
+                // With two more backends in its pool, the file cannot differ by `.only` alone.
+                let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
+                let filler =
+                    |name: &str| DesiredBackend { name: name.into(), address, ..plain(BackendState::Ready) };
+                targets.extend(state.map(plain).into_iter().chain(["~1", "~2"].map(filler)));
+            }
+            targets.sort_by(|a, b| a.name.cmp(&b.name));
+            self.rendered(&targets).ok().flatten()
+        };
+        render(TRIAL_OTHERS).or_else(|| render(usize::MAX))
     }
 
     /// Brings the trials up to date, and returns the addresses of all backends of the template.
@@ -127,23 +139,23 @@ impl Program {
         };
         if self.trials.text.as_deref() != self.source.text() {
             let written = |name: String| {
-                let [ready, drained] = both(self, &name);
+                let [ready, drained] = both(self, &name).map(Option::unwrap_or_default);
                 (name, addresses_between(&ready, &drained).into_iter().map(Into::into).collect())
             };
             let written = self.source.named().into_iter().map(written).collect();
             self.trials =
                 Trials { text: self.source.text().map(Into::into), written, is_ignored: BTreeMap::new() };
         }
-        let mut before = std::mem::take(&mut self.trials.is_ignored);
+        let before = std::mem::take(&mut self.trials.is_ignored);
         for target in self
             .targets
             .iter()
             .flatten()
             .filter(|target| target.is_ordered() && self.settings.process.is_some())
         {
-            let is_ignored = before.remove(&target.name).unwrap_or_else(|| {
+            let is_ignored = before.get(&target.name).copied().unwrap_or_else(|| {
                 let [ready, drained] = both(self, &target.name);
-                ready == drained && ready != self.render_with(&target.name, None)
+                ready == drained && (ready.is_none() || ready != self.render_with(&target.name, None))
             });
             self.trials.is_ignored.insert(target.name.clone(), is_ignored);
         }
@@ -176,7 +188,7 @@ impl Program {
             return self.bridge.report_unsteered();
         };
         if let Some(process) = self.settings.process.as_ref().filter(|_| !census.is_running) {
-            return match (self.has_run, self.is_written && census.at >= self.written_at, self.lag()) {
+            return match (self.counter.has_run, self.is_written && census.at >= self.written_at, self.lag()) {
                 (true, true, _) => self.bridge.report_stopped(&format!("{process} does not run")),
                 (true, false, lag) => self.bridge.report_silence(
                     BalancerCondition::Outdated,
@@ -191,17 +203,27 @@ impl Program {
                 ),
             };
         }
-        let (mut report, mut open, lag) = (BalancerReport::default(), self.usage.open(), self.lag());
+        let (mut report, open, lag) = (BalancerReport::default(), self.usage.open(), self.lag());
         let cannot_tell = census.open.as_ref().err().cloned().or_else(|| self.settings.lack_of_evidence());
         let former = self.usage.names().into_iter().filter(|name| !self.known.contains_key(*name));
-        for place in targets
-            .iter()
-            .map(DesiredBackend::in_pool)
-            .chain(former.map(|name| (String::new(), name.clone())))
-        {
-            let gate = cannot_tell.clone().map_or_else(|| self.gate(&place.1, lag.as_ref()), Gate::Unknown);
-            self.bridge.count(&mut report, &place, open.remove(place.1.as_str()).unwrap_or_default(), &gate);
-        }
+        // A connection does not show its pool. So it counts once for the backend, and once for each of its scopes.
+        let mut count = |name: &str, places: &[DesiredBackend]| {
+            let gate = cannot_tell.clone().map_or_else(|| self.gate(name, lag.as_ref()), Gate::Unknown);
+            let (open, in_pools) = (
+                open.get(name).copied().unwrap_or_default(),
+                Vec::from_iter(places.iter().map(DesiredBackend::in_pool)),
+            );
+            report.count(name, open, &gate);
+            let is_partly_ordered = places.iter().any(|place| place.is_ordered() != places[0].is_ordered());
+            let gate = if is_partly_ordered { Gate::Unknown(IN_OTHER_POOLS.into()) } else { gate };
+            for scope in
+                in_pools.iter().flat_map(|place| self.bridge.scopes.of(place)).collect::<BTreeSet<_>>()
+            {
+                report.count(scope, open, &gate);
+            }
+        };
+        targets.chunk_by(|a, b| a.name == b.name).for_each(|places| count(&places[0].name, places));
+        former.for_each(|name| count(name, &[]));
         for target in targets {
             let state = if self.bridge.is_observing() {
                 format!(", with it {}", target.state)
@@ -234,7 +256,7 @@ impl Program {
             lag.map_or(Gate::Open(None), |why| Gate::Unknown(why.clone()))
         } else if let Some(worker) = old_user {
             Gate::Open(Some(format!("the replaced worker {worker} has clients that may still be sent there")))
-        } else if !has_address && self.settings.process.is_some() && !self.finder.is_nginx {
+        } else if !has_address && self.settings.process.is_some() && !self.counter.finder.is_nginx {
             Gate::Unknown(
                 "its address is not known, so its connections cannot be counted; list it with its address"
                     .into(),

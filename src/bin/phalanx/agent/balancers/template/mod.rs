@@ -4,6 +4,7 @@
 
 mod census;
 mod command;
+mod counting;
 mod evidence;
 mod language;
 mod settings;
@@ -11,24 +12,23 @@ mod sockets;
 mod source;
 mod usage;
 
-use std::{collections::BTreeSet, fs, io, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, fs, io, path::PathBuf, sync::Arc, time::Duration};
 
 use phalanx::lb::PoolMember;
-use tokio::{
-    task::{JoinHandle, spawn_blocking},
-    time::Instant,
-};
+use tokio::{task::spawn_blocking, time::Instant};
 
 pub(in crate::agent) use self::settings::TemplateSettings;
 use self::{
-    census::{Census, Finder},
+    census::Census,
+    counting::ConnectionCounter,
     evidence::{AwaitedLoad, Trials},
     source::TemplateSource,
     usage::{Addresses, Usage},
 };
 use crate::agent::{
     balancers::{
-        bridge::Bridge,
+        bridge::{Bridge, polling_pause},
+        desired::DesiredChanges,
         file::{FileStatus, GeneratedFile, beside},
         target::DesiredBackend,
     },
@@ -44,12 +44,10 @@ const TAKES_OVER: Duration = Duration::from_secs(1);
 /// The first delay of the exponential backoff after a failure.
 const RETRY: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// Counting the host's connections is expensive, so it is paced like polling this many backends.
-const COUNTED: usize = 1_500;
-/// A count takes tens of milliseconds even on an idle host, because the kernel walks its whole hash table. The pause after it is as long as
-/// the count while a drain or a reload waits, and otherwise this many times as long, up to a limit.
-const IDLE_FACTOR: u32 = 40;
-const IDLE_MAX: Duration = Duration::from_secs(5);
+/// A rendering that has failed is repeated after this long, even without a change: the host may have been busy.
+const RENDERS_AGAIN: Duration = Duration::from_secs(10);
+/// The pause between two looks at the template, the file and the program's processes.
+const LOOKS: Duration = Duration::from_millis(200);
 
 /// A generated file and the program that reads it.
 pub(super) struct Program {
@@ -61,7 +59,11 @@ pub(super) struct Program {
     difference: Option<String>,
     /// The backends that the file can mention; `None` until the node is synced.
     targets: Option<Vec<DesiredBackend>>,
-    /// Their addresses.
+    /// The result of rendering them; `None` while the fleet's state is unknown, or there is no template.
+    contents: Result<Option<String>, String>,
+    /// The template that was rendered, and when.
+    rendered_from: (Option<String>, Instant),
+    /// The addresses of the targets.
     known: Addresses,
     trials: Trials,
     /// The file has the contents that the fleet's state gives, and its check has passed.
@@ -70,12 +72,8 @@ pub(super) struct Program {
     written_at: Instant,
     awaited: Option<AwaitedLoad>,
     usage: Usage,
-    finder: Finder,
+    counter: ConnectionCounter,
     census: Option<Census>,
-    /// The time that the census took.
-    count_took: Duration,
-    /// This run of the agent has seen the program. Until then, its absence may as well be a wrong `process`.
-    has_run: bool,
     /// The earliest start of the next reload.
     next_reload: Instant,
     failed: Option<FailedLoad>,
@@ -95,10 +93,12 @@ impl Program {
             bridge,
             source: TemplateSource::new(settings.source.clone()),
             file: GeneratedFile::new(settings.target.clone()),
-            finder: settings.finder(),
+            counter: ConnectionCounter::new(settings.finder()),
             settings,
             difference: None,
             targets: None,
+            contents: Ok(None),
+            rendered_from: (None, clock::now()),
             known: Addresses::new(),
             trials: Trials::default(),
             is_written: false,
@@ -106,8 +106,6 @@ impl Program {
             awaited: None,
             usage: Usage::default(),
             census: None,
-            count_took: Duration::ZERO,
-            has_run: false,
             next_reload: clock::now(),
             failed: None,
         };
@@ -116,20 +114,18 @@ impl Program {
     }
 
     pub(super) async fn run(mut self) {
-        let (mut counting, mut logged, mut is_first) = (Some(self.count()), None, true);
+        let (mut logged, mut is_first, mut counted, mut polled) = (None, true, None, Ok(()));
         loop {
-            if let Some(counted) = counting.take_if(|counting| counting.is_finished()) {
-                self.take_count(counted).await;
-            }
-            if counting.is_none() && self.is_count_due() {
-                counting = Some(self.count());
-            }
+            let has_count = counted.take().map(|census| self.take_census(census)).is_some();
             let edit = self.source.refresh();
-            self.report_pool();
-            let polled = self.poll(&mut is_first).await;
-            self.difference =
-                self.difference.take().or_else(|| polled.clone().err().filter(|_| self.failed.is_none()));
-            match polled.and(edit) {
+            let has_news = [self.refresh(), self.file.is_touched(), has_count].contains(&true);
+            if has_news || self.awaited.is_some() || self.failed.is_some() || polled.is_err() {
+                polled = self.poll(&mut is_first).await;
+                self.difference =
+                    self.difference.take().or_else(|| polled.clone().err().filter(|_| self.failed.is_none()));
+                self.report();
+            }
+            match polled.clone().and(edit) {
                 Err(fault) if logged.as_ref() != Some(&fault) => {
                     tracing::warn!("{fault}");
                     logged = Some(fault);
@@ -137,9 +133,14 @@ impl Program {
                 Ok(()) if self.failed.is_none() => logged = None,
                 _ => {}
             }
-            self.report();
-            if !self.bridge.wait(self.targets.as_ref().map_or(0, Vec::len) + COUNTED).await {
-                break;
+            let is_awaited = self.awaited.is_some() || !self.bridge.awaited_drains().is_empty();
+            self.counter.advance(self.census.as_ref(), self.bridge.take_queries(), is_awaited);
+            let pause = LOOKS.max(polling_pause(self.known.len()));
+            tokio::select! {
+                goes_on = self.bridge.wait(pause) => if !goes_on {
+                    break;
+                },
+                census = self.counter.result() => counted = census,
             }
         }
         if let Err(fault) = self.lift_verdicts().await {
@@ -168,7 +169,7 @@ impl Program {
     /// up to date.
     async fn poll(&mut self, is_first: &mut bool) -> Result<(), String> {
         self.difference = None;
-        let Some(mut contents) = self.render()? else {
+        let Some(mut contents) = self.contents.clone()? else {
             return if self.bridge.is_adrift() { self.lift_verdicts().await } else { Ok(()) };
         };
         let old = self.file.read().map_err(|error| self.unwritable(&error))?;
@@ -228,7 +229,9 @@ impl Program {
         let is_rejected = self.is_written && self.awaited.as_ref().is_some_and(AwaitedLoad::is_overdue);
         tokio::time::sleep_until(self.next_reload.max(clock::now() + TOGETHER)).await;
         self.next_reload = clock::now() + APART;
-        let Some(contents) = self.render()? else { return Ok(None) };
+        self.bridge.hurry();
+        self.refresh();
+        let Some(contents) = self.contents.clone()? else { return Ok(None) };
         if self.lack().is_some() && !self.pending().exists() {
             return Ok(None);
         }
@@ -254,11 +257,28 @@ impl Program {
         self.source.render(targets, cluster.node_id().as_str(), &cluster.config().zone.unwrap_or_default())
     }
 
-    /// Renders the fleet's state; `None` while that is unknown.
-    fn render(&mut self) -> Result<Option<String>, String> {
-        let mut named = self.source.named();
+    /// Renders again if the fleet's state or the template has changed. Returns `false` if neither has.
+    fn refresh(&mut self) -> bool {
+        let (text, at) = &self.rendered_from;
+        let (is_edited, is_retried) =
+            (text.as_deref() != self.source.text(), self.contents.is_err() && at.elapsed() >= RENDERS_AGAIN);
+        if is_edited {
+            self.report_pool();
+        }
+        self.contents = match self.bridge.refresh() {
+            Some(changes) if changes.is_empty() && !is_edited && !is_retried => return false,
+            Some(changes) => self.render(&DesiredChanges { has_others: true, ..changes }),
+            None => Ok(None),
+        };
+        self.rendered_from = (self.source.text().map(Into::into), clock::now());
+        true
+    }
+
+    fn render(&mut self, changes: &DesiredChanges) -> Result<Option<String>, String> {
+        let named = self.source.named();
         let has = |target: &DesiredBackend| target.address.is_some() || named.contains(&target.name);
-        let Some(mut targets) = self.bridge.listed_targets(has) else { return Ok(None) };
+        let mut targets: Vec<_> =
+            self.bridge.listed_targets(changes, has).into_iter().map(Arc::unwrap_or_clone).collect();
         let Some(contents) = self.rendered(&targets)? else { return Ok(None) };
         if !self.bridge.is_observing() && self.source.lack(&targets).is_none_or(|_| !self.file.is_foreign()) {
             let mut neutral = None;
@@ -270,8 +290,9 @@ impl Program {
                 .set_neutral(neutral.as_deref().map(str::as_bytes))
                 .map_err(|error| self.unwritable(&error))?;
         }
-        targets.retain(|target| named.remove(&target.name) || target.address.is_some());
-        targets.extend(named.into_iter().map(|name| DesiredBackend { name, ..DesiredBackend::default() }));
+        targets.retain(has);
+        let unknown = named.iter().filter(|name| !self.bridge.targets().contains_key(*name));
+        targets.extend(unknown.map(|name| DesiredBackend::named(name)));
         self.targets = Some(targets);
         self.known = self.addresses();
         self.usage.offer(&self.uses());
@@ -313,7 +334,7 @@ impl Program {
             return Err(format!("{target}: the check failed, so the old file stays: {fault}"));
         }
         let grace = TAKES_OVER.max(begun.elapsed() * 2);
-        let (mut finder, mut workers) = (self.finder.clone(), BTreeSet::new());
+        let (mut finder, mut workers) = (self.counter.finder.clone(), BTreeSet::new());
         if finder.is_nginx {
             // The command only signals nginx: new workers are the evidence.
             workers = spawn_blocking(move || finder.accepting()).await.map_err(|error| error.to_string())?;
@@ -334,24 +355,11 @@ impl Program {
         format!("{}: cannot write the file ({error})", self.settings.target.display())
     }
 
-    fn is_count_due(&self) -> bool {
-        let is_awaited = self.awaited.is_some() || self.bridge.holds_a_drain();
-        let idle = (self.count_took * IDLE_FACTOR).min(IDLE_MAX);
-        let pause = self.count_took.max(if is_awaited { Duration::ZERO } else { idle });
-        self.census.as_ref().is_none_or(|census| census.at.elapsed() >= self.count_took + pause)
-    }
-
-    /// Counts in the background, so that a large socket table does not delay a reload.
-    fn count(&self) -> JoinHandle<(Census, Finder, Instant)> {
-        let mut finder = self.finder.clone();
-        spawn_blocking(move || (finder.take_census(), finder, clock::now()))
-    }
-
-    async fn take_count(&mut self, counting: JoinHandle<(Census, Finder, Instant)>) {
-        let Ok((census, finder, ended)) = counting.await else { return };
+    fn take_census(&mut self, census: Census) {
+        if self.trials.has_written_addresses() {
+            self.known = self.addresses(); // their host names may resolve to others by now
+        }
         self.usage.count(&census, &self.known);
-        self.has_run |= census.is_running;
-        self.count_took = ended - census.at;
-        (self.census, self.finder) = (Some(census), finder);
+        self.census = Some(census);
     }
 }

@@ -26,16 +26,20 @@ use super::{
 use crate::agent::balancers::{
     report::{note, tally},
     scopes::Scopes,
-    target::{DesiredBackend, weights_up_to},
+    target::{DesiredBackend, DesiredBackends, weights_up_to},
 };
 
 const WEIGHT_MAX: u32 = 256;
 
 /// The values that phalanx has set in an HAProxy and not reverted.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Reconciler {
-    servers: BTreeMap<ServerId, ManagedServer>,
+    servers: BTreeMap<ServerId, Box<ManagedServer>>,
     pub(super) slots: SpareServers,
+    shortage: Shortage,
+    /// The last plan keeps a server out for reasons of health, or until its first check.
+    has_verdicts: bool,
+    awaits_a_check: bool,
 }
 
 #[derive(Debug, Default)]
@@ -49,7 +53,7 @@ pub(super) struct ServerChanges {
 
 /// The inputs of a plan, besides HAProxy's report.
 pub(super) struct Inputs<'a> {
-    pub(super) targets: &'a [DesiredBackend],
+    pub(super) targets: &'a DesiredBackends,
     pub(super) scopes: &'a Scopes,
     /// The servers for which a drain means maintenance.
     pub(super) sealed: &'a BTreeSet<ServerId>,
@@ -62,14 +66,14 @@ pub(super) struct Inputs<'a> {
 
 impl Reconciler {
     pub(super) fn new(notes: BTreeMap<ServerId, Notes>) -> Self {
-        let servers = notes.into_iter().map(|(place, gave)| (place, ManagedServer::new(gave)));
-        Self { servers: servers.collect(), slots: SpareServers::default() }
+        let servers = notes.into_iter().map(|(place, gave)| (place, Box::new(ManagedServer::new(gave))));
+        Self { servers: servers.collect(), ..Self::default() }
     }
 
     /// The notes to save for the next start of HAProxy or the agent.
-    pub(super) fn notes(&self) -> BTreeMap<ServerId, Notes> {
+    pub(super) fn notes(&self) -> impl Iterator<Item = (&ServerId, &Notes)> {
         let noted = self.servers.iter().filter(|(_, server)| server.gave != Notes::default());
-        noted.map(|(place, server)| (place.clone(), server.gave.clone())).collect()
+        noted.map(|(place, server)| (place, &server.gave))
     }
 
     /// The state that an order has given a server.
@@ -100,23 +104,19 @@ impl Reconciler {
         report.rows.iter().filter(|row| settings.has_pool(row.pool())).filter_map(server).collect()
     }
 
-    /// Assigns the slots. The plan that follows does so again, with the same result.
+    /// Assigns the slots for the plan that follows.
     pub(super) fn fill_slots(
         &mut self,
         report: &RuntimeState,
-        targets: &[DesiredBackend],
+        targets: &DesiredBackends,
         settings: &HaProxySettings,
-    ) -> Shortage {
-        self.slots.fill(report, targets, settings, |place| self.servers.get(place).map(|server| &server.gave))
+    ) {
+        let notes = |place: &ServerId| self.servers.get(place).map(|server| &server.gave);
+        self.shortage = self.slots.fill(report, targets, settings, notes);
     }
 
     pub(super) fn is_slot(&self, row: &Row, settings: &HaProxySettings) -> bool {
-        settings.is_slot_name(row.name())
-            && SpareServers::is_spare(
-                row,
-                self.servers.get(&row.place()).map(|server| &server.gave),
-                settings,
-            )
+        SpareServers::is_spare(row, || self.servers.get(&row.id).map(|server| &server.gave), settings)
     }
 
     /// Takes note of the line from which a server has started. If the server `is_pinned` by a row of the state file to
@@ -155,8 +155,7 @@ impl Reconciler {
 
     /// Compares `report` with the targets, and updates its rows as if the commands had succeeded.
     pub(super) fn settle(&mut self, report: &mut RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
-        let Inputs { targets, settings, is_new, .. } = *inputs;
-        let shortage = self.fill_slots(report, targets, settings);
+        let (is_new, shortage) = (inputs.is_new, std::mem::take(&mut self.shortage));
         let mut wishes = self.wishes(report, inputs, &shortage);
         let mut plan = ServerChanges { unusable: shortage.unplaced, ..ServerChanges::default() };
         self.servers.retain(|place, _| wishes.contains_key(place));
@@ -179,9 +178,37 @@ impl Reconciler {
         plan
     }
 
+    /// Appends the commands for a change of one server's order, and leaves the rest of the last plan. Returns whether the
+    /// server is then as the fleet wants it.
+    pub(super) fn reorder(
+        &mut self,
+        row: &mut Row,
+        targets: &DesiredBackends,
+        sealed: &BTreeSet<ServerId>,
+        commands: &mut Vec<SetServer>,
+    ) -> bool {
+        let Some(server) = self.servers.get_mut(&row.id) else { return false };
+        let is_plain = |wish: &DesiredServer| !wish.is_verdict && (!wish.is_slot || wish.address.is_some());
+        let Some(mut wish) = server.wish.clone().filter(is_plain) else { return false };
+        let target = self.slots.backend_at(&row.id).and_then(|name| targets.get(name));
+        let order = target.and_then(|target| order_for(target.state, sealed.contains(&row.id)));
+        wish.order = order.or(wish.is_slot.then_some(AdminState::Ready));
+        server.settle(row, &wish, false, commands).is_empty()
+    }
+
+    pub(super) const fn has_verdicts(&self) -> bool {
+        self.has_verdicts
+    }
+
+    pub(super) const fn awaits_a_check(&self) -> bool {
+        self.awaits_a_check
+    }
+
     /// Plans as an agent that has just started would, and returns the commands as differences. Changes no server.
     pub(super) fn rehearse(&mut self, report: &RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
-        let mut trial = Self::new(self.notes());
+        let mut trial =
+            Self::new(self.notes().map(|(place, notes)| (place.clone(), notes.clone())).collect());
+        trial.fill_slots(report, inputs.targets, inputs.settings);
         let mut plan = trial.settle(&mut report.clone(), &Inputs { is_new: true, ..*inputs });
         for command in plan.commands.drain(..) {
             let name = trial.slots.backend_at(command.place()).unwrap_or(&command.place().1);
@@ -198,10 +225,9 @@ impl Reconciler {
         inputs: &Inputs<'_>,
         shortage: &Shortage,
     ) -> BTreeMap<ServerId, DesiredServer> {
-        let by_name: BTreeMap<_, _> =
-            inputs.targets.iter().map(|target| (target.name.as_str(), target)).collect();
         let sections = tally(report.rows.iter().map(Row::name));
         let mut wishes = BTreeMap::new();
+        (self.has_verdicts, self.awaits_a_check) = (false, false);
         for (pool, rows) in report.sections(inputs.settings) {
             let target = |row: &&Row| {
                 let place = row.place();
@@ -209,7 +235,7 @@ impl Reconciler {
                 let is_evicted = |target: &&DesiredBackend| {
                     target.is_leaving && shortage.evicted.contains(&(pool.into(), name.into()))
                 };
-                let target = by_name.get(name).copied().filter(|target| !is_evicted(target));
+                let target = inputs.targets.get(name).map(AsRef::as_ref).filter(|target| !is_evicted(target));
                 inputs
                     .scopes
                     .applied(&(pool.into(), name.into()), target)
@@ -219,7 +245,7 @@ impl Reconciler {
             let scoped: Vec<_> = rows.iter().map(target).collect();
             let targets: Vec<_> = scoped.iter().map(Option::as_deref).collect();
             // An order applies in every section that has the backend's name, its address and weight only in its pool.
-            let is_listed = |target: &&DesiredBackend| target.pool.as_ref().is_none_or(|named| named == pool);
+            let is_listed = |target: &&DesiredBackend| target.applies_in(pool);
             let weight_of = |target: &DesiredBackend| {
                 target.scope_weight.or(target.weight.filter(|_| is_listed(&target)))
             };
@@ -284,6 +310,8 @@ impl Reconciler {
                     traffic,
                     is_served && !is_ordered,
                 );
+            self.has_verdicts |= is_excluded;
+            self.awaits_a_check |= is_on_trial;
             if *is_excluded || is_on_trial {
                 // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the server's `health`
                 // would be undone by those checks, and read back as their result until then.

@@ -35,6 +35,8 @@ impl Model {
 
     fn settle(&mut self, targets: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
         let is_new = std::mem::take(&mut self.is_new);
+        let targets = &targets.iter().map(|target| (target.name.clone(), target.clone().into())).collect();
+        self.reconciler.fill_slots(&self.report, targets, &settings());
         let is_excluded = |service: &SectionServer<'_>| {
             !service.is_ordered && service.target.is_some_and(DesiredBackend::is_unhealthy)
         };
@@ -56,7 +58,7 @@ impl Model {
     }
 
     fn set(&mut self, server: &str, order: AdminState) {
-        let row = self.report.rows.iter_mut().find(|row| row.place().1 == server);
+        let row = self.report.rows.iter_mut().find(|row| row.name() == server);
         row.unwrap().set_order(order);
     }
 }

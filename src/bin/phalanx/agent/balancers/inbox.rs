@@ -1,0 +1,123 @@
+//! Collects the names of changed backends for one driver, and decides when it is to look at them.
+//!
+//! An order is passed on at once. Other changes wait until the list has come to rest, because each look may cost the
+//! balancer time in proportion to its backends: listing them one by one would otherwise be quadratic.
+
+use std::{collections::BTreeSet, sync::Mutex, time::Duration};
+
+use phalanx::lb::{BackendView, Change};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep_until},
+};
+
+use super::target::is_order;
+use crate::agent::{clock, sync::lock};
+
+/// The list is at rest after this long without a change: a base, and an increment per backend.
+const REST: Duration = Duration::from_millis(10);
+const REST_EACH: Duration = Duration::from_micros(20);
+/// No change waits for longer.
+const DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The backends that must be read again.
+#[derive(Debug, Default)]
+pub(super) struct StaleBackends {
+    pub(super) names: BTreeSet<String>,
+    /// Changes were lost, or none has been read yet.
+    pub(super) is_all: bool,
+    /// A host name has other addresses.
+    pub(super) is_resolved: bool,
+}
+
+#[derive(Default)]
+pub(super) struct ChangeInbox {
+    unread: Mutex<Unread>,
+    is_sooner: Notify,
+}
+
+#[derive(Default)]
+struct Unread {
+    stale: StaleBackends,
+    has_order: bool,
+    /// The times of the first change and of the last.
+    span: Option<(Instant, Instant)>,
+}
+
+impl ChangeInbox {
+    pub(super) fn note(&self, change: &Change<BackendView>) {
+        let Change::Changed { key, old, new, .. } = change else {
+            return self.add(true, |stale| stale.is_all = true);
+        };
+        let [old, new] = [old, new]
+            .map(|view| view.as_ref().map_or((false, false), |it| (is_order(it.state), it.drain.is_some())));
+        self.add(old != new, |stale| _ = stale.names.insert(key.clone()));
+    }
+
+    pub(super) fn note_lookup(&self) {
+        self.add(false, |stale| stale.is_resolved = true);
+    }
+
+    fn add(&self, is_order: bool, add: impl FnOnce(&mut StaleBackends)) {
+        let (mut unread, now) = (lock(&self.unread), clock::now());
+        add(&mut unread.stale);
+        if is_order || unread.span.is_none() {
+            self.is_sooner.notify_one();
+        }
+        unread.has_order |= is_order;
+        unread.span = Some((unread.span.map_or(now, |(first, _)| first), now));
+    }
+
+    /// Waits until changes are due at a balancer with this many backends.
+    pub(super) async fn due(&self, backends: usize) {
+        let rest = REST + times(REST_EACH, backends);
+        loop {
+            let due = {
+                let Unread { has_order, span, .. } = *lock(&self.unread);
+                span.map(|(first, last)| if has_order { first } else { (last + rest).min(first + DELAY_MAX) })
+            };
+            match due {
+                Some(due) if due <= clock::now() => return,
+                Some(due) => tokio::select! {
+                    () = sleep_until(due) => {}
+                    () = self.is_sooner.notified() => {}
+                },
+                None => self.is_sooner.notified().await,
+            }
+        }
+    }
+
+    /// Moves all changes to `stale`, due or not.
+    pub(super) fn empty_into(&self, stale: &mut StaleBackends) {
+        let new = std::mem::take(&mut *lock(&self.unread)).stale;
+        stale.names.extend(new.names);
+        stale.is_all |= new.is_all;
+        stale.is_resolved |= new.is_resolved;
+    }
+}
+
+pub(super) fn times(each: Duration, count: usize) -> Duration {
+    each.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_of_changes_is_due_once_a_second_and_an_order_at_once() {
+        let (inbox, mut looks) = (ChangeInbox::default(), 0);
+        for _ in 0..3_500 {
+            inbox.note_lookup();
+            if timeout(Duration::from_millis(1), inbox.due(0)).await.is_ok() {
+                inbox.empty_into(&mut StaleBackends::default());
+                looks += 1;
+            }
+        }
+        assert_eq!(looks, 3);
+        inbox.add(true, |_| {});
+        timeout(Duration::ZERO, inbox.due(10_000)).await.unwrap();
+    }
+}

@@ -1,0 +1,27 @@
+//! The handles that all drivers of an agent share.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+};
+
+use phalanx::{Cluster, lb::Fleet};
+use tokio::sync::watch;
+
+use super::{findings::Findings, inbox::ChangeInbox};
+use crate::agent::{checks::CheckSettings, names::Names};
+
+#[derive(Clone)]
+pub(super) struct LocalNode {
+    pub(super) cluster: Cluster,
+    pub(super) fleet: Fleet,
+    pub(super) findings: Findings,
+    pub(super) names: Names,
+    pub(super) checks: Arc<[CheckSettings]>,
+    /// The pools with `shared-health`.
+    pub(super) shared_pools: Arc<BTreeSet<String>>,
+    /// Each of these gets every change of the fleet.
+    pub(super) inboxes: Arc<Mutex<Vec<Arc<ChangeInbox>>>>,
+    pub(super) resolved: watch::Receiver<()>,
+    pub(super) ended: watch::Receiver<bool>,
+}
