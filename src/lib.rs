@@ -159,6 +159,8 @@ pub use self::{
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod for_command {
+    #[cfg(feature = "agent")]
+    pub use crate::driver::srv::records as dns;
     pub use crate::util::{human::duration, shown, utc};
 }
 

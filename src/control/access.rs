@@ -2,7 +2,7 @@
 //!
 //! The check precedes every handler, so that a refused order has no partial effect and never passes as "nothing to do".
 
-use super::protocol::{BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request};
+use super::protocol::{ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request};
 use crate::{Cluster, StateType};
 
 const READ_ONLY: &str =
@@ -64,8 +64,13 @@ impl<'a> Action<'a> {
             | Request::Limits {}
             | Request::ShowLimit { .. }
             | Request::Roles {}
+            | Request::Export {}
+            | Request::Sources {}
+            // Further parts would let a reader fill the agent's memory.
+            | Request::Apply(ApplyRequest { dry_run: true, more: false, .. })
             | Request::CheckWrite { .. } => Self::Read,
-            Request::Join { .. }
+            Request::Apply(_) // its handler checks the grants for the types that change
+            | Request::Join { .. }
             | Request::Leave {}
             | Request::Reload {}
             | Request::Freeze {}

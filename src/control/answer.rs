@@ -9,12 +9,14 @@ use super::{
     Reloaded, Service,
     access::ClientAccess,
     answers::{AdoptedOrders, WriteCheck},
-    backends,
+    apply, backends,
     client::{ControlClient, failure, next},
+    entries,
     json::{millis, moment, of_change, of_event, of_record, plain},
     limits,
-    protocol::Request,
+    protocol::{ApplyRequest, BACKENDS, Request},
     refusal::{Refusal, sent},
+    sources,
 };
 use crate::{
     Cluster, Error, EventKind, NodeId, NodeInfo, NodeStatus, Options, Spread, StateChange, StateType,
@@ -24,12 +26,14 @@ use crate::{
 /// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow thirtyfold.
 const AHEAD: usize = 4;
 
-/// Answers one request. Fails if writing to the client fails.
+/// Answers one request. `unapplied` has the parts of an `apply` that this client has sent so far.
+/// Fails if writing to the client fails.
 pub(super) async fn answer(
     request: Request,
     access: ClientAccess,
     service: &Service,
     client: &mut ControlClient,
+    unapplied: &mut Option<ApplyRequest>,
 ) -> io::Result<()> {
     let cluster = service.cluster();
     if let Err(fault) = access.check(&request, cluster) {
@@ -71,7 +75,7 @@ pub(super) async fn answer(
             let wait = wait.map(Duration::from_millis);
             tokio::select! {
                 biased; // write the record even if the client has disconnected
-                set = set(cluster, &state_type, key, &value, options, wait) => set,
+                set = set(service, &state_type, key, &value, options, wait) => set,
                 () = client.hung_up() => return Ok(()),
             }
         }
@@ -94,6 +98,9 @@ pub(super) async fn answer(
         Request::Roles {} => sent(cluster.roles().map_err(Refusal::from)),
         Request::AdoptOrders { from } => sent(adopt_orders(cluster, &from)),
         Request::CheckWrite { state_type } => Ok(json!(WriteCheck { refusal: access.check_write(&state_type, cluster).err() })),
+        Request::Export {} => apply::export(service, client).await?,
+        Request::Apply(part) => apply::receive(service, part, unapplied).await,
+        Request::Sources {} => Ok(json!(sources::list(cluster))),
         of_backends => match backends::answer(of_backends, service, client).await? {
             Some(answered) => answered,
             None => return Ok(()), // the client has gone
@@ -179,13 +186,17 @@ fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal>
 }
 
 async fn set(
-    cluster: &Cluster,
+    service: &Service,
     state_type: &str,
     key: String,
     value: &Value,
     options: Options,
     wait: Option<Duration>,
 ) -> Result<Value, Refusal> {
+    if state_type == BACKENDS {
+        entries::check_room_for_record(service, &key, value)?;
+    }
+    let cluster = service.cluster();
     let state_type = named(cluster, state_type);
     if wait.is_some() && options != Options::default() {
         return Err(Refusal::Fault("wait cannot be combined with ttl or urgent".into()));

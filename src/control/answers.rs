@@ -68,7 +68,10 @@ pub struct BackendRow {
     pub health: HealthPart,
     pub drain: Option<DrainPart>,
     pub open: Option<u64>,
-    /// The listed pool, and those in which the balancers have the backend.
+    /// The source that keeps the entry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    /// The listed pools, and those in which the balancers have the backend.
     pub pools: BTreeSet<String>,
     pub balancers: Vec<AtBalancer>,
     #[serde(flatten)]
@@ -392,4 +395,50 @@ pub struct RuleRemoval {
     pub removed: bool,
     #[serde(default = "yes")]
     pub current: bool,
+}
+
+/// The answer to `sources`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SourceList {
+    pub sources: Vec<SourceRow>,
+}
+
+/// A source at one node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SourceRow {
+    pub source: String,
+    pub node_id: NodeId,
+    pub state: SourceState,
+    /// The cause of the state, or the reason why a writer's list differs from its source.
+    pub why: String,
+    /// The number of backends in the last answer.
+    pub found: Option<usize>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum SourceState {
+    Writing,
+    Standby,
+    /// The node gets no answer.
+    Failing,
+    /// The node gets an answer, but must not write.
+    #[default]
+    #[serde(other)]
+    Unable,
+}
+
+impl SourceState {
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Writing => "writing",
+            Self::Standby => "standby",
+            Self::Failing => "failing",
+            Self::Unable => "unable",
+        }
+    }
 }

@@ -15,7 +15,7 @@ use super::{
     balancers::{self, FleetBalancers},
     client::{ControlClient, next},
     drains::{self, DrainRequest},
-    entries::{self, EntryEdit},
+    entries::{self, EntryEdit, EntryOrder},
     floor,
     json::{millis, moment, plain, readable_as},
     protocol::Request,
@@ -23,7 +23,7 @@ use super::{
     targets::{self, Named, OrderTarget, Purpose},
 };
 use crate::{
-    lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, backends::EntryField},
+    lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, backends::EntryOwner},
     util::clock,
 };
 
@@ -39,29 +39,35 @@ pub(super) async fn answer(
     Ok(Some(match request {
         Request::Backends { backend } => sent(all(service, backend.as_deref()).await),
         Request::Balancers {} => sent(balancers::list(service).await),
-        Request::AddBackend { address: None, weight: None, zone: None, pool: None, .. } => {
-            Err(Refusal::Fault("nothing to add; give an address, a weight, a zone or a pool".into()))
-        }
-        Request::AddBackend { backend, who, address, weight, zone, pool, below_floor } => {
-            let values = Backend { address, weight, zone, pool, ..Backend::default() };
-            let edit = EntryEdit::of_given(values, who, below_floor);
+        Request::AddBackend {
+            backend,
+            who,
+            address,
+            weight,
+            zone,
+            pool,
+            other_pools,
+            labels,
+            below_floor,
+        } => {
+            let mut values = Backend { address, weight, zone, ..Backend::default() };
+            values.set_pools(pool.into_iter().chain(other_pools));
+            let edit = EntryEdit { order: EntryOrder::Add(values, labels), who, below_floor };
             sent(entries::edit(service, &[OrderTarget::new(backend)], &edit).await)
         }
         Request::RemoveBackend { backend, who, below_floor } => {
             sent(entries::remove(service, &backend, &who, below_floor).await)
         }
         Request::Enable { backend, also, zone, who } => {
-            let edit = EntryEdit { fields: vec![EntryField::Disabled], who, ..EntryEdit::default() };
+            let edit = EntryEdit { order: EntryOrder::Disable(None), who, below_floor: false };
             sent(change(service, &Named::new(backend, also, zone), Purpose::Enable, &edit).await)
         }
         Request::Disable { backend, also, zone, why, who, force, below_floor } => {
-            let values = Backend { disabled: Some(reason(why, &who)), ..Backend::default() };
-            let edit = EntryEdit::of_given(values, who, below_floor);
+            let edit = EntryEdit { order: EntryOrder::Disable(Some(reason(why, &who))), who, below_floor };
             sent(change(service, &Named::new(backend, also, zone), Purpose::Give { force }, &edit).await)
         }
         Request::Weight { backend, also, zone, who, weight, force, below_floor } => {
-            let values = Backend { weight, ..Backend::default() };
-            let edit = EntryEdit { fields: vec![EntryField::Weight], values, who, below_floor };
+            let edit = EntryEdit { order: EntryOrder::Weight(weight), who, below_floor };
             sent(change(service, &Named::new(backend, also, zone), Purpose::Give { force }, &edit).await)
         }
         Request::Drain {
@@ -155,16 +161,20 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
         let mut row = if only.is_some() { whole(&view) } else { readable_as(&brief(&view)) };
         row.since_ago =
             view.since.and_then(|since| millis(since.elapsed().unwrap_or_default()).as_number().cloned());
-        row.pools = pools.get(name.as_str()).into_iter().flatten().chain(&view.entry.pool).cloned().collect();
+        row.pools = pools.get(name.as_str()).into_iter().flatten().cloned().collect();
+        row.pools.extend(view.entry.pools().map(Into::into));
+        if let EntryOwner::Source(source) = fleet.backends().listing(name).owner {
+            row.source = Some(source);
+        }
         row.balancers = seen.of(name, view.drain.is_some());
         row.open = row.balancers.iter().map(|at| at.open).reduce(u64::saturating_add);
         // A backend that none of its balancers can use takes no requests, whatever the fleet says.
         let unusable = row.balancers.first().and_then(|at| at.unusable.clone());
         let unusable = unusable.filter(|_| row.balancers.iter().all(|at| at.unusable.is_some()));
         row.balancers.extend(view.drain.iter().flat_map(|drain| known.unanswered(drain, &seen)));
-        match (row.state, unusable, &view.entry.pool) {
+        match (row.state, unusable, view.entry.pools().find(|pool| known.lack(pool))) {
             (BackendState::Ready, Some(why), _) => (row.state, row.why) = (BackendState::Down, why),
-            (BackendState::Ready, None, Some(pool)) if known.lack(pool) => {
+            (BackendState::Ready, None, Some(pool)) => {
                 row.why = format!("no balancer has pool {pool}");
             }
             _ => {}

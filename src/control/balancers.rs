@@ -5,11 +5,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{
     Service,
@@ -19,14 +20,18 @@ use super::{
 };
 use crate::{
     Cluster, NodeId, NodeInfo, NodeStatus, StateType,
-    lb::{BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet, live_nodes::has_tables},
+    lb::{
+        BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet, backends::POOLS_MAX,
+        live_nodes::has_tables,
+    },
+    util::{clock, sync::lock},
 };
 
 const TYPE: &str = "lb-balancers";
 const KEY: &str = "all";
 const EVERY: Duration = Duration::from_millis(500);
-/// The most pools that a record names, so that it fits a value with names of usual length.
-const POOLS_MAX: usize = 2_000;
+/// Short against [`EVERY`], by which the records lag anyway.
+const POOLS_FRESH: Duration = Duration::from_millis(20);
 
 /// A node's record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +78,20 @@ pub(super) async fn share(service: &Service) {
             () = sleep(EVERY) => {}
             () = service.stopped() => return,
         }
+    }
+}
+
+/// Remembers for a moment which pools no balancer has, so that a run of `add-backend` does not read all records each time.
+#[derive(Default)]
+pub(super) struct PoolCache(Mutex<Option<(Instant, Arc<FleetBalancers>)>>);
+
+impl PoolCache {
+    pub(super) fn lacks(&self, cluster: &Cluster, fleet: &Fleet, pool: &str) -> bool {
+        let recent = lock(&self.0).clone().filter(|(at, _)| at.elapsed() < POOLS_FRESH);
+        let (at, known) =
+            recent.unwrap_or_else(|| (clock::monotonic(), FleetBalancers::of(cluster, fleet).into()));
+        *lock(&self.0) = Some((at, Arc::clone(&known)));
+        known.lack(pool)
     }
 }
 

@@ -15,6 +15,7 @@ use super::{
     json::{readable_as, unix_millis},
     open::BalancerReports,
     refusal::Refusal,
+    sources,
     targets::{self, Named, OrderTarget, Purpose},
 };
 use crate::{
@@ -24,6 +25,9 @@ use crate::{
 
 /// Interval between progress reports to a client that waits for a drain.
 const PROGRESS: Duration = Duration::from_secs(1);
+/// With more backends, a drain that does not wait names only the awaited nodes, and not their balancers. Each balancer
+/// would have to count and send the connections of all its backends.
+const DETAILED_MAX: usize = 500;
 
 pub(super) struct DrainRequest {
     pub(super) named: Named,
@@ -76,7 +80,12 @@ pub(super) async fn drain(
         }
     };
     let is_waiting = views.iter().any(|view| !view.waiting_for.is_empty());
-    let seen = if is_waiting { BalancerReports::ask(fleet).await.ok() } else { None };
+    let is_small = || fleet.pool_sizes().values().map(|(size, _)| size).sum::<usize>() <= DETAILED_MAX;
+    let seen = if is_waiting && (request.wait.is_some() || is_small()) {
+        BalancerReports::ask(fleet).await.ok()
+    } else {
+        None
+    };
     let mut reports = Vec::new();
     for (target, view) in targets.iter().zip(&views) {
         reports.push(report(service, request, target, view, seen.as_ref()).await);
@@ -102,7 +111,10 @@ async fn give<'a>(
 ) -> Result<(&'a Fleet, Vec<OrderTarget>, Vec<PoolMargin>), Refusal> {
     let (fleet, asked) = (service.fleet()?, &request.drain);
     let targets = targets::resolve(service, &request.named, Purpose::Give { force: request.force }).await?;
-    let standing = |target: &OrderTarget| fleet.drains().status(&target.key).orders.pop();
+    // A source cancels its own order, so an operator's must not repeat that.
+    let standing = |target: &OrderTarget| {
+        fleet.drains().status(&target.key).orders.into_iter().rfind(|order| !sources::has_given(order))
+    };
     let new: Vec<_> = targets.iter().filter(|target| standing(target).is_none()).cloned().collect();
     let emptied = floor::check(&new, floor::margins(fleet, &new).await, asked.below_floor)?;
     // Even an order that is in force is written again. This node may have missed its end, and then its progress is stale too.

@@ -1,54 +1,107 @@
 //! Handlers for the orders that edit the shared list. Each writes only the fields that it names.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, slice, time::Duration};
+
+use serde::Deserialize as _;
 
 use super::{
     Service,
     answers::{EntryChange, EntryRemoval, ForEach},
-    balancers::FleetBalancers,
     drains::for_each,
     floor,
     journal::OrderLine,
+    plan,
     refusal::Refusal,
     targets::{self, OrderTarget},
 };
 use crate::{
-    lb::{Backend, backends::EntryField},
-    util::{clock, shown},
+    lb::{
+        Backend, Backends, Fleet,
+        backends::{EntryField, EntryOwner, EntryWrite},
+    },
+    util::shown,
 };
 
 /// A node that has just started gets this long to learn an entry before it writes a new one. If only agents of an earlier
 /// release hold the entry, nobody could merge the two.
 const SYNC_WITHIN: Duration = Duration::from_secs(2);
 
-#[derive(Default)]
 pub(super) struct EntryEdit {
-    pub(super) fields: Vec<EntryField>,
-    pub(super) values: Backend,
+    pub(super) order: EntryOrder,
     pub(super) who: String,
     pub(super) below_floor: bool,
 }
 
-impl EntryEdit {
-    /// An edit of the fields that `values` has.
-    pub(super) fn of_given(values: Backend, who: String, below_floor: bool) -> Self {
-        let given = [
-            (EntryField::Address, values.address.is_some()),
-            (EntryField::Weight, values.weight.is_some()),
-            (EntryField::Zone, values.zone.is_some()),
-            (EntryField::Pool, values.pool.is_some()),
-            (EntryField::Disabled, values.disabled.is_some()),
-        ];
-        let fields = given.into_iter().filter(|(_, is_given)| *is_given).map(|(field, _)| field).collect();
-        Self { fields, values, who, below_floor }
-    }
+pub(super) enum EntryOrder {
+    /// Sets the fields that the entry has, and sets or removes these labels.
+    Add(Backend, BTreeMap<String, Option<String>>),
+    /// Sets the reason, or enables the backend.
+    Disable(Option<String>),
+    Weight(Option<u32>),
+}
 
-    fn applied_to(&self, old: &Backend) -> Backend {
-        let mut new = old.clone();
-        self.fields.iter().for_each(|field| field.copy(&self.values, &mut new));
-        new.below_floor = new.off().is_some() && (old.below_floor || self.below_floor);
-        new
+impl EntryEdit {
+    fn write_for(&self, fleet: &Fleet, name: &str) -> Result<EntryWrite, Refusal> {
+        Backends::check_name(name)?;
+        let old = fleet.backends().listing(name);
+        let mut write = EntryWrite { name: name.into(), new: old.clone(), old, fields: Vec::new() };
+        let EntryWrite { new, fields, .. } = &mut write;
+        match &self.order {
+            EntryOrder::Add(values, labels) => add(&mut write, values, labels)?,
+            EntryOrder::Disable(why) => {
+                Backend { disabled: why.clone(), ..Backend::default() }.check_new()?;
+                new.entry.disabled.clone_from(why);
+                fields.push(EntryField::Disabled);
+            }
+            EntryOrder::Weight(weight) => {
+                new.operator_weight = *weight;
+                fields.push(EntryField::OperatorWeight);
+                // Only the weight of a file or a source outlasts `default`.
+                if weight.is_none()
+                    && (new.owner.is_hand() || fleet.backends().has_weight_of_unknown_origin(name))
+                {
+                    new.entry.weight = None;
+                    fields.push(EntryField::Weight);
+                }
+            }
+        }
+        let EntryWrite { old, new, fields, .. } = &mut write;
+        new.entry.below_floor = new.is_off() && (old.entry.below_floor || self.below_floor);
+        fields.extend((new.entry.below_floor != old.entry.below_floor).then_some(EntryField::BelowFloor));
+        Ok(write)
     }
+}
+
+fn add(
+    write: &mut EntryWrite,
+    values: &Backend,
+    labels: &BTreeMap<String, Option<String>>,
+) -> Result<(), Refusal> {
+    let mut given = write.old.clone();
+    given.entry = Backend { labels: given.entry.labels, ..values.clone() };
+    given.entry.labels.retain(|name| !labels.contains_key(name));
+    given.entry.labels.extend(labels.iter().filter_map(|(name, text)| Some((name.clone(), text.clone()?))));
+    given.entry.check_new()?;
+    // A file or a source would take a declared weight back.
+    given.operator_weight = values.weight.filter(|_| !given.owner.is_hand());
+    let fields = [
+        (EntryField::Address, values.address.is_some()),
+        (EntryField::Weight, values.weight.is_some() && given.owner.is_hand()),
+        (EntryField::OperatorWeight, values.weight.is_some()),
+        (EntryField::Zone, values.zone.is_some()),
+        (EntryField::Pool, values.pool.is_some()),
+        (EntryField::Labels, !labels.is_empty()),
+    ];
+    for (field, _) in fields.into_iter().filter(|(_, is_given)| *is_given) {
+        field.copy(&given, &mut write.new);
+        write.fields.push(field);
+    }
+    if write.fields.is_empty() {
+        return Err(Refusal::Fault(
+            "nothing to add; give an address, a weight, a zone, a pool or a label".into(),
+        ));
+    }
+    Ok(())
 }
 
 /// Writes the fields even if this node has these values already: it may have missed a later order.
@@ -58,53 +111,77 @@ pub(super) async fn edit(
     edit: &EntryEdit,
 ) -> Result<ForEach<EntryChange>, Refusal> {
     let (cluster, fleet) = (service.cluster(), service.fleet()?);
-    edit.values.check_new()?;
     if !fleet.is_synced() && !cluster.config().seeds.is_empty() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the edit is merged later
     }
-    let entry = |target: &OrderTarget| fleet.backends().get(&target.key).unwrap_or_default();
-    let goes_off = |target: &&OrderTarget| {
-        entry(target).off().is_none() && edit.applied_to(&entry(target)).off().is_some()
-    };
-    let off: Vec<_> = targets.iter().filter(goes_off).cloned().collect();
+    let writes =
+        targets.iter().map(|target| edit.write_for(fleet, &target.key)).collect::<Result<Vec<_>, _>>()?;
+    // A full list must not keep an operator from switching a backend off.
+    if matches!(edit.order, EntryOrder::Add(..)) {
+        fleet.backends().check_room(&writes)?;
+    }
+    let off = targets.iter().zip(&writes).filter(|(_, write)| write.new.is_off() && !write.old.is_off());
+    let off: Vec<_> = off.map(|(target, _)| target.clone()).collect();
     let mut emptied = floor::check(&off, floor::margins(fleet, &off).await, edit.below_floor)?;
     let mut answers = Vec::new();
-    for target in targets {
-        let (name, old, began) = (&target.key, entry(target), clock::wall_now());
-        let (new, mut fields, mut notes) = (edit.applied_to(&old), edit.fields.clone(), Vec::new());
-        if let Some(pool) = old.pool.as_ref().filter(|_| new.pool != old.pool) {
-            let margins = fleet.margins_of(&[(name.clone(), Some(pool.clone()))], true);
-            emptied.extend(floor::check(targets, margins, edit.below_floor)?);
-            if edit.below_floor {
-                fleet.waive_floor(name)?;
-            }
-            notes.push(format!(
-                "it has left pool {}: a name is in one pool, so give the machine another name in each",
-                shown::bare(pool)
-            ));
+    for write in &writes {
+        let name = &write.name;
+        let left: Vec<_> = pools_left(write).map(|pool| (name.clone(), Some(pool.into()))).collect();
+        emptied.extend(floor::check(targets, fleet.margins_of(&left, true), edit.below_floor)?);
+        if edit.below_floor && !left.is_empty() {
+            fleet.waive_floor(name)?;
         }
-        fields.extend((new.below_floor != old.below_floor).then_some(EntryField::BelowFloor));
-        let [old, new] = fleet.backends().edit(name, &fields, &new)?;
-        for line in OrderLine::of_entry(name, &old, &new) {
-            line.at(began).note_author(cluster, &edit.who);
-        }
-        if let Some(pool) =
-            edit.values.pool.as_ref().filter(|pool| FleetBalancers::of(cluster, fleet).lack(pool))
-        {
-            notes.push(format!("no balancer has pool {}, so it gets no requests", shown::bare(pool)));
-        }
-        let view = fleet.view(name);
-        let changed = old != new;
+        plan::commit(service, fleet, slice::from_ref(write), &edit.who)?;
+        let (view, entry) = (fleet.view(name), fleet.backends().get(name).unwrap_or_default());
         answers.push(EntryChange {
             backend: name.clone(),
-            entry: new,
-            changed,
+            changed: entry != write.old.effective(),
+            entry,
             state: view.state,
             held: view.held,
-            notes,
+            notes: notes(service, fleet, write),
         });
     }
     Ok(for_each(fleet, answers, emptied))
+}
+
+fn pools_left(write: &EntryWrite) -> impl Iterator<Item = &str> {
+    write.old.entry.pools().filter(|old| write.new.entry.pools().all(|new| new != *old))
+}
+
+fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
+    use EntryField::{Address, Labels, Pool, Zone};
+    let left =
+        |pool| format!("it has left pool {}: to keep it in several, give --pool for each", shown::bare(pool));
+    let mut notes: Vec<_> = pools_left(write).map(left).collect();
+    for pool in write.new.entry.pools().filter(|_| write.fields.contains(&Pool)) {
+        if service.shared.pools.lacks(service.cluster(), fleet, pool) {
+            notes.push(format!("no balancer has pool {}, so it gets no requests", shown::bare(pool)));
+        }
+    }
+    let changed = write.old.differences(&write.new);
+    match &write.new.owner {
+        _ if !changed.iter().any(|field| matches!(field, Address | Zone | Pool | Labels)) => {}
+        EntryOwner::Hand => {}
+        EntryOwner::File => {
+            notes.push("a file declares it: change that too, or the next apply undoes this".into())
+        }
+        EntryOwner::Source(source) => {
+            notes.push(format!("source {} keeps it, and will undo this", shown::bare(source)))
+        }
+    }
+    notes
+}
+
+/// Applies the limits of the list to a record of `phalanx set`.
+pub(super) fn check_room_for_record(
+    service: &Service,
+    name: &str,
+    value: &serde_json::Value,
+) -> Result<(), String> {
+    let (Ok(fleet), Ok(entry)) = (service.fleet(), Backend::deserialize(value)) else { return Ok(()) };
+    let (old, new) = (fleet.backends().listing(name), entry.into());
+    fleet.backends().check_room(&[EntryWrite { name: name.into(), fields: old.differences(&new), old, new }])
 }
 
 pub(super) async fn remove(

@@ -2,7 +2,7 @@
 //!
 //! A line is made from the change of a table, so the orders of programs and older agents have one too. Only a drain names
 //! its author. For other orders the command writes a short-lived note, under the text of the line. A reset of
-//! a limit changes no table, so its line is made from its note.
+//! a limit changes no table, so its line is made from its note, and so is the sum of an `apply`.
 //!
 //! The line of a signed order begins with the certificate. Every other part is the caller's text, which can therefore
 //! neither take that place nor push it past the end of a truncated line.
@@ -36,6 +36,7 @@ use crate::{
 const NOTES: &str = "lb-order";
 const DRAIN_ID_LEN: usize = 32;
 const RESET: &str = "limits reset ";
+const APPLY: &str = "apply: ";
 /// A node that is cut off for longer logs the order without its author.
 const NOTE_STAYS: Duration = Duration::from_secs(3_600);
 /// The wait for a note that follows its order, and the interval at which it is looked for.
@@ -149,19 +150,25 @@ impl OrderLine {
     /// The orders that turn one entry into another. A missing entry is the default.
     pub(super) fn of_entry(name: &str, old: &Backend, new: &Backend) -> Vec<Self> {
         let line = |what: String| Self::new(what, BACKENDS, name);
-        let place = |entry: &Backend| (entry.address.clone(), entry.pool.clone(), entry.zone.clone());
+        let place =
+            |entry: &Backend| Backend { weight: None, disabled: None, below_floor: false, ..entry.clone() };
+        let has_moved = place(old) != place(new);
         let mut lines = Vec::new();
-        if place(old) != place(new) && *new == Backend::default() {
+        if has_moved && place(new) == Backend::default() {
             return vec![line(format!("backends remove {name}"))];
-        } else if place(old) != place(new) {
+        } else if has_moved {
             let (mut what, weight) =
                 (format!("backends add {name}"), new.weight.map(|weight| weight.to_string()));
             let weight = weight.filter(|_| old.weight != new.weight);
+            let pools = new.pools().map(str::to_owned).reduce(|all, pool| all + " --pool " + &pool);
             for (option, value) in
-                [("", &new.address), ("--pool ", &new.pool), ("--zone ", &new.zone), ("--weight ", &weight)]
+                [("", &new.address), ("--pool ", &pools), ("--zone ", &new.zone), ("--weight ", &weight)]
             {
                 what.extend(value.as_ref().map(|value| format!(" {option}{value}")));
             }
+            what.extend(new.labels.iter().flat_map(|(label, text)| [" --label ", label, "=", text]));
+            let removed = old.labels.keys().filter(|label| new.labels.get(label).is_none());
+            what.extend(removed.flat_map(|label| [" --remove-label ", label]));
             lines.push(line(what));
         } else if old.weight != new.weight {
             lines.push(line(format!(
@@ -187,15 +194,22 @@ impl OrderLine {
     }
 
     pub(super) fn of_rule(name: &str, rule: Option<&LimitRule>) -> Self {
-        let set = |rule: &LimitRule| {
-            let rate = if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() };
-            let mut what = format!("limits set {name} {} {rate}", rule.keys);
-            what.extend(
-                rule.shared.then_some(" --shared").into_iter().chain(rule.dry_run.then_some(" --dry-run")),
-            );
-            what
-        };
+        let set = |rule| format!("limits set {name} {}", Self::rule_arguments(rule));
         Self::new(rule.map_or_else(|| format!("limits remove {name}"), set), LIMIT_RULES, name)
+    }
+
+    /// A rule as `limits set` takes it.
+    pub(super) fn rule_arguments(rule: &LimitRule) -> String {
+        let rate = if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() };
+        let mut text = format!("{} {rate}", rule.keys);
+        text.extend(
+            rule.shared.then_some(" --shared").into_iter().chain(rule.dry_run.then_some(" --dry-run")),
+        );
+        text
+    }
+
+    pub(super) fn of_apply(changes: usize) -> Self {
+        Self::new(format!("{APPLY}{changes} of the backends and limit rules changed"), NOTES, "")
     }
 
     pub(super) fn of_reset(key: &str, rule: Option<&str>) -> Self {
@@ -204,12 +218,12 @@ impl OrderLine {
         Self::new(shown::one_line(&what), NOTES, "")
     }
 
-    /// The line of a reset, if the change is the note of one.
+    /// The line of a reset or an `apply`, if the change is the note of one.
     fn of_note(cluster: &Cluster, change: StateChange) -> Option<Self> {
         let StateChange::Put { old, new, .. } = change else { return None };
         let is_adoption = old.is_some_and(|old| old.value == new.value);
-        let note: AuthorNote =
-            new.value.decode().ok().filter(|_| new.key.starts_with(RESET) && !is_adoption)?;
+        let is_own_line = new.key.starts_with(RESET) || new.key.starts_with(APPLY);
+        let note: AuthorNote = new.value.decode().ok().filter(|_| is_own_line && !is_adoption)?;
         Some(Self {
             signer: OrderSigner::of(cluster, NOTES, &new.key, Some(&note)),
             what: new.key,
@@ -232,7 +246,7 @@ impl OrderLine {
 }
 
 /// The key of a drain's record.
-fn drain_key(name: &str, order: &Order) -> String {
+pub(super) fn drain_key(name: &str, order: &Order) -> String {
     if is_plain(order) { name.into() } else { format!("{name}#{}", order.id) }
 }
 

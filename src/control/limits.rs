@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::{
     Service,
     answers::{KeyUsage, LimitList, LimitedRow, RuleChange, RuleRemoval, RuleRow, RuleUsage, UsageRow},
+    declared::{DeclaredRule, KeyFault},
     journal::OrderLine,
     json::readable_as,
     refusal::Refusal,
@@ -25,7 +26,10 @@ pub(super) struct TypedRule {
 
 impl TypedRule {
     fn checked(&self) -> Result<LimitRule, String> {
-        let keys = typed_limits::pattern(&self.keys)?;
+        self.with_pattern(typed_limits::pattern(&self.keys)?)
+    }
+
+    fn with_pattern(&self, keys: String) -> Result<LimitRule, String> {
         let mut rule = match (self.rate, self.unlimited) {
             (Some(rate), false) => LimitRule::new(keys, rate),
             (None, true) if !self.shared && !self.dry_run => LimitRule::unlimited(keys),
@@ -37,6 +41,33 @@ impl TypedRule {
         (rule.shared, rule.dry_run) = (self.shared, self.dry_run);
         Ok(rule)
     }
+}
+
+pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
+    let RuleRow { name, keys, rate, shared, dry_run, .. } = of_rule(name, rule);
+    DeclaredRule { name, keys, rate, shared, dry_run }
+}
+
+/// Validates a file's rule. The `stored` one passes as it is, because a program's pattern need not be in normal form.
+pub(super) fn declared(rule: &DeclaredRule, stored: Option<&LimitRule>) -> Result<LimitRule, KeyFault> {
+    if let Some(stored) = stored.filter(|stored| declaration(&rule.name, stored) == *rule) {
+        return Ok(stored.clone());
+    }
+    let DeclaredRule { name, keys, rate, shared, dry_run } = rule.clone();
+    typed_limits::check_name(&name).map_err(|error| ("name", error.to_string()))?;
+    let pattern = match stored {
+        Some(stored) if stored.keys == keys => keys.clone(),
+        _ => typed_limits::pattern(&keys).map_err(|fault| ("keys", fault))?,
+    };
+    typed_limits::check_pattern(&pattern).map_err(|error| ("keys", error.to_string()))?;
+    let unlimited = rate == "unlimited";
+    let rate = (!unlimited)
+        .then(|| rate.parse::<Rate>())
+        .transpose()
+        .map_err(|error| ("rate", error.to_string()))?;
+    TypedRule { keys, rate, shared, unlimited, dry_run }
+        .with_pattern(pattern)
+        .map_err(|fault| ("rate", fault))
 }
 
 /// All rules, and the keys that any node has just denied.

@@ -22,9 +22,12 @@ mod access;
 mod answer;
 #[allow(missing_docs, reason = "docs/agent.md describes the answers")]
 mod answers;
+mod apply;
 mod backends;
 mod balancers;
 mod client;
+#[allow(missing_docs, reason = "docs/backend-list.md describes the declarations")]
+mod declared;
 mod drains;
 mod entries;
 mod floor;
@@ -36,11 +39,13 @@ mod latency;
 mod limits;
 mod open;
 mod path_lock;
+mod plan;
 #[doc(hidden)]
 pub mod protocol;
 mod refusal;
 mod signer;
 mod socket;
+mod sources;
 mod summary;
 mod targets;
 
@@ -55,22 +60,26 @@ use std::{
 use serde_json::Value;
 use tokio::{
     runtime::Handle,
-    sync::watch,
+    sync::{Semaphore, watch},
     task::JoinHandle,
     time::{sleep, timeout},
 };
 
-#[doc(hidden)]
-pub use self::socket::ControlSocket;
 use self::{
     answers::{BackendList, BalancerList, BalancerRow, LimitList, Summary},
+    balancers::PoolCache,
     history::History,
     journal::Journal,
     latency::Latencies,
     open::OpenCache,
 };
+#[doc(hidden)]
+pub use self::{
+    socket::ControlSocket,
+    sources::{SourceFollower, SourceSeat},
+};
 use crate::{
-    Cluster, ClusterView, Error,
+    Cluster, ClusterView, Error, NodeStatus,
     driver::Core,
     lb::{Fleet, LimitRules},
 };
@@ -241,6 +250,8 @@ impl Control {
             socket: socket.path().into(),
             latencies: Arc::default(),
             everywhere: OpenCache::default(),
+            pools: PoolCache::default(),
+            applying: Semaphore::new(1),
         };
         let service = Service { shared: Arc::new(shared) };
         let serving = service.clone();
@@ -321,6 +332,9 @@ struct Shared {
     socket: PathBuf,
     latencies: Arc<Latencies>,
     everywhere: OpenCache,
+    pools: PoolCache,
+    /// One `apply` at a time, so that each plans with the result of the last.
+    applying: Semaphore,
 }
 
 impl Service {
@@ -343,6 +357,19 @@ impl Service {
     fn is_current(&self) -> bool {
         self.cluster().view() == ClusterView::Connected
             && self.cluster().driver().read(Core::is_synced) == Some(true)
+    }
+
+    /// Whether this node has had the whole list, and is not cut off in a minority. The survivor of two nodes counts as
+    /// isolated, but nobody else could keep its list.
+    fn has_whole_list(&self) -> bool {
+        let reaches_half = || {
+            let nodes = self.cluster().all_nodes();
+            let count = |status| nodes.values().filter(|node| node.status == status).count();
+            count(NodeStatus::Alive) >= count(NodeStatus::Dead) + count(NodeStatus::Suspect)
+        };
+        self.fleet().is_ok_and(|fleet| {
+            fleet.is_current() || (fleet.is_synced() && !fleet.is_frozen() && reaches_half())
+        })
     }
 
     fn limit_rules(&self) -> Result<&LimitRules, String> {

@@ -1,11 +1,11 @@
 //! The control socket's requests (one JSON object per line, see `docs/agent.md`) and its default paths.
 
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use super::answers::*;
+pub use super::{answers::*, declared::*};
 use crate::lb::Rate;
 pub use crate::{
     config::located,
@@ -110,6 +110,11 @@ pub enum Request {
         zone: Option<String>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         pool: Option<String>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        other_pools: Vec<String>,
+        /// The labels to set, and with `None` those to remove.
+        #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+        labels: BTreeMap<String, Option<String>>,
         /// Gives the order even if it takes a pool below its floor.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         below_floor: bool,
@@ -254,6 +259,10 @@ pub enum Request {
     CheckWrite {
         state_type: String,
     },
+    /// Asks for the declared backends and the rules of rate limits.
+    Export {},
+    Apply(ApplyRequest),
+    Sources {},
 }
 
 fn limit() -> usize {

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::client::failure;
+use super::{client::failure, declared::DeclaredMistake};
 use crate::{Error, lb::PoolMargin, util::shown};
 
 /// The choices that a message lists.
@@ -11,6 +11,8 @@ const CHOICES_MAX: usize = 8;
 
 pub(super) enum Refusal {
     Fault(String),
+    /// A declaration has a wrong value.
+    Mistake(DeclaredMistake),
     /// No node knows a backend of this name.
     Unknown {
         backend: String,
@@ -52,6 +54,7 @@ impl Refusal {
     pub(super) fn to_json(&self) -> Value {
         match self {
             Self::Fault(fault) => failure(fault),
+            Self::Mistake(mistake) => json!({ "ok": false, "error": mistake.fault, "mistake": mistake }),
             Self::Unknown { backend, near, can_force } => {
                 let near_name = near.as_deref().map(shown::bare);
                 let meant = near_name.map(|near| format!("; did you mean {near}?")).unwrap_or_default();

@@ -282,6 +282,7 @@ async fn refuse(stream: UnixStream, fault: String) {
 
 /// Answers a client's requests in order, until it disconnects or the service stops.
 async fn serve_client(mut client: ControlClient, access: ClientAccess, service: &Service) -> io::Result<()> {
+    let mut unapplied = None;
     loop {
         let read = tokio::select! {
             read = timeout(REQUEST_WITHIN, client.read()) => read,
@@ -292,7 +293,7 @@ async fn serve_client(mut client: ControlClient, access: ClientAccess, service: 
             return client.send(&failure(&fault)).await;
         };
         match request? {
-            Ok(request) => answer::answer(request, access, service, &mut client).await?,
+            Ok(request) => answer::answer(request, access, service, &mut client, &mut unapplied).await?,
             Err(fault) => client.send(&failure(&fault)).await?,
         }
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     answers::{BalancerRow, Summary, SummaryLevel as Level},
     balancers::FleetBalancers,
+    sources,
 };
 use crate::{
     Cluster, ClusterView, NodeInfo, NodeStatus, Status,
@@ -30,6 +31,7 @@ struct Seen {
     balancers: Vec<BalancerRow>,
     /// The listed pools that no balancer has.
     unused_pools: BTreeSet<String>,
+    troubled_sources: Vec<String>,
     certificate: Option<(Level, String)>,
     local: Local,
 }
@@ -65,7 +67,7 @@ pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
             || !matches!(row.condition, BalancerCondition::Frozen | BalancerCondition::Observing)
     });
     let mut unused_pools: BTreeSet<_> =
-        backends.values().filter_map(|view| view.entry.pool.clone()).collect();
+        backends.values().flat_map(|view| view.entry.pools().map(str::to_owned)).collect();
     unused_pools.retain(|pool| known.as_ref().is_some_and(|known| known.lack(pool)));
     let local = fleet.map(|fleet| Local {
         is_frozen: fleet.is_frozen(),
@@ -82,6 +84,7 @@ pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
     let seen = Seen {
         balancers,
         unused_pools,
+        troubled_sources: sources::troubles(cluster),
         reached_through,
         certificate: certificate(&cluster.local_node()),
         local: local.unwrap_or_default(),
@@ -141,6 +144,7 @@ impl Seen {
             line.add(Level::Bad, format!("no backend takes requests in pool {}", listed(pools)));
         }
         self.report_balancers(&mut line);
+        line.add_named(Level::Warn, "source", "not followed", self.troubled_sources.iter());
         self.local.report(&mut line);
         let mut well = match (alive == all, all) {
             (true, 1) => "1 node alive, and no other is known".into(),

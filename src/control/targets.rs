@@ -84,16 +84,21 @@ pub(super) async fn resolve(
     if named.words.len() > WORDS_MAX {
         return Err(format!("an order names at most {WORDS_MAX} backends; give several").into());
     }
-    let (listed, mut words) = (fleet.backends().all(), named.words.clone());
+    let mut words = named.words.clone();
     if let Some(zone) = &named.zone {
-        words.extend(of_zone(&listed, zone)?);
+        words.extend(of_zone(fleet, zone)?);
     }
-    let servers = servers(fleet, &listed, &words).await;
-    let mut targets: Vec<OrderTarget> = Vec::new();
+    let all = servers(fleet, &words).await;
+    let mut by_name = BTreeMap::<&String, BTreeSet<PoolServer>>::new();
+    for server in &all {
+        by_name.entry(&server.name).or_default().insert(server.clone());
+    }
+    let (mut targets, mut keys) = (Vec::new(), BTreeSet::new());
     for word in &words {
-        let mut found = lifted(word, &servers, |key| purpose.ends_order_of(fleet, key))?;
-        if found.is_empty() && (purpose.gives() || !listed.contains_key(word)) {
-            found = targets_of(word, &servers, purpose)?;
+        let servers = by_name.get(word).unwrap_or(&all); // a name means no other servers
+        let mut found = lifted(word, servers, |key| purpose.ends_order_of(fleet, key))?;
+        if found.is_empty() && (purpose.gives() || fleet.backends().get(word).is_none()) {
+            found = targets_of(word, servers, purpose)?;
         }
         if found.is_empty() {
             if purpose != (Purpose::Give { force: true }) {
@@ -101,7 +106,7 @@ pub(super) async fn resolve(
             }
             found.push(OrderTarget::new(word.clone()));
         }
-        found.retain(|new| targets.iter().all(|target| target.key != new.key));
+        found.retain(|new| keys.insert(new.key.clone()));
         targets.extend(found);
     }
     for target in targets.iter().filter(|_| purpose.gives()) {
@@ -113,56 +118,42 @@ pub(super) async fn resolve(
 }
 
 /// The names of the listed backends of a zone.
-fn of_zone(listed: &BTreeMap<String, Backend>, zone: &str) -> Result<Vec<String>, Refusal> {
-    let in_zone = listed.iter().filter(|(_, entry)| entry.zone.as_deref() == Some(zone));
-    let names: Vec<_> = in_zone.map(|(name, _)| name.clone()).collect();
+fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
+    let names =
+        fleet.backends().select(|name, it| (it.entry.zone.as_deref() == Some(zone)).then(|| name.into()));
     if !names.is_empty() {
         return Ok(names);
     }
-    let near = near(zone, listed.values().filter_map(|entry| entry.zone.as_ref()));
+    let near = near(zone, &BTreeSet::from_iter(fleet.backends().select(|_, it| it.entry.zone.clone())));
     let near = near.map(|zone| format!("--zone {zone}"));
     Err(Refusal::Unknown { backend: format!("in zone {zone}"), near, can_force: false })
 }
 
 /// The servers that the words mean at any balancer or in the list, with all others of the same names.
-async fn servers(
-    fleet: &Fleet,
-    listed: &BTreeMap<String, Backend>,
-    words: &[String],
-) -> BTreeSet<PoolServer> {
-    let of_list = listed.iter().filter_map(|(name, entry)| {
-        let text = entry.address.as_ref()?;
-        let address = text.parse().ok();
-        let host = text.rsplit_once(':').filter(|_| address.is_none()).map(|(host, _)| host.to_owned());
-        Some(PoolServer {
-            pool: entry.pool.clone().unwrap_or_default(),
-            name: name.clone(),
-            address,
-            host,
-            is_dynamic: false,
-        })
-    });
+async fn servers(fleet: &Fleet, words: &[String]) -> BTreeSet<PoolServer> {
+    let of_list = |name: &str| listed_servers(name, &fleet.backends().get(name).unwrap_or_default());
     let mut servers = fleet.servers_everywhere(words, ANSWER_WITHIN).await;
-    let is_meant = |server: &PoolServer| {
-        let text = listed[&server.name].address.as_ref();
-        words.iter().any(|word| server.is_meant_by(word) || Some(word) == text)
-    };
-    let names: BTreeSet<_> = servers
-        .iter()
-        .map(|server| server.name.clone())
-        .chain(of_list.clone().filter(is_meant).map(|it| it.name))
-        .collect();
+    let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
+    names.extend(words.iter().filter(|word| !of_list(word).is_empty()).cloned());
+    // Only a word that is no name costs a search of the list.
+    let others: Vec<_> = words.iter().filter(|word| !names.contains(*word)).collect();
+    if !others.is_empty() {
+        names.extend(fleet.backends().select(|name, it| {
+            let means = |server: &PoolServer, word: &String| {
+                server.is_meant_by(word) || it.entry.address.as_ref() == Some(word)
+            };
+            let is_meant = |server: &PoolServer| others.iter().any(|word| means(server, word));
+            listed_servers(name, &it.entry).iter().any(is_meant).then(|| name.to_owned())
+        }));
+    }
     // A name that was found by an address may be another machine at a balancer that lacks that address.
-    let further: Vec<_> = names.iter().filter(|name| !words.contains(name)).cloned().collect();
+    let further = Vec::from_iter(&names - &words.iter().cloned().collect());
     if !further.is_empty() {
         servers.extend(fleet.servers_everywhere(&further, ANSWER_WITHIN).await);
     }
-    // The list decides on the address in its pool, even if a balancer has not followed yet.
-    let mut all: BTreeSet<_> = of_list.filter(|server| names.contains(&server.name)).collect();
+    // The list decides on the address in its pools, even if a balancer has not followed yet.
     let is_listed = |server: &PoolServer| {
-        all.iter()
-            .find(|it| it.name == server.name && (it.pool.is_empty() || it.pool == server.pool))
-            .cloned()
+        of_list(&server.name).into_iter().find(|it| it.pool.is_empty() || it.pool == server.pool)
     };
     let follow = |server: PoolServer| match is_listed(&server) {
         Some(PoolServer { address, host, .. }) => {
@@ -170,9 +161,22 @@ async fn servers(
         }
         None => server,
     };
-    let servers: Vec<_> = servers.into_iter().map(follow).collect();
-    all.extend(servers);
-    all
+    servers.into_iter().map(follow).chain(names.iter().flat_map(|name| of_list(name))).collect()
+}
+
+/// An entry as a server of each of its pools; none if it has no address.
+fn listed_servers(name: &str, entry: &Backend) -> Vec<PoolServer> {
+    let Some(text) = &entry.address else { return Vec::new() };
+    let address = text.parse().ok();
+    let host = text.rsplit_once(':').filter(|_| address.is_none()).map(|(host, _)| host);
+    let server = |pool: &str| PoolServer {
+        pool: pool.into(),
+        name: name.into(),
+        address,
+        host: host.map(Into::into),
+        is_dynamic: false,
+    };
+    entry.pools().chain(entry.pool.is_none().then_some("")).map(server).collect()
 }
 
 /// The standing orders that a word ends: its own, and those for scopes of the one machine that has this name.
@@ -287,7 +291,10 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
 /// Fails unless some node knows the backend.
 pub(super) async fn known(service: &Service, name: &str, can_force: bool) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
-    if fleet.backends().get(name).is_some() {
+    if fleet.backends().get(name).is_some()
+        || fleet.view(name).drain.is_some()
+        || !fleet.margins(name).is_empty()
+    {
         return Ok(());
     }
     let mut names: BTreeSet<String> = fleet.all().into_keys().collect();

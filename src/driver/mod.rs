@@ -42,7 +42,7 @@ mod saved_lists;
 mod seeds;
 mod signing;
 #[cfg(feature = "srv")]
-mod srv;
+pub(crate) mod srv;
 mod state_file;
 mod stats;
 #[cfg(test)]

@@ -1,6 +1,9 @@
 //! Resolves seeds from DNS SRV records (RFC 2782). Answers need not be trusted, since every peer authenticates itself.
 //! Caches nothing, and a dropped lookup leaves no task behind.
 
+#[cfg(feature = "agent")]
+pub mod records;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{Error, ErrorKind, Result},
@@ -36,7 +39,13 @@ const FILE_LEN_MAX: u64 = 1 << 16;
 
 /// Name servers, in the order in which they are asked.
 #[derive(Clone)]
-pub(super) struct Resolver(Arc<[SocketAddr]>);
+pub(super) struct Resolver {
+    servers: Arc<[SocketAddr]>,
+    /// Some servers shorten a datagram without marking it as truncated.
+    over_tcp: bool,
+    /// An answer that is truncated even over TCP is an error.
+    needs_all: bool,
+}
 
 struct Target {
     priority: u16,
@@ -53,7 +62,7 @@ struct Query<'a> {
 
 impl Resolver {
     pub(super) fn new(servers: &[SocketAddr]) -> Self {
-        Self(servers.into())
+        Self { servers: servers.into(), over_tcp: false, needs_all: false }
     }
 
     /// The system's name servers, read again for each lookup because they change with the network.
@@ -112,13 +121,13 @@ impl Resolver {
     /// Queries the servers in turn and maps the first answer's records with `read`. Owner names are not checked: a
     /// CNAME may intervene, and a lying server could use the right name anyway.
     async fn ask<T>(&self, name: &str, kind: TYPE, read: fn(&RData<'_>) -> Option<T>) -> Result<Vec<T>> {
-        let tries = self.0.len().max(2); // a datagram may be lost
+        let tries = self.servers.len().max(2); // a datagram may be lost
         let wait = ASK_MAX / u32::try_from(tries).unwrap_or(u32::MAX);
         let mut fault = Error::other("no name server is known");
-        for server in self.0.iter().cycle().take(tries) {
+        for server in self.servers.iter().cycle().take(tries) {
             let id = fastrand::Rng::with_seed(clock::entropy()).u16(..);
             let query = Query { id, name, kind };
-            let answer = match timeout(wait, query.put_to(*server)).await {
+            let answer = match timeout(wait, query.put_to(*server, self.over_tcp)).await {
                 Ok(Ok(answer)) => answer,
                 Ok(Err(error)) => {
                     fault = Error::new(error.kind(), format!("name server {server}: {error}"));
@@ -131,6 +140,10 @@ impl Resolver {
             };
             let packet = query.read(&answer)?;
             match packet.rcode() {
+                RCODE::NoError if self.needs_all && packet.has_flags(PacketFlag::TRUNCATION) => {
+                    fault =
+                        Error::other(format!("name server {server} has more records than fit one answer"));
+                }
                 RCODE::NoError => return Ok(packet.answers.iter().filter_map(|r| read(&r.rdata)).collect()),
                 RCODE::NameError => return Err(Error::other(format!("{name:?} does not exist"))),
                 code => fault = Error::other(format!("name server {server} has no answer: {code:?}")),
@@ -141,8 +154,11 @@ impl Resolver {
 }
 
 impl Query<'_> {
-    async fn put_to(&self, server: SocketAddr) -> Result<Vec<u8>> {
+    async fn put_to(&self, server: SocketAddr, over_tcp: bool) -> Result<Vec<u8>> {
         let question = self.write()?;
+        if over_tcp {
+            return self.put_over_tcp(server, &question).await;
+        }
         let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
         socket.connect(server).await?;

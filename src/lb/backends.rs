@@ -1,20 +1,41 @@
-//! The shared list of backends: one record each, with address, weight, zone and pool. `fields` merges concurrent edits.
+//! The shared list of backends: one record each, with address, weight, zone, pools and labels.
+//!
+//! `listing` adds an entry's bookkeeping, `edits` writes single fields, and `fields` merges concurrent edits.
 
+#[cfg_attr(not(all(feature = "control", unix)), allow(dead_code, reason = "only the control socket edits"))]
+mod edits;
 mod fields;
+mod labels;
+mod listing;
 
-use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-pub(crate) use self::fields::EntryField;
 use self::fields::Stamped;
+pub use self::labels::BackendLabels;
+#[cfg(all(feature = "control", unix))]
+pub(crate) use self::{
+    edits::{BACKENDS_MAX, EntryWrite, POOLS_MAX},
+    listing::{EntryField, EntryOwner, Listing},
+};
 use super::table::{AttachedTable, TableLogic};
-use super::{Change, ChangeStream, check, drain::TARGET_LEN_MAX, list::SharedList};
+use super::{Change, ChangeStream, check, list::SharedList};
 use crate::driver::Core;
-use crate::{Cluster, Error, Options, StateType, Subscription, util::human};
+use crate::{
+    Cluster, Error, StateType, Subscription,
+    util::{human, shown},
+};
 
 /// The type of the list's records.
 pub(super) const TYPE: &str = "backend";
+/// The most pools of one backend.
+const OWN_POOLS_MAX: usize = 16;
 
 /// An entry of the shared backend list. For a missing field, each balancer keeps its configured value.
 ///
@@ -42,12 +63,13 @@ pub struct Backend {
     /// The backend's group: HAProxy's backend, Envoy's cluster, nginx's upstream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// The backend's pools besides `pool`. Releases up to 0.1.0 know only `pool`.
+    /// The backend's pools besides `pool`, up to 15. Releases up to 0.1.0 know only `pool`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub other_pools: Vec<String>,
-    /// Free-form facts about the backend, which templates see.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: BTreeMap<String, String>,
+    /// Up to 32 facts about the backend, which templates see. A name has 1 to 128 of `A-Z a-z 0-9 . _ - /`, and a text up to
+    /// 256 bytes without control characters.
+    #[serde(skip_serializing_if = "BackendLabels::is_empty")]
+    pub labels: BackendLabels,
     /// If set, the reason why no balancer may send the backend new requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disabled: Option<String>,
@@ -68,24 +90,63 @@ impl Backend {
         self.pool.iter().chain(&self.other_pools).map(String::as_str)
     }
 
+    /// Puts the backend into exactly these pools. A repeated name counts once.
+    pub fn set_pools(&mut self, pools: impl IntoIterator<Item = impl Into<String>>) {
+        let mut seen = BTreeSet::<String>::new();
+        let mut pools = pools.into_iter().map(Into::into).filter(|pool: &String| seen.insert(pool.clone()));
+        (self.pool, self.other_pools) = (pools.next(), pools.collect());
+    }
+
     /// The reason why the entry disables the backend, if it does.
     pub(crate) fn off(&self) -> Option<&str> {
         self.disabled.as_deref().or_else(|| (self.weight == Some(0)).then_some("its weight is 0"))
     }
 
-    /// Also refuses a mistyped IPv4 address, which a stored entry may have.
+    /// Also refuses a mistyped IPv4 address, and wrong pools and labels, which a stored record may have.
     pub(crate) fn check_new(&self) -> Result<(), Error> {
         if let Some(address) = self.address.as_ref().filter(|address| human::is_mistyped_ip(address)) {
             let fault = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
-            return Err(check::refused("the address", format!("{address:?}"), fault));
+            return Err(check::refused("the address", shown::quoted(address), fault));
         }
+        self.check_pools()?;
+        self.labels.check()?;
         self.check()
+    }
+
+    fn check_pools(&self) -> Result<(), Error> {
+        let count = self.pools().count();
+        if count > OWN_POOLS_MAX {
+            let fault = format!("a backend is in at most {OWN_POOLS_MAX} pools");
+            return Err(check::refused("a count", count.to_string(), &fault));
+        }
+        if count > 1 && self.pools().any(str::is_empty) {
+            return Err(check::refused(
+                "a pool name",
+                "0 bytes".into(),
+                "each of several pools needs a name",
+            ));
+        }
+        self.other_pools.iter().try_for_each(|pool| check::text("the pool", pool))
+    }
+
+    /// Drops further pools and labels that are invalid. Earlier releases ignore them, and so go on using the backend.
+    fn normalised(mut self) -> Self {
+        if self.labels.check().is_err() {
+            self.labels = BackendLabels::default();
+        }
+        let is_valid = self.check_pools().is_ok();
+        let others = std::mem::take(&mut self.other_pools);
+        if is_valid && !others.is_empty() {
+            let first = self.pool.take();
+            self.set_pools(first.into_iter().chain(others));
+        }
+        self
     }
 
     fn check(&self) -> Result<(), Error> {
         if let Some(address) = self.address.as_ref().filter(|address| !is_address(address)) {
             let fault = "use ip:port, [ipv6]:port or host:port";
-            return Err(check::refused("the address", format!("{address:?}"), fault));
+            return Err(check::refused("the address", shown::quoted(address), fault));
         }
         let texts = [("the zone", &self.zone), ("the pool", &self.pool), ("the reason", &self.disabled)];
         texts.into_iter().try_for_each(|(what, text)| check::text(what, text.as_deref().unwrap_or_default()))
@@ -101,6 +162,19 @@ fn is_address(text: &str) -> bool {
     let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
     let is_host = || text.rsplit_once(':').is_some_and(|(host, port)| is_name(host) && is_port(port));
     text.parse::<SocketAddr>().map_or_else(|_| is_host(), |address| address.port() > 0)
+}
+
+/// Reads a field that a record from before its introduction may have with another type.
+fn or_default<'de, T: Deserialize<'de> + Default, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Field<T> {
+        Ours(T),
+        Foreign(de::IgnoredAny),
+    }
+    Ok(if let Field::Ours(value) = Field::deserialize(deserializer)? { value } else { T::default() })
 }
 
 impl<'de> Deserialize<'de> for Backend {
@@ -126,14 +200,17 @@ impl<'de> Deserialize<'de> for Backend {
                     weight: Option<u32>,
                     zone: Option<String>,
                     pool: Option<String>,
+                    #[serde(deserialize_with = "or_default")]
                     other_pools: Vec<String>,
-                    labels: BTreeMap<String, String>,
+                    #[serde(deserialize_with = "or_default")]
+                    labels: BackendLabels,
                     disabled: Option<String>,
                     below_floor: bool,
                 }
                 let Fields { address, weight, zone, pool, other_pools, labels, disabled, below_floor } =
                     Fields::deserialize(de::value::MapAccessDeserializer::new(fields))?;
-                Ok(Backend { address, weight, zone, pool, other_pools, labels, disabled, below_floor })
+                Ok(Backend { address, weight, zone, pool, other_pools, labels, disabled, below_floor }
+                    .normalised())
             }
         }
 
@@ -192,10 +269,11 @@ impl Backends {
     ///
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::InvalidKey`] unless the name has 1 to 479 bytes; [`Error::InvalidReport`] if the
-    /// address has no port or is a mistyped IPv4 address, or a text has more than 1,024 bytes; [`Error::Forbidden`].
+    /// address has no port or is a mistyped IPv4 address, a text has more than 1,024 bytes, or the pools or labels are
+    /// beyond their bounds; [`Error::Forbidden`].
     pub fn set(&self, name: impl AsRef<str>, backend: Backend) -> Result<(), Error> {
         let name = name.as_ref();
-        check::key_within(name, TARGET_LEN_MAX)?;
+        Self::check_name(name)?;
         backend.check_new()?;
         let (driver, past) = (self.0.driver().ok_or(Error::NotRunning)?, self.0.look(|list| list.past(name)));
         let stamp = |core: &mut Core, now| {
@@ -203,42 +281,7 @@ impl Backends {
             core.version_above(past.current(last.as_ref(), self.0.node()).latest(), last.as_ref(), now)
         };
         let version = driver.command(stamp).ok_or(Error::NotRunning)?;
-        self.0.put(name, &Stamped::whole(backend, version))
-    }
-
-    /// Gives these fields of an entry the values that they have in `values`. Concurrent edits of other fields stay.
-    /// Returns the entry before and after.
-    #[cfg_attr(not(feature = "control"), allow(dead_code, reason = "only the control socket edits"))]
-    pub(crate) fn edit(
-        &self,
-        name: &str,
-        fields: &[EntryField],
-        values: &Backend,
-    ) -> Result<[Backend; 2], Error> {
-        check::key_within(name, TARGET_LEN_MAX)?;
-        values.check_new()?;
-        let (driver, of) = (self.0.driver().ok_or(Error::NotRunning)?, StateType::shared(TYPE));
-        let _paused = self.0.pause_feeder();
-        let past = self.0.look(|list| list.past(name));
-        let write = |core: &mut Core, now| {
-            let last = core.last_write(&of, name);
-            let old = past.current(last.as_ref(), self.0.node());
-            let new = old.edited(fields, values, core.version_above(old.latest(), last.as_ref(), now));
-            let (value, options): (_, Options) = new.record()?;
-            // With the next version, a concurrent write of an earlier release wins, and so is seen and merged.
-            let written = match last.filter(|last| !last.deleted) {
-                Some(last) => {
-                    core.write_at((&of, name), (last.version.saturating_add(1), value), options, now)?
-                }
-                None => Some(core.broadcast(&of, name, value, options, now)?),
-            };
-            Ok::<_, Error>((written, [old.entry, new.entry]))
-        };
-        let (written, entries) = driver.command(write).ok_or(Error::NotRunning)??;
-        if let Some(written) = written {
-            self.0.act(|list, _, changes| list.put(&written, changes));
-        }
-        Ok(entries)
+        self.0.put(name, &Stamped::whole(backend.normalised(), version))
     }
 
     /// Removes a backend. Returns whether it was listed.

@@ -17,6 +17,11 @@ pub(crate) trait ListEntry: Clone + PartialEq + Send + Sync + 'static {
 
     /// Reads the record that has won under a name. `is_own` if this node wrote it.
     fn read(record: &SyncableState, is_own: bool, past: &mut Self::Past) -> Result<ReadEntry<Self>, Error>;
+
+    /// The groups in which the list counts this entry.
+    fn groups(&self) -> impl Iterator<Item = &str> {
+        std::iter::empty()
+    }
 }
 
 /// The meaning of a list's record.
@@ -59,7 +64,8 @@ struct Stored<V: ListEntry> {
     /// Removed locally, and not yet confirmed by the store.
     is_removed: bool,
     reading: u64,
-    past: V::Past,
+    /// Boxed, because the nodes of the map are half empty.
+    past: Box<V::Past>,
 }
 
 pub(crate) struct SharedList<V: ListEntry> {
@@ -68,6 +74,9 @@ pub(crate) struct SharedList<V: ListEntry> {
     stored: BTreeMap<Arc<str>, Stored<V>>,
     repairs: BTreeMap<String, TableWrite>,
     views: Arc<Views<V>>,
+    /// The number of views, and of those in each group.
+    shown: usize,
+    groups: BTreeMap<String, usize>,
     reading: u64,
     unreadable: Unreadable,
 }
@@ -80,6 +89,8 @@ impl<V: ListEntry> SharedList<V> {
             stored: BTreeMap::new(),
             repairs: BTreeMap::new(),
             views: Arc::default(),
+            shown: 0,
+            groups: BTreeMap::new(),
             reading: 0,
             unreadable: Unreadable::default(),
         }
@@ -90,7 +101,16 @@ impl<V: ListEntry> SharedList<V> {
     }
 
     pub(super) fn past(&self, name: &str) -> V::Past {
-        self.stored.get(name).map(|stored| stored.past.clone()).unwrap_or_default()
+        self.stored.get(name).map(|stored| (*stored.past).clone()).unwrap_or_default()
+    }
+
+    pub(super) fn pasts(&self) -> impl Iterator<Item = (&str, &V::Past)> {
+        self.stored.iter().map(|(name, stored)| (&**name, &*stored.past))
+    }
+
+    /// The number of entries, and of those in each group.
+    pub(super) const fn counts(&self) -> (usize, &BTreeMap<String, usize>) {
+        (self.shown, &self.groups)
     }
 
     pub(super) fn put(&mut self, record: &SyncableState, changes: &mut Changes<V>) {
@@ -102,11 +122,11 @@ impl<V: ListEntry> SharedList<V> {
             return;
         }
         let key = shared_key(&self.stored, key);
-        let mut past = self.past(&key);
+        let mut past = self.stored.remove(&key).map(|stored| stored.past).unwrap_or_default();
         let ReadEntry { entry, repair } = V::read(record, record.source_node == self.me, &mut past)
             .unwrap_or_else(|error| {
                 self.unreadable.note(record, error, &mut changes.lines);
-                past = V::Past::default();
+                *past = V::Past::default();
                 ReadEntry { entry: None, repair: None }
             });
         self.repairs.remove(&*key);
@@ -118,11 +138,11 @@ impl<V: ListEntry> SharedList<V> {
         }
         let stored = Stored { version, is_removed: false, reading: self.reading, past };
         self.stored.insert(Arc::clone(&key), stored);
-        changes.show(&self.views, &key, entry);
+        self.show(&key, entry, changes);
     }
 
     /// Applies a removal: a confirmed one from the store, or a local one.
-    fn remove(&mut self, record: &SyncableState, is_confirmed: bool, changes: &mut Changes<V>) {
+    pub(super) fn remove(&mut self, record: &SyncableState, is_confirmed: bool, changes: &mut Changes<V>) {
         let version = (record.version, record.source_node.clone());
         let Some((key, stored)) = self.stored.get_key_value(record.key.as_str()) else { return };
         if stored.version > version {
@@ -135,10 +155,25 @@ impl<V: ListEntry> SharedList<V> {
         } else {
             self.stored.insert(
                 Arc::clone(&key),
-                Stored { version, is_removed: true, reading: self.reading, past: V::Past::default() },
+                Stored { version, is_removed: true, reading: self.reading, past: Box::default() },
             );
         }
-        changes.show(&self.views, &key, None);
+        self.show(&key, None, changes);
+    }
+
+    fn show(&mut self, key: &Arc<str>, new: Option<V>, changes: &mut Changes<V>) {
+        let old = self.views.get(key);
+        self.shown = self.shown + usize::from(new.is_some()) - usize::from(old.is_some());
+        for group in new.iter().flat_map(V::groups) {
+            *self.groups.entry(group.into()).or_default() += 1;
+        }
+        for group in old.iter().flat_map(|old| old.groups()) {
+            match self.groups.get_mut(group) {
+                Some(size) if *size > 1 => *size -= 1,
+                _ => _ = self.groups.remove(group),
+            }
+        }
+        changes.show(&self.views, key, new);
     }
 }
 
@@ -173,7 +208,7 @@ impl<V: ListEntry> TableLogic for SharedList<V> {
         let gone: Vec<_> = gone.map(|(key, _)| Arc::clone(key)).collect();
         for key in gone {
             self.stored.remove(&key);
-            changes.show(&self.views, &key, None);
+            self.show(&key, None, changes);
         }
     }
 

@@ -87,14 +87,15 @@ async fn a_reader_can_read_everything_and_change_nothing() {
     host.run(SERVICE, "backends add web-1 10.0.0.1:80", 0);
     host.run(SERVICE, "limits set all api/* 5/s", 0);
     let reads = "members, info, stats, top --json, explain lb-1, keys, get backend, events, backends, balancers, \
-                 limits, roles";
+                 limits, roles, export, sources, apply /dev/null --dry-run";
     for line in reads.split(", ") {
         host.run(READER, line, 0);
     }
     assert!(host.run(READER, "limits show k", 1).contains("no rule applies"));
     let changes = "drain web-1, undrain web-1, disable web-1, enable web-1, weight web-1 5, backends add b 10.0.0.2:80, \
                    backends remove web-1, limits set all * 1/s, limits reset k, limits remove all, set notes k v, \
-                   remove notes k, forget lb-9, join no-port, freeze, thaw, reload, leave, roles --adopt-from lb-2";
+                   remove notes k, forget lb-9, join no-port, freeze, thaw, reload, leave, roles --adopt-from lb-2, \
+                   apply /dev/null";
     for line in changes.split(", ") {
         assert!(host.run(READER, line, 3).contains("may only read"), "{line}");
     }

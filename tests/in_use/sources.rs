@@ -1,1 +1,348 @@
-//! Tests.
+//! `[[source]]` with commands, dnsmasq and Kubernetes' API server.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    process::{Child, Command, Stdio},
+};
+
+use phalanx::{Cluster, lb::Fleet};
+use serde_json::{Value, json};
+
+use crate::{
+    agents::{Agent, Desk, outcome, reserved_port},
+    common::{node, skip::require, until},
+};
+
+/// A program that a test has started, and that ends with it.
+struct Server(Child);
+
+impl Server {
+    fn start(desk: &Desk, program: &str, arguments: &str) -> Self {
+        let mut command = Command::new(program);
+        command.args(arguments.split_whitespace()).current_dir(desk.dir.path());
+        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn source(pool: &str, settings: &str) -> String {
+    format!("[[source]]\npool = '{pool}'\ninterval = '100ms'\n{settings}\n")
+}
+
+async fn start(desk: &Desk, name: &str, cluster: &str, settings: &str) -> Agent {
+    desk.configure(name, &format!("bind-port = 0\n{cluster}"), settings);
+    desk.start_configured(name).await
+}
+
+/// Replaces a file in one step.
+fn put(desk: &Desk, name: &str, text: &str) {
+    fs::write(desk.path("new"), text).unwrap();
+    fs::rename(desk.path("new"), desk.path(name)).unwrap();
+}
+
+fn rows(agent: &Agent, command: &str) -> Vec<Value> {
+    serde_json::from_value(agent.connect().ask(&json!({ "command": command }))[command].take()).unwrap()
+}
+
+/// The backends of a pool, by name.
+fn pool(agent: &Agent, pool: &str) -> BTreeMap<String, Value> {
+    let rows = rows(agent, "backends").into_iter().filter(|row| row["entry"]["pool"] == pool);
+    rows.map(|row| (row["name"].as_str().unwrap().into(), row)).collect()
+}
+
+/// The names in a pool, each with its state unless that is `ready`.
+fn listed(agent: &Agent, name: &str) -> String {
+    let word = |(name, row): (String, Value)| format!("{name}:{}", row["state"].as_str().unwrap());
+    pool(agent, name).into_iter().map(word).collect::<Vec<_>>().join(" ").replace(":ready", "")
+}
+
+async fn until_listed(agent: &Agent, pool: &str, wanted: &str) {
+    until(&format!("pool {pool} has {wanted}"), || listed(agent, pool) == wanted).await;
+}
+
+async fn until_says(agent: &Agent, source: &str, text: &str) {
+    let says = |row: &Value| row["source"] == source && row["why"].as_str().unwrap().contains(text);
+    until(&format!("source {source} says {text}"), || rows(agent, "sources").iter().any(says)).await;
+}
+
+#[tokio::test]
+async fn a_failing_command_is_never_an_empty_list() {
+    let desk = Desk::new();
+    put(
+        &desk,
+        "list",
+        r"printf '\357\273\277# two\r\na 127.0.0.1:81 weight=5 zone=fra rack=7\r\n\r\n::1\n::1'",
+    );
+    let agent = start(&desk, "lb-1", "", &source("web", "command = 'sh list'\nport = 80\ntimeout = 2")).await;
+    until_listed(&agent, "web", "a web---1-80").await;
+    let entry = json!({ "address": "127.0.0.1:81", "weight": 5, "zone": "fra", "pool": "web", "labels": { "rack": "7" } });
+    assert_eq!(pool(&agent, "web")["a"]["entry"], entry);
+    for (script, says) in [
+        ("echo ::1; echo denied >&2; exit 7", "exit status: 7: denied"),
+        ("true", "prints no backend"),
+        ("echo ::1; echo error", "line 2"),
+        ("echo a ::1; echo a 127.0.0.1", "another address"),
+        ("yes ::1", "more than 8 MiB"),
+        ("echo ::1; sleep 600", "timeout"),
+    ] {
+        put(&desk, "list", script);
+        until_says(&agent, "web", says).await;
+        assert_eq!(listed(&agent, "web"), "a web---1-80", "{script}");
+    }
+    assert!(desk.log("lb-1").contains("a source fails") && desk.ok(&agent, &["sources"]).contains("failing"));
+    assert!(
+        agent
+            .connect()
+            .ask(&json!({ "command": "members" }))
+            .to_string()
+            .contains("1 source not followed: web")
+    );
+    assert!(!desk.ok(&agent, &["export"]).contains("[[backend]]"));
+    assert!(desk.ok(&agent, &["apply", "-", "--prune", "--allow-empty"]).starts_with("nothing to change"));
+    assert!(
+        desk.run(&agent, &["apply", "-"], "[[backend]]\nname = 'a'\nzone = 'x'")
+            .err
+            .contains("source web keeps")
+    );
+}
+
+#[tokio::test]
+async fn a_source_keeps_the_floor_and_what_operators_have_ordered() {
+    let desk = Desk::new();
+    put(&desk, "list", "a 127.0.0.1:1\nb 127.0.0.1:2\nc 127.0.0.1:3\nd 127.0.0.1:4");
+    let settings = format!("min-ready = 2\n{}", source("web", "command = 'cat list'\nallow-empty = true"));
+    let agent = start(&desk, "lb-1", "", &settings).await;
+    until_listed(&agent, "web", "a b c d").await;
+    for order in [&["disable", "a"][..], &["weight", "d", "3"], &["backends", "add", "hand", "127.0.0.1:9"]] {
+        desk.ok(&agent, order);
+    }
+    put(&desk, "list", "");
+    until_listed(&agent, "web", "c d").await;
+    until_says(&agent, "web", "c and 1 more are gone, but kept by the floor").await;
+    put(&desk, "list", "a 127.0.0.1:1\nb 127.0.0.1:2\nd 127.0.0.1:4 weight=9\nhand 127.0.0.1:5");
+    until_listed(&agent, "web", "a:disabled b d").await;
+    until_says(&agent, "web", "hand is listed by hand").await;
+    assert_eq!(pool(&agent, "web")["d"]["entry"]["weight"], 3);
+}
+
+#[tokio::test]
+async fn pools_follow_all_records_of_dnsmasq() {
+    if !require("dnsmasq", "--version") {
+        return;
+    }
+    let (desk, at) = (Desk::new(), reserved_port());
+    let dnsmasq = |records: &str| {
+        let own = "-k -C /dev/null --pid-file= --no-resolv --no-hosts --bind-interfaces -a 127.0.0.1";
+        Server::start(&desk, "dnsmasq", &format!("{own} -p {} {records}", at.port()))
+    };
+    // 60 addresses do not fit a datagram. Without `--local`, dnsmasq refuses the question for AAAA.
+    let many: Vec<_> = (1..=60).map(|n| format!("--host-record=many.test,127.0.1.{n}")).collect();
+    let service =
+        "-W _http._tcp.test,a.test,81,1,0 -W _http._tcp.test,b.test,82,1,30 -W _http._tcp.test,a.test,83,2,1";
+    let server = dnsmasq(&format!(
+        "{} {service} --host-record=a.test,127.0.0.1,::1 --host-record=b.test,::1",
+        many.join(" ")
+    ));
+    let sources = [
+        ("many", "dns = 'many.test'\nport = 80"),
+        ("both", "dns = 'A.test.'\nport = 80"),
+        ("six", "dns = 'a.test'\ntype = 'AAAA'\nport = 80\ntcp = true"),
+        ("srv", "dns = '_http._tcp.test'"),
+    ];
+    let sources = sources.map(|(pool, lines)| source(pool, &format!("{lines}\nname-server = '{at}'")));
+    let agent = start(&desk, "lb-1", "", &sources.concat()).await;
+    let wanted = ["both---1-80 both-127.0.0.1-80", "six---1-80", "srv---1-82 srv-127.0.0.1-81"];
+    let is_whole =
+        || pool(&agent, "many").len() == 60 && ["both", "six", "srv"].map(|it| listed(&agent, it)) == wanted;
+    until("all records are listed", is_whole).await;
+    assert!(pool(&agent, "srv").values().map(|row| row["entry"]["weight"].as_u64()).eq([Some(30), Some(1)]));
+
+    drop(server);
+    until_says(&agent, "many", "name server").await;
+    let server = dnsmasq(&format!("{service} --host-record=a.test,127.0.0.1 --local=/many.test/b.test/"));
+    for (source, says) in
+        [("many", "does not exist"), ("both", "only one of A and AAAA"), ("srv", "\"b.test\" does not exist")]
+    {
+        until_says(&agent, source, says).await;
+    }
+    assert!(is_whole());
+    drop(server);
+    let _server = dnsmasq("--host-record=a.test,127.0.0.2 --local=/test/");
+    until_listed(&agent, "both", "both-127.0.0.2-80").await;
+    until_says(&agent, "six", "has no address").await;
+    assert_eq!(listed(&agent, "six"), wanted[1]);
+}
+
+#[test]
+fn a_wrong_source_is_refused_with_the_remedy() {
+    let desk = Desk::new();
+    for (settings, says) in [
+        (source("web", ""), "either dns or command"),
+        (source("web", "dns = 'a.test'"), "port = 80"),
+        (source("web", "dns = 'a.test:80'"), "use a full name"),
+        (source("web", "dns = 'a.test'\ntype = 'MX'"), "\"SRV\""),
+        (source("web", "dns = '_a.test'\nname-server = 'ns'"), "IP:PORT"),
+        (source("web", "command = 'true'\ntimeout = 0"), "100ms"),
+        (source("web", "command = 'true'\ntcp = true"), "are for dns"),
+        (source("web", "command = 'true'").repeat(2), "two sources"),
+        ("[[source]]\ncommand = 'true'".into(), "needs a pool"),
+    ] {
+        desk.configure("lb-1", "bind-port = 0", &settings);
+        let ran = outcome(&desk.command(&["agent", "--config", "lb-1.toml"]).output().unwrap());
+        assert!(ran.code == Some(3) && ran.err.contains(says), "{settings}\n{}", ran.err);
+    }
+}
+
+#[cfg(feature = "slow-tests")]
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_gone_backend_is_drained_first_even_across_a_restart() {
+        let desk = Desk::new();
+        let program = Cluster::new(node(&desk.authority, "proxy", &[])).unwrap();
+        let fleet = Fleet::attach(&program).unwrap();
+        program.start().await.unwrap();
+        let seeds = format!("seeds = ['{}']", program.local_node().address);
+        let all = "a 127.0.0.1:1\nb 127.0.0.1:2\nc 127.0.0.1:3\nd 127.0.0.1:4\ne 127.0.0.1:5";
+        put(&desk, "list", all);
+        let agent = start(&desk, "lb-1", &seeds, &source("web", "command = 'cat list'")).await;
+        until_listed(&agent, "web", "a b c d e").await;
+        let [_b, _c, _d, request] = ["b", "c", "d", "e"].map(|name| fleet.opened(name));
+        desk.ok(&agent, &["drain", "b"]);
+        put(&desk, "list", "a 127.0.0.1:1");
+        until_listed(&agent, "web", "a b:draining c:draining d:draining e:draining").await;
+        desk.ok(&agent, &["drain", "c"]);
+        let is_taken_over =
+            || fleet.drains().status("c").orders.iter().any(|order| order.drain.why.is_empty());
+        until("the program has the operator's order", is_taken_over).await;
+
+        drop(agent);
+        put(&desk, "list", all.rsplit_once('\n').unwrap().0);
+        let agent = desk.start_configured("lb-1").await;
+        until_listed(&agent, "web", "a b:draining c:draining d e:draining").await;
+        drop(request);
+        until("e is removed, and its drain too", || !fleet.drains().all().contains_key("e")).await;
+        assert_eq!(listed(&agent, "web"), "a b:draining c:draining d");
+
+        drop(agent);
+        put(&desk, "list", "a 127.0.0.1:1");
+        let agent =
+            start(&desk, "lb-1", &seeds, &source("web", "command = 'cat list'\ndrain-timeout = 0.1")).await;
+        until_listed(&agent, "web", "a").await;
+        until("the timeout is logged", || desk.log("lb-1").contains("within drain-timeout")).await;
+        program.stop().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn one_able_agent_writes_and_another_takes_over() {
+        let (desk, mut agents) = (Desk::new(), Vec::<Agent>::new());
+        for (name, state) in [("lb-1", "unable"), ("ops-2", "writing"), ("ops-1", "standby")] {
+            if state != "unable" {
+                desk.grant(name, "operator");
+            }
+            put(&desk, &format!("{name}.list"), &format!("by-{name} 127.0.0.1:80"));
+            let seeds: Vec<_> = agents.iter().map(|agent| &agent.address).collect();
+            let settings = source("web", &format!("command = 'cat {name}.list'"));
+            let agent = start(&desk, name, &format!("roles = 'enforce'\nseeds = {seeds:?}"), &settings).await;
+            until(state, || {
+                rows(&agent, "sources").iter().any(|row| row["node_id"] == name && row["state"] == state)
+            })
+            .await;
+            agents.push(agent);
+        }
+        until_listed(&agents[0], "web", "by-ops-2").await;
+        assert!(!desk.log("ops-1").contains("now writes"));
+        put(&desk, "ops-2.list", "");
+        until_listed(&agents[0], "web", "by-ops-1").await;
+        put(&desk, "ops-2.list", "again 127.0.0.1:80");
+        agents[0].signal("TERM");
+        agents[0].ended().await;
+        agents.pop();
+        until_listed(&agents[1], "web", "again").await;
+    }
+
+    /// Starts etcd and an API server, and writes a `kubeconfig` for them.
+    fn kubernetes(desk: &Desk) -> [Server; 2] {
+        let [store, peer, api] = [(); 3].map(|()| reserved_port());
+        let made = Command::new("openssl").args(["genrsa", "-out"]).arg(desk.path("accounts.key")).output();
+        assert!(made.unwrap().status.success());
+        put(desk, "users.csv", "test,test,1,system:masters\n");
+        let config = json!({
+            "current-context": "it",
+            "clusters": [{ "name": "it", "cluster": { "server": format!("https://{api}"), "certificate-authority": "api/apiserver.crt" } }],
+            "users": [{ "name": "it", "user": { "token": "test" } }],
+            "contexts": [{ "name": "it", "context": { "cluster": "it", "user": "it" } }],
+        });
+        put(desk, "kubeconfig", &config.to_string());
+        let etcd = format!(
+            "--listen-client-urls http://{store} --advertise-client-urls http://{store} --listen-peer-urls http://{peer} \
+             --initial-advertise-peer-urls http://{peer} --initial-cluster default=http://{peer}"
+        );
+        let server = format!(
+            "--etcd-servers http://{store} --bind-address 127.0.0.1 --advertise-address 127.0.0.1 --secure-port {} \
+             --endpoint-reconciler-type none --cert-dir api --token-auth-file users.csv --service-account-issuer test \
+             --service-account-key-file accounts.key --service-account-signing-key-file accounts.key",
+            api.port()
+        );
+        [Server::start(desk, "etcd", &etcd), Server::start(desk, "kube-apiserver", &server)]
+    }
+
+    #[tokio::test]
+    async fn the_manuals_recipe_follows_endpoint_slices() {
+        let programs = [
+            ("etcd", "--version"),
+            ("kube-apiserver", "--version"),
+            ("kubectl", "help"),
+            ("openssl", "version"),
+        ];
+        if !programs.iter().all(|(program, argument)| require(program, argument)) {
+            return;
+        }
+        let desk = Desk::new();
+        let servers = kubernetes(&desk);
+        let slice = |name: &str, endpoints: Value| {
+            let slice = json!({
+                "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "endpoints": endpoints,
+                "addressType": if name == "six" { "IPv6" } else { "IPv4" },
+                "metadata": { "name": name, "labels": { "kubernetes.io/service-name": "web" } },
+                "ports": [{ "name": "metrics", "port": 9100 }, { "name": "http", "port": 8080 }],
+            });
+            put(&desk, "slice.json", &slice.to_string());
+            let arguments = "--kubeconfig kubeconfig --cache-dir cache apply --server-side --validate=false -f slice.json";
+            Server::start(&desk, "kubectl", arguments).0.wait().unwrap().success()
+        };
+        // The API refuses loopback addresses. Nothing connects to these.
+        let endpoints = |is_ready: bool| {
+            json!([
+                { "addresses": ["192.0.2.1"], "conditions": { "ready": is_ready }, "zone": "fra", "targetRef": { "name": "web-x" } },
+                { "addresses": ["192.0.2.2"] },
+                { "addresses": ["192.0.2.3"], "conditions": { "ready": false, "serving": true, "terminating": true } },
+            ])
+        };
+        until("the API server answers", || slice("empty", Value::Null)).await;
+        assert!(slice("four", endpoints(true)) && slice("six", json!([{ "addresses": ["2001:db8::1"] }])));
+
+        let recipe = include_str!("../../docs/sources.md").split_once("## Kubernetes").unwrap().1;
+        let block = |head: &str| recipe.split_once(head).unwrap().1.split_once("```").unwrap().0;
+        put(&desk, "endpoints.tmpl", block("```text\n"));
+        let settings = block("```toml\n").replace("/var/lib/phalanx/", "") + "interval = '500ms'";
+        let agent = start(&desk, "lb-1", "", &settings).await;
+        let others = "web-192.0.2.2-8080 web-2001-db8--1-8080";
+        until_listed(&agent, "web", &format!("web-192.0.2.1-8080 {others}")).await;
+        let entry = &pool(&agent, "web")["web-192.0.2.1-8080"]["entry"];
+        assert_eq!((&entry["zone"], &entry["labels"]["pod"]), (&json!("fra"), &json!("web-x")));
+        assert!(slice("four", endpoints(false)));
+        until_listed(&agent, "web", others).await;
+        drop(servers);
+        until_says(&agent, "web", "the command failed").await;
+        assert_eq!(listed(&agent, "web"), others);
+    }
+}

@@ -3,106 +3,105 @@
 //! An entry stays one record, which earlier releases read as it is. The record also has the version of each field. A node
 //! that sees a record win over one with a later field writes the merged entry, and uses that meanwhile.
 //!
-//! Earlier releases write whole entries without versions. Each of their commands changes one thing, so a record that
-//! changes more and takes back a command's value was written without knowledge of that command.
+//! Earlier releases write whole entries without versions, and drop the fields that they do not know. Each of their commands
+//! changes one thing, so a record that changes more and takes back a command's value was written without knowledge of that
+//! command. They never repair a record, so one repair ends the matter.
 
-use std::{collections::BTreeMap, time::Duration};
+#[cfg(test)]
+mod tests;
 
-use serde::{Deserialize, Serialize};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
-use super::Backend;
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::listing::{EntryField, EntryOwner, Listing};
+use super::{Backend, or_default};
 use crate::lb::list::{ListEntry, ReadEntry};
 use crate::{Error, NodeId, Options, SyncableState, Value};
 
 /// An entry whose last field was unset stays as a record for this long. A removal would win over concurrent edits.
 const EMPTY_STAYS: Duration = Duration::from_secs(24 * 3_600);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum EntryField {
-    Address,
-    Weight,
-    Zone,
-    Pool,
-    Disabled,
-    BelowFloor,
+/// The part of a record that stands beside the fields of [`Backend`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Bookkeeping {
+    versions: Option<Versions>,
+    /// The record's `weight` is an operator's.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    overridden: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    declared_weight: Option<u32>,
+    #[serde(skip_serializing_if = "EntryOwner::is_hand", deserialize_with = "or_default")]
+    owner: EntryOwner,
 }
 
-impl EntryField {
-    const ALL: [Self; 6] =
-        [Self::Address, Self::Weight, Self::Zone, Self::Pool, Self::Disabled, Self::BelowFloor];
-
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Address => "address",
-            Self::Weight => "weight",
-            Self::Zone => "zone",
-            Self::Pool => "pool",
-            Self::Disabled => "disabled",
-            Self::BelowFloor => "below_floor",
-        }
-    }
-
-    pub(crate) fn copy(self, from: &Backend, to: &mut Backend) {
-        match self {
-            Self::Address => to.address.clone_from(&from.address),
-            Self::Weight => to.weight = from.weight,
-            Self::Zone => to.zone.clone_from(&from.zone),
-            Self::Pool => to.pool.clone_from(&from.pool),
-            Self::Disabled => to.disabled.clone_from(&from.disabled),
-            Self::BelowFloor => to.below_floor = from.below_floor,
-        }
-    }
-
-    fn differs(self, one: &Backend, other: &Backend) -> bool {
-        let mut copy = one.clone();
-        self.copy(other, &mut copy);
-        copy != *one
-    }
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Versions {
     /// The version of the fields that are not in `edits`.
     base: u64,
     /// The fields that commands have set, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    edits: BTreeMap<String, u64>,
+    edits: BTreeMap<Cow<'static, str>, u64>,
 }
 
-/// An entry with the versions of its fields, as it is written.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+/// A listing with the versions of its fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stamped {
-    #[serde(flatten)]
-    pub(super) entry: Backend,
-    versions: Versions,
+    pub(super) listing: Listing,
+    base: u64,
+    /// The version of each field that a command has set, and 0 for the others.
+    edits: [u64; EntryField::ALL.len()],
+}
+
+impl Serialize for Stamped {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Written {
+            #[serde(flatten)]
+            entry: Backend,
+            #[serde(flatten)]
+            books: Bookkeeping,
+        }
+        let edited = EntryField::ALL.into_iter().filter(|field| self.is_edited(*field));
+        let edits = edited.map(|field| (field.name().into(), self.version(field))).collect();
+        let Listing { entry, operator_weight, owner } = &self.listing;
+        let books = Bookkeeping {
+            versions: Some(Versions { base: self.base, edits }),
+            overridden: operator_weight.is_some(),
+            declared_weight: operator_weight.and(entry.weight),
+            owner: owner.clone(),
+        };
+        Written { entry: self.listing.effective(), books }.serialize(serializer)
+    }
 }
 
 impl Stamped {
     pub(super) fn whole(entry: Backend, version: u64) -> Self {
-        Self { entry, versions: Versions { base: version, edits: BTreeMap::new() } }
+        Self { listing: entry.into(), base: version, ..Self::default() }
     }
 
     fn version(&self, field: EntryField) -> u64 {
-        self.versions.edits.get(field.name()).copied().unwrap_or(self.versions.base)
+        if self.is_edited(field) { self.edits[field as usize] } else { self.base }
     }
 
     /// The greatest version of a field.
     pub(super) fn latest(&self) -> u64 {
-        self.versions.edits.values().fold(self.versions.base, |latest, version| latest.max(*version))
+        self.edits.into_iter().fold(self.base, u64::max)
     }
 
-    fn is_edited(&self, field: EntryField) -> bool {
-        self.versions.edits.contains_key(field.name())
+    pub(super) const fn is_edited(&self, field: EntryField) -> bool {
+        self.edits[field as usize] > 0
     }
 
-    fn take(&mut self, field: EntryField, from: &Backend, version: u64) {
-        field.copy(from, &mut self.entry);
-        self.versions.edits.insert(field.name().into(), version);
+    fn take(&mut self, field: EntryField, from: &Listing, version: u64) {
+        field.copy(from, &mut self.listing);
+        self.edits[field as usize] = version;
     }
 
     /// Sets fields with the version `stamp`, or a later one if they have that already.
-    pub(super) fn edited(&self, fields: &[EntryField], values: &Backend, stamp: u64) -> Self {
+    pub(super) fn edited(&self, fields: &[EntryField], values: &Listing, stamp: u64) -> Self {
         let mut new = self.clone();
         for field in fields {
             new.take(*field, values, stamp.max(self.version(*field).saturating_add(1)));
@@ -111,7 +110,9 @@ impl Stamped {
     }
 
     fn is_emptied(&self) -> bool {
-        self.entry == Backend::default() && !self.versions.edits.is_empty()
+        self.listing.entry == Backend::default()
+            && self.listing.operator_weight.is_none()
+            && self.edits.iter().any(|version| *version > 0)
     }
 
     pub(super) fn record(&self) -> Result<(Value, Options), Error> {
@@ -122,9 +123,9 @@ impl Stamped {
 /// A node's knowledge of one entry.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EntryPast {
-    merged: Stamped,
-    /// The value that each field had before its last change.
-    replaced: Backend,
+    pub(super) merged: Stamped,
+    /// The value that each field had before its last change. Most entries never change, and need no room for this.
+    replaced: Option<Box<Listing>>,
 }
 
 impl EntryPast {
@@ -138,60 +139,106 @@ impl EntryPast {
 
     /// Merges the record that has won. Returns whether it must be written again.
     fn merge(&mut self, record: &SyncableState, is_own: bool) -> Result<bool, Error> {
-        #[derive(Deserialize)]
-        struct WithVersions {
-            versions: Option<Versions>,
-        }
-        let written: Backend = record.value.decode()?;
-        let known = &self.merged;
-        let mut new = Stamped::whole(written.clone(), record.version);
-        let mut is_contested = false;
-        match record.value.decode::<WithVersions>().map(|with| with.versions) {
-            Ok(Some(versions)) => {
-                new.versions = versions;
+        let (known, mut new) = (&self.merged, Stamped::whole(record.value.decode()?, record.version));
+        let mut needs_repair = false;
+        match record.value.decode() {
+            Ok(Bookkeeping { versions: Some(versions), overridden, declared_weight, owner }) => {
+                (new.base, new.listing.owner) = (versions.base, owner);
+                new.edits =
+                    EntryField::ALL.map(|field| versions.edits.get(field.name()).copied().unwrap_or(0));
+                if overridden {
+                    new.listing.operator_weight =
+                        std::mem::replace(&mut new.listing.entry.weight, declared_weight);
+                }
                 for field in EntryField::ALL {
                     if known.version(field) > new.version(field) {
-                        new.take(field, &known.entry, known.version(field));
+                        needs_repair |= field.differs(&known.listing, &new.listing);
+                        new.take(field, &known.listing, known.version(field));
                     }
                 }
             }
-            Ok(None) if !is_own => self.keep_unknown_edits(&mut new),
+            Ok(_) if !is_own => needs_repair = self.merge_unversioned(&mut new),
             // This node has replaced the entry on purpose. Without versions, its peers would keep the edits.
-            Ok(None) => {
-                let is_replaced =
-                    |field: EntryField| known.is_edited(field) && field.differs(&known.entry, &written);
-                is_contested = EntryField::ALL.into_iter().any(is_replaced);
-                new.versions.base = record.version.saturating_add(2); // above the edits that they have kept
+            Ok(_) => {
+                needs_repair = self.with_unknown_fields(&new.listing) != new.listing
+                    || known
+                        .listing
+                        .differences(&new.listing)
+                        .into_iter()
+                        .any(|field| known.is_edited(field));
+                new.base = record.version.saturating_add(2); // above the edits that they have kept
             }
             Err(_) => {} // a bare address, which no command writes
         }
-        for field in EntryField::ALL.into_iter().filter(|field| field.differs(&self.merged.entry, &new.entry))
-        {
-            field.copy(&self.merged.entry, &mut self.replaced);
+        self.replace(new);
+        Ok(needs_repair)
+    }
+
+    fn replace(&mut self, mut new: Stamped) {
+        let old = &self.merged.listing;
+        for field in old.differences(&new.listing) {
+            if self.replaced.is_some() || field.differs(old, &Listing::default()) {
+                field.copy(old, self.replaced.get_or_insert_default());
+            }
+        }
+        if old.entry.labels == new.listing.entry.labels {
+            EntryField::Labels.copy(old, &mut new.listing); // the tables go on sharing one map
         }
         self.merged = new;
-        Ok(is_contested || self.merged.entry != written)
+    }
+
+    /// Merges the record of an earlier release. Returns whether that lacks something.
+    fn merge_unversioned(&self, new: &mut Stamped) -> bool {
+        let written = std::mem::take(&mut new.listing);
+        new.listing = self.with_unknown_fields(&written);
+        self.keep_unknown_edits(new);
+        let ends_override =
+            self.merged.listing.operator_weight.is_some() && new.listing.operator_weight.is_none();
+        if ends_override && new.listing.owner.is_hand() && written.entry.weight.is_none() {
+            new.take(EntryField::Weight, &written, new.base); // as `weight default` does
+        }
+        // A node that has seen only this record must prefer the repair.
+        let lacking = written.differences(&new.listing);
+        for field in &lacking {
+            new.edits[*field as usize] = new.version(*field).max(new.base.saturating_add(1));
+        }
+        !lacking.is_empty()
+    }
+
+    /// Adds the fields that earlier releases drop.
+    fn with_unknown_fields(&self, written: &Listing) -> Listing {
+        let (known, mut new) = (&self.merged.listing, written.clone());
+        EntryField::Owner.copy(known, &mut new);
+        if new.entry.labels.is_empty() {
+            EntryField::Labels.copy(known, &mut new);
+        }
+        if new.entry.other_pools.is_empty() && new.entry.pool == known.entry.pool {
+            EntryField::Pool.copy(known, &mut new);
+        }
+        if known.operator_weight.is_some() {
+            let weight = std::mem::replace(&mut new.entry.weight, known.entry.weight);
+            new.operator_weight =
+                weight.filter(|_| weight == known.operator_weight || weight != known.entry.weight);
+        }
+        new
     }
 
     /// Adds the edits that the writer of an entry without versions has not known, or has left as they are.
     fn keep_unknown_edits(&self, new: &mut Stamped) {
-        let (known, written) = (&self.merged, new.versions.base);
-        let differs = |field: &EntryField| field.differs(&known.entry, &new.entry);
-        let changed: Vec<_> = EntryField::ALL.into_iter().filter(differs).collect();
+        let (known, written, unset) = (&self.merged, new.base, Listing::default());
+        let changed = known.listing.differences(&new.listing);
         // Earlier releases drop `below_floor` unasked.
         let is_one_command = changed.iter().filter(|field| **field != EntryField::BelowFloor).count() == 1;
         for field in EntryField::ALL.into_iter().filter(|field| known.is_edited(*field)) {
-            let is_taken_back = [&self.replaced, &Backend::default()]
-                .iter()
-                .any(|earlier| !field.differs(earlier, &new.entry));
+            let mut earlier = self.replaced.as_deref().into_iter().chain([&unset]);
             let is_unknown = match field {
-                EntryField::BelowFloor => new.entry.off().is_some(),
-                _ => is_taken_back && !is_one_command,
+                EntryField::BelowFloor => new.listing.is_off(),
+                _ => !is_one_command && earlier.any(|earlier| !field.differs(earlier, &new.listing)),
             };
             if !changed.contains(&field) || known.version(field) > written {
-                new.take(field, &known.entry, known.version(field));
+                new.take(field, &known.listing, known.version(field));
             } else if is_unknown {
-                new.take(field, &known.entry, written.saturating_add(1));
+                new.take(field, &known.listing, written.saturating_add(1));
             }
         }
     }
@@ -202,94 +249,10 @@ impl ListEntry for Backend {
 
     fn read(record: &SyncableState, is_own: bool, past: &mut EntryPast) -> Result<ReadEntry<Self>, Error> {
         let repair = past.merge(record, is_own)?.then(|| past.merged.record()).transpose()?;
-        Ok(ReadEntry { entry: (!past.merged.is_emptied()).then(|| past.merged.entry.clone()), repair })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::{EntryField::*, *};
-
-    fn record(value: &impl Serialize, version: u64) -> SyncableState {
-        let source = NodeId::new("lb-1").unwrap();
-        SyncableState::new("backend", "web-1", Value::encode(value).unwrap(), version, source)
+        Ok(ReadEntry { entry: (!past.merged.is_emptied()).then(|| past.merged.listing.effective()), repair })
     }
 
-    fn entry(address: &str, weight: Option<u32>, disabled: Option<&str>) -> Backend {
-        Backend { weight, disabled: disabled.map(Into::into), ..Backend::at(address) }
-    }
-
-    /// A node that has seen the address `a:1` at version 10, the weight 5 at 20, and `disable` at 30.
-    fn disabled() -> EntryPast {
-        let (mut past, values) = (EntryPast::default(), entry("a:1", Some(5), Some("why")));
-        for (field, version) in [(Address, 10), (Weight, 20), (Disabled, 30)] {
-            past.merge(&record(&past.merged.edited(&[field], &values, version), version), false).unwrap();
-        }
-        past
-    }
-
-    #[test]
-    fn a_record_of_an_earlier_release_changes_only_what_its_command_named() {
-        for (what, written, version, merged) in [
-            ("enable", entry("a:1", Some(5), None), 40, entry("a:1", Some(5), None)),
-            ("an earlier write", entry("a:1", Some(5), None), 25, entry("a:1", Some(5), Some("why"))),
-            ("weight behind a cut", entry("a:1", Some(7), None), 40, entry("a:1", Some(7), Some("why"))),
-            ("add behind a cut", entry("b:1", Some(5), None), 40, entry("b:1", Some(5), Some("why"))),
-            ("add before the sync", entry("a:1", None, None), 40, entry("a:1", Some(5), Some("why"))),
-        ] {
-            let mut past = disabled();
-            let is_repaired = past.merge(&record(&written, version), false).unwrap();
-            assert_eq!((&past.merged.entry, is_repaired), (&merged, merged != written), "{what}");
-        }
-    }
-
-    #[test]
-    fn a_whole_entry_replaces_all_fields_at_every_node() {
-        let (mut writer, mut peer, whole) = (disabled(), disabled(), record(&Backend::at("b:1"), 40));
-        assert!(writer.merge(&whole, true).unwrap());
-        peer.merge(&whole, false).unwrap();
-        peer.merge(&record(&writer.merged, 41), false).unwrap();
-        let mut other = disabled();
-        other.merge(&record(&"b:1", 40), false).unwrap();
-        for node in [writer, peer, other] {
-            assert_eq!(node.merged.entry, Backend::at("b:1"));
-        }
-    }
-
-    #[test]
-    fn no_field_returns_from_before_a_removal() {
-        let tombstone = SyncableState { deleted: true, ..record(&(), 40) };
-        let added = disabled().current(Some(&tombstone), &tombstone.source_node);
-        let mut away = disabled();
-        away.merge(&record(&added.edited(&[Address], &Backend::at("b:1"), 50), 50), false).unwrap();
-        assert_eq!(away.merged.entry, Backend::at("b:1"));
-    }
-
-    proptest! {
-        #[test]
-        fn each_field_has_its_latest_edit_whatever_the_order_of_arrival(
-            edits in prop::collection::vec((0..3_usize, prop::option::of(1..4_u32)), 1..8)
-                .prop_flat_map(|edits| Just(edits.into_iter().zip(1_u64..).collect::<Vec<_>>()).prop_shuffle()),
-        ) {
-            let values = |value: Option<u32>| Backend {
-                address: value.map(|port| format!("a:{port}")),
-                weight: value,
-                disabled: value.map(|why| why.to_string()),
-                ..Backend::default()
-            };
-            let (fields, mut past, mut latest) = ([Address, Weight, Disabled], EntryPast::default(), Backend::default());
-            for ((field, value), version) in &edits {
-                let blind = Stamped::default().edited(&[fields[*field]], &values(*value), *version);
-                past.merge(&record(&blind, 100), false).unwrap();
-            }
-            let mut in_order = edits;
-            in_order.sort_by_key(|(_, version)| *version);
-            for ((field, value), _) in in_order {
-                fields[field].copy(&values(value), &mut latest);
-            }
-            prop_assert_eq!(past.merged.entry, latest);
-        }
+    fn groups(&self) -> impl Iterator<Item = &str> {
+        self.pools()
     }
 }

@@ -15,6 +15,7 @@ mod notify;
 mod policy;
 mod reload;
 mod settings;
+mod sources;
 mod stick_tables;
 mod sync;
 mod web;
@@ -155,6 +156,9 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
     services.spawn(balancers.run());
     if let Some(stick_tables) = stick_tables {
         services.spawn(stick_tables.run(service.ended.clone()));
+    }
+    for source in &settings.sources {
+        services.spawn(sources::run(service.clone(), source.clone()));
     }
     for site in sites {
         services.spawn(site.serve(service.clone()));

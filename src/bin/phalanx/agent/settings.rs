@@ -21,6 +21,7 @@ use crate::{
         issuer::IssuerSettings,
         limits::{Dialect, LimitSettings},
         policy::{FleetPolicy, HealthSettings, PoolSettings},
+        sources::{self, SourceSettings},
         stick_tables::StickTableSettings,
         web,
     },
@@ -82,6 +83,8 @@ pub(super) struct AgentSettings {
     #[serde(skip)]
     pub(super) checks: Vec<checks::CheckSettings>,
     #[serde(skip)]
+    pub(super) sources: Vec<SourceSettings>,
+    #[serde(skip)]
     pub(super) balancers: balancers::BalancerSettings,
     #[serde(skip)]
     pub(super) haproxy_peer: Option<StickTableSettings>,
@@ -101,8 +104,19 @@ fn wait<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, 
 }
 
 /// The tables that a configuration file can have.
-const TABLES: [&str; 10] =
-    ["agent", "cluster", "check", "haproxy", "envoy", "template", "haproxy-peer", "health", "pool", "issuer"];
+const TABLES: [&str; 11] = [
+    "agent",
+    "cluster",
+    "check",
+    "haproxy",
+    "envoy",
+    "template",
+    "haproxy-peer",
+    "health",
+    "pool",
+    "issuer",
+    "source",
+];
 
 #[derive(Deserialize)]
 struct File {
@@ -123,6 +137,8 @@ struct File {
     #[serde(default)]
     health: HealthSettings,
     issuer: Option<IssuerSettings>,
+    #[serde(default, deserialize_with = "balancers::one_or_more")]
+    source: Vec<SourceSettings>,
 }
 
 impl AgentSettings {
@@ -166,18 +182,36 @@ impl AgentSettings {
                 "configuration {shown}: {key} of [agent] is a key or certificate; take it out"
             ));
         }
-        let File { agent: mut settings, check, haproxy, envoy, template, haproxy_peer, pool, health, issuer } =
-            toml::from_str(&text).map_err(|error| {
-                let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
-                let fault = shown::whole(error.message().into());
-                format!("configuration {shown} line {line}: {fault}; see docs/agent.md")
-            })?;
+        let File {
+            agent: mut settings,
+            check,
+            haproxy,
+            envoy,
+            template,
+            haproxy_peer,
+            pool,
+            health,
+            issuer,
+            source,
+        } = toml::from_str(&text).map_err(|error| {
+            let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
+            let fault = shown::whole(error.message().into());
+            format!("configuration {shown} line {line}: {fault}; see docs/agent.md")
+        })?;
         // Paths are relative to the file, like the node's.
         let dir = path.parent().unwrap_or(Path::new(""));
         for given in [&mut settings.socket, &mut settings.ready_file].into_iter().flatten() {
             *given = path_below(dir, given);
         }
         (settings.checks, settings.pools, settings.health) = (check, pool, health);
+        for check in &mut settings.checks {
+            check.load_files(dir).map_err(|fault| format!("configuration {shown}: {fault}"))?;
+        }
+        sources::check_names(&source).map_err(|fault| format!("configuration {shown}: {fault}"))?;
+        settings.sources = source;
+        for source in &mut settings.sources {
+            source.dir = dir.into();
+        }
         (settings.haproxy_peer, settings.issuer) = (haproxy_peer, issuer.map(|issuer| issuer.below(dir)));
         settings.balancers = balancers::BalancerSettings { haproxy, envoy, template }.below(dir);
         settings.balancers.check().map_err(|fault| format!("configuration {shown}: {fault}"))?;
@@ -327,6 +361,7 @@ impl AgentSettings {
         let changed = changed.map(|((key, old), (_, new))| format!("{key}: {old} to {new}"));
         let others = [
             ("[[check]]", self.checks != new.checks),
+            ("[[source]]", self.sources != new.sources),
             ("[haproxy-peer]", self.haproxy_peer != new.haproxy_peer),
             ("[issuer]", self.issuer != new.issuer),
             ("[haproxy]", self.balancers.haproxy != new.balancers.haproxy),
@@ -361,6 +396,7 @@ impl AgentSettings {
             pools: _,
             health: _,
             checks: _,
+            sources: _,
             balancers: _,
             haproxy_peer: _,
             issuer: _,

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{
     client::{
-        backends, balancers, confirm,
+        apply, backends, balancers, confirm,
         connection::{Agent, typed},
         limits,
         options::{Ask, BackendsCommand, Floor, Which},
@@ -81,15 +81,10 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         Ask::Reload => Request::Reload {},
         Ask::Events { limit } => Request::Events { limit },
         Ask::Backends { about: None, .. } => Request::Backends { backend: None },
-        Ask::Backends { about: Some(about), .. } => match about {
-            BackendsCommand::Show { backend } => Request::Backends { backend: Some(backend) },
-            BackendsCommand::Add { backend, address, weight, zone, pool, floor: Floor { below_floor } } => {
-                Request::AddBackend { backend, who, address, weight, zone, pool, below_floor }
-            }
-            BackendsCommand::Remove { backend, floor: Floor { below_floor } } => {
-                Request::RemoveBackend { backend, who, below_floor }
-            }
-        },
+        Ask::Backends { about: Some(about), .. } => about_backend(about, who),
+        Ask::Export => Request::Export {},
+        Ask::Apply(options) => Request::Apply(apply::request(&options)),
+        Ask::Sources => Request::Sources {},
         Ask::Drain { which, why, wait, then_close, strict, lasts, force, floor: Floor { below_floor } } => {
             let [wait, lasts, then_close] =
                 [waited(wait, then_close), lasts, then_close].map(|span| span.as_ref().map(millis));
@@ -132,6 +127,32 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         Ask::Thaw => Request::Thaw {},
         Ask::Limits { about, .. } => limits::request(about, who)?,
     })
+}
+
+fn about_backend(command: BackendsCommand, who: String) -> Request {
+    match command {
+        BackendsCommand::Show { backend } => Request::Backends { backend: Some(backend) },
+        BackendsCommand::Add { backend, address, weight, zone, pool, label, remove_label, floor } => {
+            let mut pools = pool.into_iter();
+            let (pool, other_pools, below_floor) = (pools.next(), pools.collect(), floor.below_floor);
+            let set = label.into_iter().map(|(name, text)| (name, Some(text)));
+            let labels = remove_label.into_iter().map(|name| (name, None)).chain(set).collect();
+            Request::AddBackend {
+                backend,
+                who,
+                address,
+                weight,
+                zone,
+                pool,
+                other_pools,
+                labels,
+                below_floor,
+            }
+        }
+        BackendsCommand::Remove { backend, floor: Floor { below_floor } } => {
+            Request::RemoveBackend { backend, who, below_floor }
+        }
+    }
 }
 
 /// The time limit of a drain's `--wait`. Without a value it outlasts `--then-close`.
@@ -217,6 +238,9 @@ pub(super) fn report(
         Ask::Backends { about: None, .. } => backends::list(&typed(answer)?),
         Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => backends::one(typed(answer)?),
         Ask::Backends { about: Some(BackendsCommand::Remove { .. }), .. } => orders::removed(&typed(answer)?),
+        Ask::Export => apply::exported(items, json)?,
+        Ask::Apply(_) => apply::applied(&typed(answer)?),
+        Ask::Sources => apply::sources(&typed(answer)?),
         Ask::Freeze | Ask::Thaw => orders::frozen(&typed(answer)?),
         Ask::Backends { about: Some(BackendsCommand::Add { .. }), .. }
         | Ask::Enable { .. }

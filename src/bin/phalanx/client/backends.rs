@@ -47,7 +47,24 @@ pub(super) fn sort(all: &mut [&BackendRow]) {
 
 pub(super) fn matches(one: &BackendRow, filter: &str) -> bool {
     let (state, Backend { address, zone, pool, .. }) = (one.state.to_string(), &one.entry);
-    has_text([&one.name, &state].into_iter().chain(&one.pools).chain(address).chain(zone).chain(pool), filter)
+    has_text(
+        [&one.name, &state]
+            .into_iter()
+            .chain(&labels(&one.entry))
+            .chain(&one.pools)
+            .chain(address)
+            .chain(zone)
+            .chain(pool),
+        filter,
+    )
+}
+
+fn pools(entry: &Backend) -> Option<String> {
+    entry.pools().map(str::to_owned).reduce(|all, pool| all + "," + &pool)
+}
+
+fn labels(entry: &Backend) -> Option<String> {
+    entry.labels.iter().map(|(name, text)| format!("{name}={text}")).reduce(|all, label| all + " " + &label)
 }
 
 /// The backend table with its header, omitting empty columns. A narrow terminal also omits HEALTH to POOL, to fit the
@@ -68,7 +85,7 @@ pub(super) fn rows(all: &[&BackendRow], columns: usize, colours: bool) -> Vec<St
 }
 
 fn row(one: &BackendRow) -> [String; 10] {
-    let Backend { address, weight, zone, pool, .. } = one.entry.clone();
+    let Backend { address, weight, zone, .. } = one.entry.clone();
     let cells = [
         Some(one.name.clone()),
         Some(one.state.to_string()),
@@ -77,7 +94,7 @@ fn row(one: &BackendRow) -> [String; 10] {
         address,
         weight.map(|weight| weight.to_string()),
         zone,
-        pool,
+        pools(&one.entry),
         one.open.map(|open| open.to_string()),
         Some(detail(one)),
     ];
@@ -141,13 +158,14 @@ fn noted(mut report: Report, answer: &BackendList) -> Report {
 
 /// The fields that an entry has, by name.
 pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static str, String)> {
-    let Backend { address, weight, zone, pool, disabled, below_floor, .. } = entry.clone();
+    let Backend { address, weight, zone, disabled, below_floor, .. } = entry.clone();
     let (weight, below_floor) = (weight.map(|weight| weight.to_string()), below_floor.then(|| "true".into()));
     let fields = [
         ("address", address),
         ("below_floor", below_floor),
         ("disabled", disabled),
-        ("pool", pool),
+        ("labels", labels(entry)),
+        ("pool", pools(entry)),
         ("weight", weight),
         ("zone", zone),
     ];
@@ -165,6 +183,7 @@ pub(super) fn one(mut answer: BackendList) -> Report {
     let mut lines = vec![format!("{} is {}{}", shown.name, shown.state, said(&shown.why))];
     lines.extend(since);
     lines.extend(entry_fields(&shown.entry).map(|(name, value)| format!("  {name:<9} {value}")));
+    lines.extend(shown.source.iter().map(|source| format!("  source    {source}")));
     for opinion in shown.health.opinions.iter().flatten() {
         let (node, health) = (&opinion.node, &opinion.health);
         lines.push(format!(

@@ -176,7 +176,8 @@ impl Agent {
         if let Some(item) = answer.get_mut("item") {
             return Ok(AnswerLine::Item(item.take()));
         }
-        match answer.get("error").and_then(Value::as_str) {
+        // Only the caller can name the line of a mistake.
+        match answer.get("error").and_then(Value::as_str).filter(|_| answer.get("mistake").is_none()) {
             // An unknown backend has exit code 1, like an unknown node or record, and so have an ambiguous one and a refusal
             // by the floor.
             Some(error)

@@ -1,11 +1,13 @@
 //! The commands that talk to a running agent.
 
+mod apply;
 mod ask;
 mod backends;
 mod balancers;
 mod confirm;
 mod connection;
 mod limits;
+pub(crate) mod list_file;
 pub(crate) mod options;
 mod orders;
 mod roles;
@@ -61,6 +63,7 @@ async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Re
     match (ask, again) {
         (Ask::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
         (Ask::Watch { .. }, _) => watch::watch(ask::request(ask, json)?, socket, json).await?,
+        (Ask::Apply(options), _) => return Ok(apply::apply(options, socket).await?.print(name, json)),
         (_, Some(every)) => watch::refresh(ask, name, every, socket, json).await?,
         (_, None) => return Ok(ask::once(ask, socket, json).await?.print(name, json)),
     }

@@ -10,7 +10,7 @@ use crate::client::protocol::{LIMIT, duration};
 #[derive(Debug, Args)]
 pub(crate) struct AgentOptions {
     /// The configuration file, with [cluster] for the node and [agent] for the agent
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", default_value = crate::options::SYSTEM_CONFIG)]
     pub(crate) config: PathBuf,
     /// A token, with which the node enrols if it has no certificate. If --config names no existing file, the agent writes
     /// one, with the certificate beside it. The variable `PHALANX_TOKEN` may hold the token instead
@@ -50,11 +50,13 @@ pub(crate) enum AgentCommand {
     /// Run a node, until SIGTERM, Ctrl-C or `phalanx leave`; it then leaves the cluster
     ///
     /// SIGHUP reloads the configuration, like `phalanx reload`.
+    #[command(after_help = "Example:\n  phalanx agent --config lb-1.toml --metrics 9946")]
     Agent(AgentOptions),
     /// Ask a running agent
     #[command(flatten)]
     Ask(Ask),
     /// Print shell completions
+    #[command(after_help = "Example:\n  phalanx completions bash > /etc/bash_completion.d/phalanx")]
     Completions {
         /// The shell
         shell: clap_complete::Shell,
@@ -64,23 +66,30 @@ pub(crate) enum AgentCommand {
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum Ask {
     /// List the cluster's nodes and their status
+    #[command(after_help = "Example:\n  phalanx members --watch")]
     Members {
         #[command(flatten)]
         every: Every,
     },
     /// Describe the agent's node
+    #[command(after_help = "Example:\n  phalanx info --json")]
     Info,
     /// Show problems, nodes, backends, events, shared state and replication latency, live
     ///
     /// Tab shows the next section, / filters, and q quits. With --json, prints everything once.
+    #[command(after_help = "Example:\n  phalanx top --filter web")]
     Top {
-        /// Show only the backends and balancers whose name, pool, address, zone or state has this text
+        /// Show only the backends and balancers whose name, pool, address, zone, labels or state has this text
         #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
         filter: String,
     },
     /// Follow the cluster's events
     ///
     /// With a type, prints its records and then each change. A slow reader gets a count of the changes it missed.
+    #[command(after_help = "\
+Examples:
+  phalanx watch --backends
+  phalanx watch drain")]
     Watch {
         /// A type of state: health, drain, or one of your own
         #[arg(value_name = "TYPE")]
@@ -93,6 +102,7 @@ pub(crate) enum Ask {
         backends: bool,
     },
     /// Show recent node and backend events
+    #[command(after_help = "Example:\n  phalanx events --limit 20")]
     Events {
         /// How many to show at most
         #[arg(long, value_name = "COUNT", default_value_t = LIMIT)]
@@ -100,13 +110,35 @@ pub(crate) enum Ask {
     },
     /// List the backends with their state, its reason, and the open connections at each balancer
     #[command(args_conflicts_with_subcommands = true)]
+    #[command(after_help = "\
+Examples:
+  phalanx backends
+  phalanx backends show web-1
+  phalanx backends add web-4 10.0.0.4:80 --pool web --pool api --label track=canary")]
     Backends {
         #[command(flatten)]
         every: Every,
         #[command(subcommand)]
         about: Option<BackendsCommand>,
     },
+    /// Print the shared list of backends and the rules of rate limits, as a file for `phalanx apply`
+    ///
+    /// It leaves out the backends of sources, and the orders drain, disable and weight.
+    #[command(after_help = "Example:\n  phalanx export > fleet.toml")]
+    Export,
+    /// Make the shared list of backends and the rules of rate limits follow a file, in one step
+    ///
+    /// A file with a mistake changes nothing. The orders drain, disable and weight stay in force.
+    #[command(after_help = "\
+Examples:
+  phalanx apply fleet.toml --prune --dry-run
+  phalanx apply fleet.toml --prune")]
+    Apply(ApplyOptions),
+    /// List the sources of backends, the agent that writes each, and their faults
+    #[command(after_help = "Example:\n  phalanx sources")]
+    Sources,
     /// List the balancers, and whether each answers, obeys and is up to date
+    #[command(after_help = "Example:\n  phalanx balancers --watch")]
     Balancers {
         #[command(flatten)]
         every: Every,
@@ -114,6 +146,10 @@ pub(crate) enum Ask {
     /// Stop new requests to a backend at every balancer
     ///
     /// Open connections run to their end. The order survives restarts and lasts until `phalanx undrain`.
+    #[command(after_help = "\
+Examples:
+  phalanx drain web-1 --why upgrade --wait 600
+  phalanx drain --zone fra --for 2h")]
     Drain {
         #[command(flatten)]
         which: Which,
@@ -140,16 +176,19 @@ pub(crate) enum Ask {
         floor: Floor,
     },
     /// Cancel a backend's drain, even one ordered by another user or a program
+    #[command(after_help = "Example:\n  phalanx undrain web-1")]
     Undrain {
         #[command(flatten)]
         which: Which,
     },
     /// Switch a backend on again
+    #[command(after_help = "Example:\n  phalanx enable web-1")]
     Enable {
         #[command(flatten)]
         which: Which,
     },
     /// Switch a backend off in the shared list, until `phalanx enable`
+    #[command(after_help = "Example:\n  phalanx disable web-1 --why disk")]
     Disable {
         #[command(flatten)]
         which: Which,
@@ -164,6 +203,10 @@ pub(crate) enum Ask {
     },
     /// Set a backend's weight, relative to the others in its pool
     #[command(override_usage = "phalanx weight [OPTIONS] <BACKEND>... <WEIGHT>")]
+    #[command(after_help = "\
+Examples:
+  phalanx weight web-1 web-2 50
+  phalanx weight web-1 default")]
     Weight {
         /// The backends, as for drain; then a number, or `default` for each balancer's configured weight
         #[arg(value_name = "BACKEND... WEIGHT", required = true)]
@@ -181,11 +224,17 @@ pub(crate) enum Ask {
     ///
     /// They keep the backends and drains that they have now, and follow only this host's checks. This needs no network,
     /// and survives a restart.
+    #[command(after_help = "Example:\n  phalanx freeze")]
     Freeze,
     /// Make this agent's balancers follow the fleet again
+    #[command(after_help = "Example:\n  phalanx thaw")]
     Thaw,
     /// List the rules of the fleet's rate limits, and the keys that are being denied
     #[command(args_conflicts_with_subcommands = true)]
+    #[command(after_help = "\
+Examples:
+  phalanx limits set clients 'edge/remote_address=*' 100/s --burst 50
+  phalanx limits show edge/remote_address=192.0.2.7")]
     Limits {
         #[command(flatten)]
         every: Every,
@@ -209,6 +258,7 @@ Examples:
         adopt_from: Option<String>,
     },
     /// Show one record, or all records of a type
+    #[command(after_help = "Example:\n  phalanx get backend web-1")]
     Get {
         /// The type of state
         #[arg(value_name = "TYPE")]
@@ -222,6 +272,7 @@ Examples:
     /// Write a record and replicate it to all nodes
     ///
     /// A new type has one record per key, and the last writer wins.
+    #[command(after_help = "Example:\n  phalanx set flags checkout off --wait 5")]
     Set {
         /// The type of state
         #[arg(value_name = "TYPE")]
@@ -242,6 +293,7 @@ Examples:
         wait: Option<std::time::Duration>,
     },
     /// Remove a record; for a per-node type, only this node's
+    #[command(after_help = "Example:\n  phalanx remove flags checkout")]
     Remove {
         /// The type of state
         #[arg(value_name = "TYPE")]
@@ -250,6 +302,7 @@ Examples:
         key: String,
     },
     /// List the types of state, or the keys of one type
+    #[command(after_help = "Example:\n  phalanx keys backend --prefix web-")]
     Keys {
         /// The type of state
         #[arg(value_name = "TYPE")]
@@ -262,29 +315,35 @@ Examples:
         limit: usize,
     },
     /// Show the node's counters
+    #[command(after_help = "Example:\n  phalanx stats --watch 5")]
     Stats {
         #[command(flatten)]
         every: Every,
     },
     /// Explain a node's status
+    #[command(after_help = "Example:\n  phalanx explain lb-2")]
     Explain {
         /// The node's id
         node: String,
     },
     /// Remove a dead or departed node from every member list
+    #[command(after_help = "Example:\n  phalanx forget lb-2")]
     Forget {
         /// The node's id
         node: String,
     },
     /// Contact other nodes at these addresses, once
+    #[command(after_help = "Example:\n  phalanx join 10.0.0.1:7946")]
     Join {
         /// The other nodes' addresses
         #[arg(value_name = "HOST:PORT", required = true)]
         addresses: Vec<String>,
     },
     /// Leave the cluster and stop the agent
+    #[command(after_help = "Example:\n  phalanx leave")]
     Leave,
     /// Reload the configuration and certificates
+    #[command(after_help = "Example:\n  phalanx reload")]
     Reload,
 }
 
@@ -296,6 +355,9 @@ pub(crate) enum BackendsCommand {
         backend: String,
     },
     /// Add a backend to the shared list, or update the given fields
+    #[command(
+        after_help = "Example:\n  phalanx backends add web-4 10.0.0.4:80 --pool web --label track=canary"
+    )]
     Add {
         /// The backend's name at the balancers
         backend: String,
@@ -308,9 +370,16 @@ pub(crate) enum BackendsCommand {
         /// The backend's zone
         #[arg(long)]
         zone: Option<String>,
-        /// The backend's pool: HAProxy's backend, Envoy's cluster, nginx's upstream
+        /// The backend's pool: HAProxy's backend, Envoy's cluster, nginx's upstream. Repeat it for several; they replace
+        /// the present ones
         #[arg(long)]
-        pool: Option<String>,
+        pool: Vec<String>,
+        /// Set a label, which templates see; may be repeated
+        #[arg(long, value_name = "NAME=TEXT", value_parser = label)]
+        label: Vec<(String, String)>,
+        /// Remove a label; may be repeated
+        #[arg(long, value_name = "NAME")]
+        remove_label: Vec<String>,
         #[command(flatten)]
         floor: Floor,
     },
@@ -370,6 +439,28 @@ pub(crate) enum LimitsCommand {
         /// The rule's name
         name: String,
     },
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ApplyOptions {
+    /// A TOML file as `phalanx export` prints it; - reads the standard input
+    pub(crate) file: PathBuf,
+    /// Also remove the backends and rules that the file lacks, except the backends of sources
+    #[arg(long)]
+    pub(crate) prune: bool,
+    /// Check the file and show the changes, but make none
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Prune even by a file that has no backend
+    #[arg(long, requires = "prune")]
+    pub(crate) allow_empty: bool,
+    #[command(flatten)]
+    pub(crate) floor: Floor,
+}
+
+fn label(text: &str) -> Result<(String, String), &'static str> {
+    let (name, text) = text.split_once('=').ok_or("write NAME=TEXT, as in track=canary")?;
+    Ok((name.into(), text.into()))
 }
 
 /// A rate, or none for `unlimited`.

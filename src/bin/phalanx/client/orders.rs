@@ -36,7 +36,7 @@ pub(super) fn unless_stale(report: Report, is_current: bool) -> Report {
     }
 }
 
-fn emptied(margins: &[PoolMargin]) -> impl Iterator<Item = String> {
+pub(super) fn emptied(margins: &[PoolMargin]) -> impl Iterator<Item = String> {
     margins.iter().map(|margin| format!("  {} has no ready backend left: its requests fail", pool(margin)))
 }
 

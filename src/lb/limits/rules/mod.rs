@@ -81,7 +81,7 @@ impl TryFrom<RuleRecord> for LimitRule {
             return Err("older nodes would enforce this dry run; use `phalanx limits set --dry-run`".into());
         }
         let keys = pattern.unwrap_or(keys);
-        check_text("a pattern", &keys).map_err(|error| error.to_string())?;
+        check_pattern(&keys).map_err(|error| error.to_string())?;
         Ok(Self { keys, rate, shared, dry_run })
     }
 }
@@ -134,6 +134,10 @@ impl LimitRule {
 
 pub(crate) fn check_name(name: &str) -> Result<(), Error> {
     check_text("a rule name", name)
+}
+
+pub(crate) fn check_pattern(pattern: &str) -> Result<(), Error> {
+    check_text("a pattern", pattern)
 }
 
 fn check_text(what: &str, text: &str) -> Result<(), Error> {
@@ -253,7 +257,7 @@ impl LimitRules {
     #[expect(clippy::needless_pass_by_value, reason = "callers have no more use for it")]
     pub fn set(&self, name: impl AsRef<str>, rule: LimitRule) -> Result<(), Error> {
         check_name(name.as_ref())?;
-        check_text("a pattern", &rule.keys)?;
+        check_pattern(&rule.keys)?;
         self.table.put(name.as_ref(), &rule)
     }
 

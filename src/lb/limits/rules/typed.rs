@@ -2,6 +2,8 @@
 
 use super::address::{AddressBlock, CLIENT};
 use super::pattern::{joined, segments};
+#[cfg(all(feature = "control", unix))]
+pub(crate) use super::{check_name, check_pattern};
 use crate::util::shown;
 
 const FORM: &str = "write DOMAIN/NAME=VALUE, as in edge/remote_address=192.0.2.0/24";

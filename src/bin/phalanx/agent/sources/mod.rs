@@ -1,0 +1,186 @@
+//! Runs the `[[source]]` tables: asks DNS or a command at intervals, and lets the elected agent follow the answer.
+
+mod command;
+mod output;
+mod settings;
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+
+use metrics::{describe_gauge, gauge};
+use phalanx::{
+    control::{SourceFollower, SourceSeat},
+    for_command::dns::{self, DnsAnswer},
+};
+use tokio::{
+    sync::{Notify, watch},
+    time::{Instant, timeout},
+};
+
+use self::settings::SourceKind;
+pub(super) use self::settings::{SourceSettings, check_names};
+use crate::{
+    agent::{Service, clock},
+    client::protocol::{BACKENDS_MAX, DeclaredBackend},
+};
+
+/// The interval at which the election and the drains are looked at.
+const TICK: Duration = Duration::from_millis(500);
+/// A lasting fault is logged again after this long.
+const WARN_AGAIN: Duration = Duration::from_secs(600);
+
+struct Fetched {
+    began: Instant,
+    found: Result<Vec<DeclaredBackend>, String>,
+    /// The faults of DNS for IPv4 and IPv6, if the other family has answered.
+    family_faults: [Option<String>; 2],
+}
+
+pub(super) async fn run(service: Service, settings: SourceSettings) {
+    let ((answers, answered), again) = (watch::channel(None), Notify::new());
+    let asking = async {
+        loop {
+            answers.send_replace(Some(Arc::new(fetch(&settings).await)));
+            let _ = timeout(settings.interval, again.notified()).await; // either is a reason to ask
+        }
+    };
+    tokio::select! {
+        () = asking => {}
+        () = follow(&service, &settings, answered, &again) => {}
+        () = service.stopped() => {}
+    }
+}
+
+async fn fetch(settings: &SourceSettings) -> Fetched {
+    let (began, mut family_faults) = (clock::now(), [None, None]);
+    let asking = async {
+        match &settings.kind {
+            SourceKind::Command(line) => output::read(&command::run(line, &settings.dir).await?, settings),
+            SourceKind::Dns { name, records, servers, tcp } => {
+                let answer =
+                    dns::look_up(name, *records, servers, *tcp).await.map_err(|error| error.to_string())?;
+                family_faults = [answer.v4_fault.clone(), answer.v6_fault.clone()];
+                of_dns(&answer, settings)
+            }
+        }
+    };
+    let late = |_| Err(format!("there was no answer within the timeout of {:?}", settings.timeout));
+    let found = timeout(settings.timeout, asking).await.unwrap_or_else(late);
+    Fetched { began, found, family_faults }
+}
+
+fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredBackend>, String> {
+    if answer.found.len() > BACKENDS_MAX {
+        return Err(format!("DNS has more than {BACKENDS_MAX} addresses, which is the limit"));
+    }
+    // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch the backend off.
+    let has_weights = answer.found.values().any(|weight| *weight > 0);
+    let backend = |(at, weight): (&SocketAddr, &u16)| {
+        let mut backend =
+            settings.backend_at(SocketAddr::new(at.ip(), settings.port.unwrap_or(at.port())).to_string());
+        backend.weight = backend.weight.or(has_weights.then(|| u32::from(*weight).max(1)));
+        backend
+    };
+    let mut found: Vec<_> = answer.found.iter().map(backend).collect();
+    found.dedup_by(|later, first| later.name == first.name); // `port` can make two records one backend
+    Ok(found)
+}
+
+impl Fetched {
+    /// The answer, unless it is only half of one: it lacks a listed address of a family that has failed.
+    fn whole(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
+        let found = self.found.as_ref()?;
+        if self.family_faults.iter().all(Option::is_none) {
+            return Ok(found);
+        }
+        let fault_of = |address: &SocketAddr| self.family_faults[usize::from(address.is_ipv6())].as_ref();
+        let answered: BTreeSet<SocketAddr> =
+            found.iter().filter_map(|it| it.address.as_ref()?.parse().ok()).collect();
+        match follower
+            .listed_addresses()
+            .iter()
+            .filter(|address| !answered.contains(*address))
+            .find_map(fault_of)
+        {
+            Some(fault) => Err(format!("only one of A and AAAA was answered: {fault}")),
+            None => Ok(found),
+        }
+    }
+}
+
+async fn follow(
+    service: &Service,
+    settings: &SourceSettings,
+    mut answered: watch::Receiver<Option<Arc<Fetched>>>,
+    again: &Notify,
+) {
+    let mut seat = SourceSeat::new(&service.control, &settings.name);
+    let mut follower = SourceFollower::new(&service.control, &settings.name, settings.drain_timeout);
+    let mut log = SourceLog { service, source: &settings.name, warned_at: [None; 2], claim: None };
+    let _ = answered.changed().await; // the sender lives as long as this future
+    loop {
+        let Some(fetched) = answered.borrow_and_update().clone() else { return };
+        let (found, mut is_due) = (fetched.whole(&follower), true);
+        loop {
+            let (size, trouble) =
+                (found.as_ref().map(|found| found.len()).map_err(String::as_str), follower.trouble());
+            let claim = seat.update(size, &trouble);
+            if claim.is_some_and(|at| fetched.began < at) && claim != log.claim {
+                again.notify_one();
+            }
+            log.note(claim, size.err(), &trouble);
+            match (claim, &found) {
+                // An answer from before the claim may be older than the previous writer's.
+                (Some(at), Ok(found)) if is_due && fetched.began >= at => is_due = follower.step(found).await,
+                (None, _) => follower.stand_by(),
+                _ => {}
+            }
+            if timeout(TICK, answered.changed()).await.is_ok() {
+                break;
+            }
+        }
+    }
+}
+
+/// Tells the operator of a source's condition, by the log and by gauges.
+struct SourceLog<'a> {
+    service: &'a Service,
+    source: &'a str,
+    /// The last warning of the present fault, and of the present trouble.
+    warned_at: [Option<Instant>; 2],
+    claim: Option<Instant>,
+}
+
+impl SourceLog<'_> {
+    fn note(&mut self, claim: Option<Instant>, fault: Option<&str>, trouble: &str) {
+        let (source, [of_fault, of_trouble]) = (self.source, &mut self.warned_at);
+        if fault.is_none() && of_fault.is_some() {
+            tracing::info!(source, "the source answers again");
+        }
+        if renew_warning(of_fault, fault.is_some()) {
+            tracing::warn!(source, fault, "a source fails; this agent leaves its backends as they are");
+        }
+        if renew_warning(of_trouble, !trouble.is_empty()) {
+            tracing::warn!(source, reason = trouble, "the list differs from a source");
+        }
+        match (std::mem::replace(&mut self.claim, claim), claim) {
+            (None, Some(_)) => tracing::info!(source, "this agent now writes the source's backends"),
+            (Some(_), None) => tracing::info!(source, "this agent no longer writes the source's backends"),
+            _ => {}
+        }
+        for (name, meaning, value) in [
+            ("phalanx_source_failing", "1 while a source fails at this agent", fault.is_some()),
+            ("phalanx_source_writing", "1 while this agent writes a source's backends", claim.is_some()),
+        ] {
+            describe_gauge!(name, meaning);
+            let node = self.service.cluster.node_id().to_string();
+            gauge!(name, "node_id" => node, "source" => source.to_owned()).set(u32::from(value));
+        }
+    }
+}
+
+/// Notes whether a condition holds. Returns whether to warn of it now.
+fn renew_warning(warned_at: &mut Option<Instant>, holds: bool) -> bool {
+    let is_due = holds && warned_at.is_none_or(|at| at.elapsed() >= WARN_AGAIN);
+    *warned_at = if is_due { Some(clock::now()) } else { warned_at.filter(|_| holds) };
+    is_due
+}

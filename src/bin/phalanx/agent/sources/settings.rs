@@ -1,0 +1,170 @@
+//! The table `[[source]]`.
+
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    num::NonZeroU16,
+    path::PathBuf,
+    time::Duration,
+};
+
+use phalanx::{for_command::dns::DnsRecords, lb::BackendLabels};
+use serde::Deserialize;
+
+use crate::{
+    agent::input::GivenDuration,
+    client::protocol::{DeclaredBackend, one_or_more},
+    shown,
+};
+
+/// Every agent asks, so ten of them put two questions a second to a name server or API.
+const INTERVAL: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// `phalanx drain --wait` has the same default.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
+/// A backend's name has room for a source's name and any host name.
+const NAME_LEN_MAX: usize = 200;
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "SourceTable")]
+pub(in crate::agent) struct SourceSettings {
+    pub(super) name: String,
+    pub(super) kind: SourceKind,
+    pub(super) port: Option<u16>,
+    pub(super) interval: Duration,
+    pub(super) timeout: Duration,
+    pub(super) drain_timeout: Duration,
+    pub(super) allow_empty: bool,
+    /// The directory of the configuration, in which the command runs.
+    pub(in crate::agent) dir: PathBuf,
+    /// The fields that all backends have.
+    common: DeclaredBackend,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum SourceKind {
+    Dns { name: String, records: DnsRecords, servers: Vec<SocketAddr>, tcp: bool },
+    Command(String),
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+struct SourceTable {
+    name: Option<String>,
+    #[serde(alias = "pools", deserialize_with = "one_or_more")]
+    pool: Vec<String>,
+    dns: Option<String>,
+    r#type: Option<String>,
+    #[serde(deserialize_with = "one_or_more")]
+    name_server: Vec<String>,
+    tcp: bool,
+    command: Option<String>,
+    allow_empty: bool,
+    port: Option<NonZeroU16>,
+    weight: Option<u32>,
+    zone: Option<String>,
+    labels: BackendLabels,
+    interval: Option<GivenDuration>,
+    timeout: Option<GivenDuration>,
+    drain_timeout: Option<GivenDuration>,
+}
+
+impl TryFrom<SourceTable> for SourceSettings {
+    type Error = String;
+
+    fn try_from(table: SourceTable) -> Result<Self, String> {
+        let pool = table.pool.first().ok_or("a source needs a pool, such as pool = \"web\"")?;
+        let (name, kind) = (table.name.as_ref().unwrap_or(pool).clone(), table.kind()?);
+        check_name(&name).map_err(|fault| format!("{fault}, in the source's key name"))?;
+        let mut common = DeclaredBackend::default();
+        (common.name, common.pools, common.labels) = (name.clone(), table.pool, table.labels);
+        (common.weight, common.zone) = (table.weight, table.zone);
+        common.check().map_err(|(_, fault)| fault)?;
+        Ok(Self {
+            name,
+            kind,
+            port: table.port.map(NonZeroU16::get),
+            interval: span("interval", table.interval, INTERVAL)?,
+            timeout: span("timeout", table.timeout, TIMEOUT)?,
+            drain_timeout: span("drain-timeout", table.drain_timeout, DRAIN_TIMEOUT)?,
+            allow_empty: table.allow_empty,
+            dir: PathBuf::new(),
+            common,
+        })
+    }
+}
+
+impl SourceTable {
+    fn kind(&self) -> Result<SourceKind, String> {
+        match (&self.dns, &self.command) {
+            (Some(_), None) if self.allow_empty => Err("allow-empty is for a command; take it out".into()),
+            (Some(name), None) => self.dns(name.strip_suffix('.').unwrap_or(name)),
+            (None, Some(_)) if self.r#type.is_some() || !self.name_server.is_empty() || self.tcp => {
+                Err("type, name-server and tcp are for dns; take them out".into())
+            }
+            (None, Some(line)) if !line.trim().is_empty() => Ok(SourceKind::Command(line.clone())),
+            _ => Err("a source needs either dns or command".into()),
+        }
+    }
+
+    fn dns(&self, name: &str) -> Result<SourceKind, String> {
+        let is_label = |label: &str| label.len() <= 63 && check_name(label).is_ok();
+        if name.len() > 253 || !name.split('.').all(is_label) || name.parse::<IpAddr>().is_ok() {
+            return Err(format!(
+                "dns = {}: use a full name, and give its port as port = 80",
+                shown::quoted(name)
+            ));
+        }
+        let records = match self.r#type.as_deref().map(str::to_ascii_uppercase).as_deref() {
+            None if !name.starts_with('_') => DnsRecords::Addresses,
+            None | Some("SRV") => DnsRecords::Srv,
+            Some("A") => DnsRecords::A,
+            Some("AAAA") => DnsRecords::Aaaa,
+            Some(other) => {
+                return Err(format!("type = {}: use \"A\", \"AAAA\" or \"SRV\"", shown::quoted(other)));
+            }
+        };
+        if records != DnsRecords::Srv && self.port.is_none() {
+            return Err("A and AAAA records have no port; add one as port = 80, or set type = \"SRV\"".into());
+        }
+        let server = |text: &String| {
+            let parsed = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)));
+            parsed.map_err(|_| format!("name-server = {}: use IP or IP:PORT", shown::quoted(text)))
+        };
+        let servers = self.name_server.iter().map(server).collect::<Result<_, _>>()?;
+        Ok(SourceKind::Dns { name: name.to_ascii_lowercase(), records, servers, tcp: self.tcp })
+    }
+}
+
+fn span(key: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
+    let span = given.map_or(default, |given| given.span);
+    let is_valid = (Duration::from_millis(100)..=Duration::from_secs(24 * 3_600)).contains(&span);
+    if is_valid { Ok(span) } else { Err(format!("{key} of {span:?}: use \"100ms\" to \"24h\"")) }
+}
+
+impl SourceSettings {
+    /// A backend of this source, named after its address. Every balancer accepts the characters of that name.
+    pub(super) fn backend_at(&self, address: String) -> DeclaredBackend {
+        let mut backend = self.common.clone();
+        backend.name = format!("{}-{}", self.name, address.replace(['[', ']'], "").replace([':', '%'], "-"));
+        backend.address = Some(address);
+        backend
+    }
+}
+
+pub(super) fn check_name(name: &str) -> Result<(), String> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    if is_plain && (1..=NAME_LEN_MAX).contains(&name.len()) {
+        return Ok(());
+    }
+    Err(format!("the name {}: use 1 to {NAME_LEN_MAX} of A-Z a-z 0-9 . _ -", shown::quoted(name)))
+}
+
+/// Refuses two sources of one name, which would remove each other's backends.
+pub(in crate::agent) fn check_names(sources: &[SourceSettings]) -> Result<(), String> {
+    let mut names = BTreeSet::new();
+    let twice = sources.iter().find(|source| !names.insert(&source.name));
+    twice.map_or(Ok(()), |source| {
+        Err(format!("two sources are called {}; give each its own name", source.name))
+    })
+}

@@ -1,0 +1,112 @@
+//! The commands `export`, `apply` and `sources`.
+
+use std::{iter::Peekable, path::PathBuf};
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::{
+    client::{
+        connection::{Agent, typed},
+        list_file::{self, ListFile},
+        options::ApplyOptions,
+        orders,
+        protocol::{
+            AppliedChanges, ApplyReport, ApplyRequest, DeclaredList, REQUEST_LEN_MAX, Request, SourceList,
+        },
+        show::{clean, plural, report_of, table},
+    },
+    report::{Failure, Report},
+};
+
+/// The bytes of declarations in one request. The rest of its length is for the flags and the user's name.
+const PART_LEN_MAX: usize = REQUEST_LEN_MAX - 4_096;
+
+pub(super) fn exported(items: Vec<Value>, json: bool) -> Result<Report, Failure> {
+    let mut list = DeclaredList::default();
+    for item in items {
+        let DeclaredList { backends, limits, .. } = typed(item)?;
+        list.backends.extend(backends);
+        list.limits.extend(limits);
+    }
+    if !json {
+        return Ok(Report::new(list_file::written(&list)));
+    }
+    let counts = [plural(list.backends.len(), "backend"), plural(list.limits.len(), "limit rule")];
+    Ok(Report::new(counts.join(", ")).fields(&list))
+}
+
+/// The request without the file's contents.
+pub(super) fn request(options: &ApplyOptions) -> ApplyRequest {
+    let mut request = ApplyRequest::default();
+    (request.prune, request.dry_run, request.allow_empty) =
+        (options.prune, options.dry_run, options.allow_empty);
+    (request.below_floor, request.who) = (options.floor.below_floor, orders::who());
+    request
+}
+
+/// Sends a file in parts that fit a request. The agent acts only on the last.
+pub(super) async fn apply(options: &ApplyOptions, socket: Option<PathBuf>) -> Result<Report, Failure> {
+    let refused = |fault: String| Failure::new(format!("{}; nothing was changed", clean(&fault)));
+    let (file, list) = ListFile::read(&options.file).map_err(refused)?;
+    let mut agent = Agent::connect(socket).await?;
+    let (mut backends, mut limits) =
+        (list.backends.into_iter().peekable(), list.limits.into_iter().peekable());
+    let mut sent = 0;
+    loop {
+        let (mut part, mut len) = (request(options), 0);
+        (part.backends, part.limits) = (fitting(&mut backends, &mut len), fitting(&mut limits, &mut len));
+        let more = backends.peek().is_some() || limits.peek().is_some();
+        (part.part, part.more) = (sent, more);
+        let (_, answer) = agent.ask(&Request::Apply(part)).await?;
+        match answer.get("mistake") {
+            Some(mistake) => return Err(refused(file.locate(&typed(mistake.clone())?))),
+            None if more => sent += 1,
+            None => return Ok(applied(&typed(answer)?)),
+        }
+    }
+}
+
+/// Takes the items that fit a part of `len` bytes so far. An empty part takes one in any case.
+fn fitting<T: Serialize>(items: &mut Peekable<impl Iterator<Item = T>>, len: &mut usize) -> Vec<T> {
+    let mut fits = |item: &T| {
+        let is_first = *len == 0;
+        *len += serde_json::to_vec(item).map_or(0, |bytes| bytes.len()) + 1;
+        is_first || *len <= PART_LEN_MAX
+    };
+    std::iter::from_fn(|| items.next_if(&mut fits)).collect()
+}
+
+pub(super) fn applied(answer: &ApplyReport) -> Report {
+    let outcome = match (answer.changed, answer.dry_run) {
+        (false, _) => "nothing to change",
+        (true, true) => "dry run: nothing was changed",
+        (true, false) => "applied",
+    };
+    let mut lines = vec![outcome.to_owned()];
+    for (what, changes) in [("backends", &answer.backends), ("limit rules", &answer.limits)] {
+        let AppliedChanges { added, changed, removed, undeclared, .. } = changes;
+        lines.push(format!("{what}: {changes}"));
+        lines.extend(added.iter().map(|name| format!("  + {name}")));
+        lines.extend(changed.iter().map(|(name, how)| format!("  ~ {name}: {how}")));
+        lines.extend(removed.iter().map(|name| format!("  - {name}")));
+        lines.extend(
+            (*undeclared > 0).then(|| format!("  {undeclared} not in the file, which --prune would remove")),
+        );
+    }
+    lines.extend(answer.notes.iter().cloned().chain(orders::emptied(&answer.emptied)));
+    report_of(lines).fields(answer)
+}
+
+pub(super) fn sources(answer: &SourceList) -> Report {
+    let count = answer.sources.chunk_by(|one, other| one.source == other.source).count();
+    let report = Report::new(plural(count, "source")).fields(answer);
+    if count == 0 {
+        return report.next("add a [[source]] to an agent's configuration: docs/sources.md");
+    }
+    let rows = answer.sources.iter().map(|row| {
+        let found = row.found.map_or_else(|| "-".into(), |found| found.to_string());
+        [clean(&row.source), row.node_id.to_string(), row.state.as_str().into(), found, clean(&row.why)]
+    });
+    report.lines(table(&["SOURCE", "NODE", "STATE", "FOUND", "DETAIL"], rows))
+}

@@ -1,0 +1,326 @@
+//! Handlers for `export` and `apply`. Every check of `apply` precedes its first write.
+
+use std::{collections::BTreeSet, io, time::Duration};
+
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::{
+    POLL, Service,
+    client::ControlClient,
+    declared::{
+        AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclaredBackend, DeclaredMistake, KeyFault,
+        RULES_MAX,
+    },
+    journal::OrderLine,
+    limits, plan,
+    protocol::{BACKENDS, LIMIT_RULES},
+    refusal::{Refusal, sent},
+    sources,
+};
+use crate::{
+    lb::{
+        Backend, Fleet, LimitRule,
+        backends::{EntryField, EntryOwner, EntryWrite, Listing},
+        typed_limits,
+    },
+    util::shown,
+};
+
+/// The first node of a cluster is synced three seconds after its start.
+const SYNC_WITHIN: Duration = Duration::from_secs(5);
+/// The most parts of one request. They bound the memory that a client can hold.
+const PARTS_MAX: usize = 64;
+/// The backends in one item of an export.
+const ITEM_LEN: usize = 250;
+
+/// A rule to set, or `None` to remove it.
+type RuleWrite = (String, Option<LimitRule>);
+
+/// Sends the backends that no source keeps, and all rules.
+pub(super) async fn export(
+    service: &Service,
+    client: &mut ControlClient,
+) -> io::Result<Result<Value, Refusal>> {
+    let fleet = match synced_fleet(service).await {
+        Ok(fleet) => fleet,
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+    let backends =
+        fleet.backends().select(|name, it| belongs_in_file(it).then(|| DeclaredBackend::of(name, &it.entry)));
+    for part in backends.chunks(ITEM_LEN) {
+        client.send(&json!({ "item": { "backends": part } })).await?;
+    }
+    let rules = service.limit_rules().map(crate::lb::LimitRules::all).unwrap_or_default();
+    let rules: Vec<_> = rules.iter().map(|(name, rule)| limits::declaration(name, rule)).collect();
+    client.send(&json!({ "item": { "limits": rules } })).await?;
+    Ok(Ok(json!({})))
+}
+
+fn belongs_in_file(listing: &Listing) -> bool {
+    plan::is_declared(listing) && !matches!(listing.owner, EntryOwner::Source(_))
+}
+
+async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
+    let fleet = service.fleet()?;
+    let synced = async {
+        while !service.has_whole_list() {
+            sleep(POLL).await;
+        }
+    };
+    let fault = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
+                 try again later, or at another agent";
+    timeout(SYNC_WITHIN, synced).await.map(|()| fleet).map_err(|_| Refusal::Fault(fault.into()))
+}
+
+/// Adds a part to the `earlier` ones of its connection, and applies them all with the last.
+pub(super) async fn receive(
+    service: &Service,
+    mut request: ApplyRequest,
+    earlier: &mut Option<ApplyRequest>,
+) -> Result<Value, Refusal> {
+    match earlier.take() {
+        _ if request.part == 0 => {}
+        Some(mut earlier) if earlier.part + 1 == request.part => {
+            earlier.backends.append(&mut request.backends);
+            earlier.limits.append(&mut request.limits);
+            (request.backends, request.limits) = (earlier.backends, earlier.limits);
+        }
+        _ => {
+            return Err(Refusal::Fault(
+                "an earlier part is missing; nothing was changed: begin with part 0".into(),
+            ));
+        }
+    }
+    for (what, count, max) in [
+        ("backends", request.backends.len(), BACKENDS_MAX),
+        ("limit rules", request.limits.len(), RULES_MAX),
+        ("parts", request.part + 1, PARTS_MAX),
+    ] {
+        if count > max {
+            return Err(
+                format!("there are more than {max} {what}, which is the limit; nothing was changed").into()
+            );
+        }
+    }
+    if request.more {
+        *earlier = Some(request);
+        return Ok(json!({}));
+    }
+    sent(apply(service, request).await)
+}
+
+async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyReport, Refusal> {
+    let fleet = synced_fleet(service).await?;
+    let _turn = service.shared.applying.acquire().await;
+    let mut report = ApplyReport { dry_run: request.dry_run, ..ApplyReport::default() };
+    let mut writes = plan_backends(service, fleet, &request, &mut report)?;
+    let rules = plan_rules(service, &request, &mut report)?;
+    report.changed = !(writes.is_empty() && rules.is_empty());
+    check_not_empty(&request, &report)?;
+    // Without any change, a node that could make none must not report success either.
+    let usual = if request.backends.is_empty() { LIMIT_RULES } else { BACKENDS };
+    for (of, is_needed) in
+        [(BACKENDS, !writes.is_empty()), (LIMIT_RULES, !rules.is_empty()), (usual, !report.changed)]
+    {
+        match service.cluster().check_grant(&of.into()) {
+            Err(error) if is_needed && request.dry_run => report.notes.push(error.to_string()),
+            Err(error) if is_needed => return Err(error.into()),
+            _ => {}
+        }
+    }
+    request.backends = Vec::new(); // the writes need their memory
+    fleet.backends().check_room(&writes)?;
+    let mut margins = plan::margins_after(fleet, &writes).await;
+    if !request.below_floor && margins.iter().any(|margin| margin.crosses_floor) {
+        margins.retain(|margin| margin.crosses_floor);
+        return Err(Refusal::Floor { backends: "the backends that the file takes out".into(), margins });
+    }
+    if report.changed && !request.dry_run {
+        let count = writes.len() + rules.len();
+        plan::interleave(&mut writes, &margins);
+        write(service, &request, writes, rules)?;
+        OrderLine::of_apply(count).note_author(service.cluster(), &request.who);
+    }
+    report.emptied = margins.into_iter().filter(|margin| margin.is_last).collect();
+    Ok(report)
+}
+
+fn mistake(index: usize, (key, fault): KeyFault) -> Refusal {
+    Refusal::Mistake(DeclaredMistake { index, key: key.into(), fault })
+}
+
+fn named_twice(index: usize, name: &str) -> Refusal {
+    mistake(
+        index,
+        ("name", format!("the name {} is declared twice; remove or rename one", shown::quoted(name))),
+    )
+}
+
+fn plan_backends(
+    service: &Service,
+    fleet: &Fleet,
+    request: &ApplyRequest,
+    report: &mut ApplyReport,
+) -> Result<Vec<EntryWrite>, Refusal> {
+    let (mut names, mut writes, sources) = (BTreeSet::new(), Vec::new(), sources::running(service.cluster()));
+    let ApplyReport { backends: changes, notes, .. } = report;
+    for (index, declared) in request.backends.iter().enumerate() {
+        let (name, old) = (&declared.name, fleet.backends().listing(&declared.name));
+        if !names.insert(name.as_str()) {
+            return Err(named_twice(index, name));
+        }
+        if let EntryOwner::Source(source) = &old.owner
+            && sources.contains(source)
+        {
+            let fault = format!("source {} keeps this backend; take it out of the file", shown::bare(source));
+            return Err(mistake(index, ("name", fault)));
+        }
+        let write = plan::declare(fleet, name, old.clone(), declared.entry(), &EntryOwner::File);
+        // An export must apply, even if an earlier release has stored a value that is refused today.
+        if write.is_some() || !plan::is_declared(&old) {
+            declared.check().map_err(|fault| mistake(index, fault))?;
+        }
+        match &write {
+            None => changes.unchanged += 1,
+            Some(write) if plan::is_declared(&old) => {
+                _ = changes.changed.insert(name.clone(), differences(write))
+            }
+            Some(_) => changes.added.push(name.clone()),
+        }
+        notes.extend(standing_orders(fleet, name, write.as_ref().map_or(&old, |write| &write.new)));
+        writes.extend(write);
+    }
+    let undeclared = fleet
+        .backends()
+        .select(|name, it| (belongs_in_file(it) && !names.contains(name)).then(|| name.to_owned()));
+    note_undeclared(changes, undeclared, request);
+    for name in &changes.removed {
+        let write = plan::withdraw(name, fleet.backends().listing(name));
+        notes.extend(standing_orders(fleet, name, &write.new));
+        writes.push(write);
+    }
+    Ok(writes)
+}
+
+fn plan_rules(
+    service: &Service,
+    request: &ApplyRequest,
+    report: &mut ApplyReport,
+) -> Result<Vec<RuleWrite>, Refusal> {
+    let mut stored = match service.limit_rules() {
+        Err(_) if request.limits.is_empty() => return Ok(Vec::new()),
+        rules => rules?.all(),
+    };
+    let (mut names, mut writes) = (BTreeSet::new(), Vec::new());
+    let ApplyReport { limits: changes, notes, .. } = report;
+    for (index, declared) in (request.backends.len()..).zip(&request.limits) {
+        let (name, old) = (&declared.name, stored.remove(&declared.name));
+        if !names.insert(name) {
+            return Err(named_twice(index, name));
+        }
+        let new = limits::declared(declared, old.as_ref()).map_err(|fault| mistake(index, fault))?;
+        match old {
+            Some(old) if old == new => {
+                changes.unchanged += 1;
+                continue;
+            }
+            Some(old) => {
+                let [old, new] = [&old, &new].map(OrderLine::rule_arguments);
+                changes.changed.insert(name.clone(), format!("{old} to {new}"));
+            }
+            None => changes.added.push(name.clone()),
+        }
+        notes.extend(typed_limits::warning(&new.keys).map(|warning| format!("{name}: {warning}")));
+        writes.push((name.clone(), Some(new)));
+    }
+    note_undeclared(changes, stored.into_keys().collect(), request);
+    writes.extend(changes.removed.iter().map(|name| (name.clone(), None)));
+    Ok(writes)
+}
+
+fn note_undeclared(changes: &mut AppliedChanges, names: Vec<String>, request: &ApplyRequest) {
+    if request.prune {
+        changes.removed = names;
+    } else {
+        changes.undeclared = names.len();
+    }
+}
+
+/// Refuses to prune by a file that a failed program may have left empty.
+fn check_not_empty(request: &ApplyRequest, report: &ApplyReport) -> Result<(), String> {
+    let (what, count) = match (report.backends.removed.len(), report.limits.removed.len()) {
+        _ if request.allow_empty || !request.backends.is_empty() => return Ok(()),
+        (count @ 1.., _) => ("backend", count),
+        (0, count @ 1..) if request.limits.is_empty() => ("limit rule", count),
+        _ => return Ok(()),
+    };
+    Err(format!(
+        "the file has no {what}, so --prune would remove all {count}; nothing was changed (--allow-empty confirms that)"
+    ))
+}
+
+fn differences(EntryWrite { old, new, .. }: &EntryWrite) -> String {
+    let texts = |entry: &Backend| {
+        let labels: Vec<_> = entry.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        [
+            ("address", entry.address.clone()),
+            ("pools", entry.pool.as_ref().map(|_| entry.pools().collect::<Vec<_>>().join(","))),
+            ("weight", entry.weight.map(|weight| weight.to_string())),
+            ("zone", entry.zone.clone()),
+            ("labels", (!labels.is_empty()).then(|| labels.join(","))),
+        ]
+        .map(|(key, text)| (key, text.unwrap_or_else(|| "none".into())))
+    };
+    let pairs = texts(&old.entry).into_iter().zip(texts(&new.entry)).filter(|(old, new)| old != new);
+    let mut parts: Vec<_> = pairs.map(|((key, old), (_, new))| format!("{key} {old} to {new}")).collect();
+    if let EntryOwner::Source(source) = &old.owner {
+        parts.push(format!("taken over from source {source}"));
+    }
+    parts.join("; ")
+}
+
+fn standing_orders(fleet: &Fleet, name: &str, listing: &Listing) -> impl Iterator<Item = String> + use<> {
+    let is_drained = !fleet.drains().status(name).orders.is_empty();
+    let notes = [
+        is_drained.then(|| format!("{name} stays drained, until phalanx undrain {name}")),
+        listing
+            .entry
+            .disabled
+            .as_ref()
+            .map(|_| format!("{name} stays disabled, until phalanx enable {name}")),
+        listing
+            .operator_weight
+            .map(|weight| format!("{name} keeps the weight {weight}, until phalanx weight {name} default")),
+    ];
+    notes.into_iter().flatten()
+}
+
+fn write(
+    service: &Service,
+    request: &ApplyRequest,
+    mut writes: Vec<EntryWrite>,
+    rules: Vec<RuleWrite>,
+) -> Result<(), Refusal> {
+    let fleet = service.fleet()?;
+    for write in writes.iter_mut().filter(|_| request.below_floor) {
+        if write.new.is_off() && !write.old.is_off() {
+            write.new.entry.below_floor = true;
+            write.fields.push(EntryField::BelowFloor);
+        } else if plan::leaves_a_pool(write) {
+            fleet.waive_floor(&write.name)?;
+        }
+    }
+    plan::commit(service, fleet, &writes, &request.who)?;
+    for (index, (name, rule)) in rules.into_iter().enumerate() {
+        let (table, line) = (service.limit_rules()?, OrderLine::of_rule(&name, rule.as_ref()));
+        let written = rule.map_or_else(|| table.remove(&name).map(drop), |rule| table.set(&name, rule));
+        written.map_err(|error| {
+            format!("{error}; the backends were applied, but not all rules: apply the file again")
+        })?;
+        if index < plan::NOTED_MAX {
+            line.note_author(service.cluster(), &request.who);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,144 @@
+//! Elects the writer of a source among the nodes that run it, and shows their condition.
+//!
+//! Each node has one record for each of its sources. A writer stays while it is able to. Without one, the able node with
+//! the lowest id claims the source, and of two claims the lower id's stands. This is no lock: both halves of an evenly
+//! split cluster have a writer. Their writes merge, and the one writer after the split corrects the result.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{
+    Cluster, NodeId, Options, Roles, StateType,
+    control::{
+        Service,
+        answers::{SourceList, SourceRow, SourceState},
+        protocol::{BACKENDS, DRAINS},
+    },
+    util::clock,
+};
+
+const TYPE: &str = "lb-source";
+/// A record expires, so that a node that has restarted without the source loses its claim.
+const LASTS: Duration = Duration::from_secs(30);
+const RENEW_AFTER: Duration = Duration::from_secs(10);
+/// A claim stands for this long before the first write, so that a concurrent claim from another continent arrives.
+const SETTLES: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct SourceRecord {
+    state: SourceState,
+    why: String,
+    found: Option<usize>,
+}
+
+/// This node's part in the election of a source's writer.
+pub struct SourceSeat {
+    service: Service,
+    name: String,
+    claimed_at: Option<Instant>,
+    shared: Option<(SourceRecord, Instant)>,
+}
+
+impl SourceSeat {
+    /// Creates a seat that has claimed nothing.
+    #[must_use]
+    pub fn new(service: &Service, name: &str) -> Self {
+        Self { service: service.clone(), name: name.into(), claimed_at: None, shared: None }
+    }
+
+    /// Shares this node's condition, given the size of its last answer or the fault, and a writer's `trouble`. Returns the
+    /// time of its claim, if it may write now.
+    pub fn update(&mut self, answer: Result<usize, &str>, trouble: &str) -> Option<Instant> {
+        let (state, why) = match (answer, self.obstacle()) {
+            (Err(fault), _) => (SourceState::Failing, fault.into()),
+            (Ok(_), Some(obstacle)) => (SourceState::Unable, obstacle),
+            (Ok(_), None) if self.has_turn() => (SourceState::Writing, trouble.into()),
+            (Ok(_), None) => (SourceState::Standby, String::new()),
+        };
+        let (cluster, now) = (self.service.cluster(), clock::monotonic());
+        self.claimed_at = (state == SourceState::Writing).then(|| self.claimed_at.unwrap_or(now));
+        let record = SourceRecord { state, why, found: answer.ok() };
+        if self.shared.as_ref().is_none_or(|(shared, at)| *shared != record || at.elapsed() >= RENEW_AFTER) {
+            let options = Options { ttl: Some(LASTS), urgent: true };
+            let written = cluster.broadcast_with(StateType::per_node(TYPE), &self.name, &record, options);
+            self.shared = written.ok().map(|_| (record, now));
+        }
+        self.claimed_at.take_if(|_| self.shared.is_none());
+        self.claimed_at.filter(|at| at.elapsed() >= SETTLES || cluster.cluster_size() == 1)
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        let lacks = |of: &str| self.service.cluster().check_grant(&of.into()).is_err();
+        let obstacle = match self.service.fleet() {
+            Err(fault) => return Some(fault),
+            Ok(_) if lacks(BACKENDS) || lacks(DRAINS) => {
+                "its certificate lacks the grants for backend and drain"
+            }
+            Ok(fleet) if fleet.is_observing() => "it only observes",
+            Ok(fleet) if fleet.is_frozen() => "it is frozen",
+            Ok(_) if !self.service.has_whole_list() => "it is not in sync with its cluster",
+            Ok(_) => return None,
+        };
+        Some(obstacle.into())
+    }
+
+    fn has_turn(&self) -> bool {
+        let cluster = self.service.cluster();
+        // A smaller rank wins: a claim first, then the lower id.
+        let own = (self.claimed_at.is_none(), cluster.node_id());
+        let outranks = |row: &SourceRow| {
+            matches!(row.state, SourceState::Writing | SourceState::Standby)
+                && row.node_id != own.1
+                && (row.state != SourceState::Writing, &row.node_id) < (own.0, &own.1)
+        };
+        let rivals: Vec<_> = rows(cluster, Some(&self.name)).into_iter().filter(outranks).collect();
+        if rivals.is_empty() || cluster.config().roles != Roles::Enforce {
+            return rivals.is_empty();
+        }
+        // Any member can write a claim, but only one with the grant can act on it.
+        let may_write = |roles: &crate::RolesStatus, node: &NodeId| {
+            roles.members.get(node).is_some_and(|member| member.grants.may_write(BACKENDS))
+        };
+        cluster.roles().is_ok_and(|roles| !rivals.iter().any(|rival| may_write(&roles, &rival.node_id)))
+    }
+}
+
+/// The records of the live nodes, for one source or for all.
+fn rows(cluster: &Cluster, only: Option<&str>) -> Vec<SourceRow> {
+    let mut rows = Vec::new();
+    cluster.for_each(&StateType::per_node(TYPE), |record| {
+        if only.is_none_or(|only| only == record.key)
+            && (cluster.is_alive(&record.source_node) || cluster.is_suspected(&record.source_node))
+            && let Ok(SourceRecord { state, why, found }) = record.value.decode()
+        {
+            rows.push(SourceRow { source: record.key, node_id: record.source_node, state, why, found });
+        }
+    });
+    rows
+}
+
+pub(in crate::control) fn list(cluster: &Cluster) -> SourceList {
+    let mut sources = rows(cluster, None);
+    sources.sort_by(|a, b| (&a.source, a.state, &a.node_id).cmp(&(&b.source, b.state, &b.node_id)));
+    SourceList { sources }
+}
+
+/// The names of the sources that some live node runs.
+pub(in crate::control) fn running(cluster: &Cluster) -> BTreeSet<String> {
+    rows(cluster, None).into_iter().map(|row| row.source).collect()
+}
+
+/// The names of the sources that no node can write, or whose writer cannot follow its answer.
+pub(in crate::control) fn troubles(cluster: &Cluster) -> Vec<String> {
+    let mut best = BTreeMap::new();
+    for row in list(cluster).sources {
+        best.entry(row.source).or_insert(row.why);
+    }
+    best.into_iter().filter(|(_, why)| !why.is_empty()).map(|(name, _)| name).collect()
+}

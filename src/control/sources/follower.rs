@@ -1,0 +1,202 @@
+//! Moves the shared list towards a source's answer: adds at once, drains within the floor, and removes after the drain.
+//!
+//! The entries name their source and the drains their author, so another node can go on at any point.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::AUTHOR;
+use crate::{
+    Error, StateType,
+    control::{
+        Service,
+        declared::DeclaredBackend,
+        journal::{OrderLine, drain_key},
+        plan,
+    },
+    lb::{BackendState, Drain, DrainState, Fleet, backends::EntryOwner},
+    util::{clock, shown},
+};
+
+/// A drain outlasts its backend's removal by this long. A node that learnt of its end first would use the backend again.
+const DRAIN_LINGERS: Duration = Duration::from_secs(2);
+
+/// The writer's side of a source.
+pub struct SourceFollower {
+    service: Service,
+    owner: EntryOwner,
+    author: String,
+    drain_timeout: Duration,
+    /// The time since which this node has seen each gone backend draining.
+    draining: BTreeMap<String, Instant>,
+    /// The time since which each drain has been without its backend.
+    lingering: BTreeMap<String, Instant>,
+    troubles: Vec<String>,
+}
+
+impl SourceFollower {
+    /// Creates a follower that has written nothing.
+    #[must_use]
+    pub fn new(service: &Service, name: &str, drain_timeout: Duration) -> Self {
+        Self {
+            service: service.clone(),
+            owner: EntryOwner::Source(name.into()),
+            author: format!("{AUTHOR}{name}"),
+            drain_timeout,
+            draining: BTreeMap::new(),
+            lingering: BTreeMap::new(),
+            troubles: Vec::new(),
+        }
+    }
+
+    /// The reasons why the last step could not follow the answer; empty if there were none.
+    #[must_use]
+    pub fn trouble(&self) -> String {
+        self.troubles.join("; ")
+    }
+
+    /// The IP addresses of the source's listed backends.
+    #[must_use]
+    pub fn listed_addresses(&self) -> Vec<SocketAddr> {
+        let Ok(fleet) = self.service.fleet() else { return Vec::new() };
+        fleet
+            .backends()
+            .select(|_, it| it.entry.address.as_ref().filter(|_| it.owner == self.owner)?.parse().ok())
+    }
+
+    /// Forgets the progress of drains, which another writer may end and begin again.
+    pub fn stand_by(&mut self) {
+        self.draining.clear();
+        self.lingering.clear();
+        self.troubles.clear();
+    }
+
+    /// Takes one step towards a validated answer. Returns whether another should follow soon.
+    pub async fn step(&mut self, found: &[DeclaredBackend]) -> bool {
+        self.troubles.clear();
+        let service = self.service.clone();
+        let Ok(fleet) = service.fleet() else { return false };
+        self.try_step(fleet, found).await.unwrap_or_else(|error| {
+            self.troubles.push(error.to_string());
+            false
+        })
+    }
+
+    async fn try_step(&mut self, fleet: &Fleet, found: &[DeclaredBackend]) -> Result<bool, Error> {
+        let wanted: BTreeSet<_> = found.iter().map(|backend| backend.name.as_str()).collect();
+        let Some(has_added) = self.add(fleet, found)? else { return Ok(false) };
+        let gone = fleet
+            .backends()
+            .select(|name, it| (it.owner == self.owner && !wanted.contains(name)).then(|| name.to_owned()));
+        let has_undrained = self.undrain(fleet, &wanted, &gone)?;
+        self.draining.retain(|name, _| gone.binary_search(name).is_ok());
+        // The replacements reach the balancers before the drains do.
+        if has_added || has_undrained {
+            return Ok(true);
+        }
+        let (draining, in_use): (Vec<_>, Vec<_>) =
+            gone.into_iter().partition(|name| fleet.drains().status(name).state != DrainState::Active);
+        self.remove(fleet, &draining)?;
+        let has_drained = self.drain(fleet, in_use).await?;
+        Ok(has_drained || !draining.is_empty() || !self.lingering.is_empty())
+    }
+
+    /// Lists the new backends, and updates the others. Returns whether it wrote, or `None` if the list is full.
+    fn add(&mut self, fleet: &Fleet, found: &[DeclaredBackend]) -> Result<Option<bool>, Error> {
+        let (mut writes, mut foreign) = (Vec::new(), Vec::new());
+        for backend in found {
+            let old = fleet.backends().listing(&backend.name);
+            if old.owner != self.owner && plan::is_declared(&old) {
+                foreign.push(backend.name.clone());
+            } else {
+                writes.extend(plan::declare(fleet, &backend.name, old, backend.entry(), &self.owner));
+            }
+        }
+        self.note("listed by hand, by a file or by another source, and left alone", &foreign);
+        if let Err(fault) = fleet.backends().check_room(&writes) {
+            self.troubles.push(fault);
+            return Ok(None);
+        }
+        plan::commit(&self.service, fleet, &writes, &self.author)?;
+        Ok(Some(!writes.is_empty()))
+    }
+
+    /// Cancels this source's drains of the backends that have returned, or were removed. Returns whether one has returned.
+    fn undrain(&mut self, fleet: &Fleet, wanted: &BTreeSet<&str>, gone: &[String]) -> Result<bool, Error> {
+        let (cluster, earlier) = (self.service.cluster(), std::mem::take(&mut self.lingering));
+        let mut has_returned = false;
+        for (name, view) in
+            fleet.drains().all().into_iter().filter(|(name, _)| gone.binary_search(name).is_err())
+        {
+            for order in view.orders.iter().filter(|order| order.drain.who == self.author) {
+                let since = earlier.get(&name).copied().unwrap_or_else(clock::monotonic);
+                let is_wanted = wanted.contains(name.as_str());
+                if is_wanted || since.elapsed() >= DRAIN_LINGERS {
+                    // By its key, because an operator's concurrent order must stay.
+                    cluster.remove(StateType::DRAIN, drain_key(&name, order))?;
+                    OrderLine::undrain(&name).note_author(cluster, &self.author);
+                    has_returned |= is_wanted;
+                } else {
+                    self.lingering.insert(name.clone(), since);
+                }
+            }
+        }
+        Ok(has_returned)
+    }
+
+    fn remove(&mut self, fleet: &Fleet, draining: &[String]) -> Result<(), Error> {
+        let mut writes = Vec::new();
+        for name in draining {
+            let since = self.draining.entry(name.clone()).or_insert_with(clock::monotonic);
+            if fleet.view(name).state == BackendState::Ready {
+                *since = clock::monotonic(); // the floor holds the drain, so it has not begun
+                continue;
+            }
+            let drain = fleet.drains().status(name);
+            if drain.state != DrainState::Drained {
+                if since.elapsed() < self.drain_timeout {
+                    continue;
+                }
+                let (backend, open) = (shown::bare(name), drain.open);
+                tracing::warn!(
+                    backend,
+                    open,
+                    "a source removes a backend whose drain has not ended within drain-timeout"
+                );
+            }
+            writes.push(plan::withdraw(name, fleet.backends().listing(name)));
+        }
+        plan::commit(&self.service, fleet, &writes, &self.author)
+    }
+
+    /// Drains as many of these backends as the floors allow. Returns whether there was one.
+    async fn drain(&mut self, fleet: &Fleet, names: Vec<String>) -> Result<bool, Error> {
+        let (mut ready, unused): (Vec<_>, Vec<_>) =
+            names.into_iter().partition(|name| fleet.view(name).state == BackendState::Ready);
+        let taken: Vec<_> = ready.iter().map(|name| (name.clone(), None)).collect();
+        let margins = plan::margins_at_all_nodes(fleet, &taken).await;
+        let lacking =
+            margins.iter().filter(|it| it.crosses_floor).map(|it| it.floor.saturating_sub(it.remaining));
+        let kept = ready.split_off(ready.len().saturating_sub(lacking.max().unwrap_or(0)));
+        self.note("gone, but kept by the floor", &kept);
+        // A new order would replace the one that an operator has given while the nodes were asked.
+        for name in unused.iter().chain(&ready).filter(|name| fleet.drains().status(name).orders.is_empty()) {
+            let pool = fleet.backends().get(name).and_then(|entry| entry.pool).unwrap_or_default();
+            fleet.drains().start(name, Drain::new(pool, &self.author, "it has left its source"))?;
+            self.draining.remove(name);
+        }
+        Ok(!(ready.is_empty() && unused.is_empty()))
+    }
+
+    fn note(&mut self, trouble: &str, names: &[String]) {
+        if let [first, others @ ..] = names {
+            let more = if others.is_empty() { "is".into() } else { format!("and {} more are", others.len()) };
+            self.troubles.push(format!("{} {more} {trouble}", shown::bare(first)));
+        }
+    }
+}

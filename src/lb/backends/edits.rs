@@ -1,0 +1,120 @@
+//! Edits single fields of many entries in one step, and bounds the size of the list.
+
+use std::collections::BTreeMap;
+
+use super::listing::{EntryField, Listing};
+use super::{Backend, Backends, TYPE};
+use crate::driver::Core;
+use crate::lb::{check, drain::TARGET_LEN_MAX};
+use crate::{Error, Options, StateType};
+
+/// The most entries that commands and sources list: twice the size at which the agent's cost is measured.
+pub(crate) const BACKENDS_MAX: usize = 20_000;
+/// The most pools that commands and sources list. A node's record of its pools then still fits one value.
+pub(crate) const POOLS_MAX: usize = 2_000;
+
+/// A change of one entry. A missing entry is the default.
+pub(crate) struct EntryWrite {
+    pub(crate) name: String,
+    pub(crate) old: Listing,
+    pub(crate) new: Listing,
+    /// The fields to write. Concurrent edits of the others stay. Empty for a removal.
+    pub(crate) fields: Vec<EntryField>,
+}
+
+impl Backends {
+    pub(crate) fn check_name(name: &str) -> Result<(), Error> {
+        check::key_within(name, TARGET_LEN_MAX)
+    }
+
+    /// An entry with its bookkeeping; the default if it is not listed.
+    pub(crate) fn listing(&self, name: &str) -> Listing {
+        self.0.look(|list| list.past(name)).merged.listing
+    }
+
+    /// Whether an entry's weight was written with the whole entry, as earlier releases write an operator's order.
+    pub(crate) fn has_weight_of_unknown_origin(&self, name: &str) -> bool {
+        let stamped = self.0.look(|list| list.past(name)).merged;
+        stamped.listing.entry.weight.is_some() && !stamped.is_edited(EntryField::Weight)
+    }
+
+    /// Maps the listings in the order of their names, without copying the list. `select` runs under the table's lock.
+    pub(crate) fn select<T>(&self, mut select: impl FnMut(&str, &Listing) -> Option<T>) -> Vec<T> {
+        self.0
+            .look(|list| list.pasts().filter_map(|(name, past)| select(name, &past.merged.listing)).collect())
+    }
+
+    /// Refuses writes that would make the list grow beyond its limits.
+    pub(crate) fn check_room(&self, writes: &[EntryWrite]) -> Result<(), String> {
+        let (mut added, mut joined) = (0_isize, BTreeMap::<&str, isize>::new());
+        for (listing, step) in writes.iter().flat_map(|write| [(&write.old, -1), (&write.new, 1)]) {
+            added += step * isize::from(listing.entry != Backend::default() || listing.weight().is_some());
+            for pool in listing.entry.pools() {
+                *joined.entry(pool).or_default() += step;
+            }
+        }
+        let sizes = self.0.look(|list| {
+            let (backends, pools) = list.counts();
+            let opened = |(pool, step): (&&str, &isize)| {
+                let size = pools.get(*pool).copied().unwrap_or(0);
+                isize::from(size.saturating_add_signed(*step) > 0) - isize::from(size > 0)
+            };
+            [
+                ("backends", backends, added, BACKENDS_MAX),
+                ("pools", pools.len(), joined.iter().map(opened).sum(), POOLS_MAX),
+            ]
+        });
+        for (what, size, growth, max) in sizes {
+            let size = size.saturating_add_signed(growth);
+            if growth > 0 && size > max {
+                return Err(format!(
+                    "the list would have {size} {what}, and its limit is {max}; nothing was changed: remove some, or split the cluster"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Performs validated writes in their order, in one step of the core. A refusal hits the first write, or none.
+    pub(crate) fn write_all(&self, writes: &[EntryWrite]) -> Result<(), Error> {
+        let (driver, of) = (self.0.driver().ok_or(Error::NotRunning)?, StateType::shared(TYPE));
+        let _paused = self.0.pause_feeder();
+        let pasts: Vec<_> = self.0.look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
+        // A tombstone is never urgent, so urgent records would overtake it on their way to the peers.
+        let urgent = writes.iter().all(|write| !write.fields.is_empty());
+        let write = |core: &mut Core, now| {
+            core.check_grant(&of, now)?;
+            let mut records = Vec::with_capacity(writes.len());
+            for (EntryWrite { name, new, fields, .. }, past) in writes.iter().zip(pasts) {
+                if fields.is_empty() {
+                    records.push(core.remove(&of, name, now));
+                    continue;
+                }
+                let last = core.last_write(&of, name);
+                let old = past.current(last.as_ref(), self.0.node());
+                let stamp = core.version_above(old.latest(), last.as_ref(), now);
+                let (value, options) = old.edited(fields, new, stamp).record()?;
+                // With the next version, a concurrent write of an earlier release wins, and so is seen and merged.
+                let version = last.filter(|last| !last.deleted).map(|last| last.version.saturating_add(1));
+                let mut put = |options| match version {
+                    Some(version) => core.write_at((&of, name), (version, value.clone()), options, now),
+                    None => core.broadcast(&of, name, value.clone(), options, now).map(Some),
+                };
+                // A backlog refuses no urgent record.
+                records.push(put(Options { urgent, ..options }).or_else(|_| put(options))?);
+            }
+            Ok::<_, Error>(records)
+        };
+        let records = driver.command(write).ok_or(Error::NotRunning)??;
+        self.0.act(|list, _, changes| {
+            for (write, record) in writes.iter().zip(records) {
+                match record {
+                    Some(record) if write.fields.is_empty() => list.remove(&record, false, changes),
+                    Some(record) => list.put(&record, changes),
+                    None => {}
+                }
+            }
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! An entry with its bookkeeping: who has declared it, and an operator's weight apart from the declared one.
+//!
+//! Balancers need none of this, so it is not part of [`Backend`], of which each table holds a copy.
+
+use serde::{Deserialize, Serialize};
+
+use super::Backend;
+
+/// The writer whose declaration an entry follows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum EntryOwner {
+    /// Single commands, or a program.
+    #[default]
+    Hand,
+    /// `phalanx apply`.
+    File,
+    Source(String),
+}
+
+impl EntryOwner {
+    pub(crate) fn is_hand(&self) -> bool {
+        *self == Self::Hand
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Listing {
+    /// The entry with its declared weight.
+    pub(crate) entry: Backend,
+    /// The weight of `phalanx weight`, which outranks the declared one.
+    pub(crate) operator_weight: Option<u32>,
+    pub(crate) owner: EntryOwner,
+}
+
+impl From<Backend> for Listing {
+    fn from(entry: Backend) -> Self {
+        Self { entry, ..Self::default() }
+    }
+}
+
+impl Listing {
+    /// The entry as balancers follow it.
+    pub(crate) fn effective(&self) -> Backend {
+        Backend { weight: self.weight(), ..self.entry.clone() }
+    }
+
+    pub(crate) fn weight(&self) -> Option<u32> {
+        self.operator_weight.or(self.entry.weight)
+    }
+
+    pub(crate) fn is_off(&self) -> bool {
+        self.entry.disabled.is_some() || self.weight() == Some(0)
+    }
+
+    /// The fields in which `other` differs.
+    pub(crate) fn differences(&self, other: &Self) -> Vec<EntryField> {
+        EntryField::ALL.into_iter().filter(|field| field.differs(self, other)).collect()
+    }
+}
+
+/// A part of a listing that merges on its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum EntryField {
+    Address,
+    Weight,
+    Zone,
+    /// All pools together, so that no merge lists a pool twice.
+    Pool,
+    Disabled,
+    BelowFloor,
+    Labels,
+    OperatorWeight,
+    Owner,
+}
+
+impl EntryField {
+    pub(super) const ALL: [Self; 9] = [
+        Self::Address,
+        Self::Weight,
+        Self::Zone,
+        Self::Pool,
+        Self::Disabled,
+        Self::BelowFloor,
+        Self::Labels,
+        Self::OperatorWeight,
+        Self::Owner,
+    ];
+
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Address => "address",
+            Self::Weight => "weight",
+            Self::Zone => "zone",
+            Self::Pool => "pool",
+            Self::Disabled => "disabled",
+            Self::BelowFloor => "below_floor",
+            Self::Labels => "labels",
+            Self::OperatorWeight => "overridden",
+            Self::Owner => "owner",
+        }
+    }
+
+    pub(crate) fn copy(self, source: &Listing, target: &mut Listing) {
+        let (from, to) = (&source.entry, &mut target.entry);
+        match self {
+            Self::Address => to.address.clone_from(&from.address),
+            Self::Weight => to.weight = from.weight,
+            Self::Zone => to.zone.clone_from(&from.zone),
+            Self::Pool => (to.pool, to.other_pools) = (from.pool.clone(), from.other_pools.clone()),
+            Self::Disabled => to.disabled.clone_from(&from.disabled),
+            Self::BelowFloor => to.below_floor = from.below_floor,
+            Self::Labels => to.labels.clone_from(&from.labels),
+            Self::OperatorWeight => target.operator_weight = source.operator_weight,
+            Self::Owner => target.owner.clone_from(&source.owner),
+        }
+    }
+
+    pub(super) fn differs(self, first: &Listing, second: &Listing) -> bool {
+        let (one, other) = (&first.entry, &second.entry);
+        match self {
+            Self::Address => one.address != other.address,
+            Self::Weight => one.weight != other.weight,
+            Self::Zone => one.zone != other.zone,
+            Self::Pool => one.pools().ne(other.pools()),
+            Self::Disabled => one.disabled != other.disabled,
+            Self::BelowFloor => one.below_floor != other.below_floor,
+            Self::Labels => one.labels != other.labels,
+            Self::OperatorWeight => first.operator_weight != second.operator_weight,
+            Self::Owner => first.owner != second.owner,
+        }
+    }
+}
