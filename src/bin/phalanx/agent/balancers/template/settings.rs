@@ -118,8 +118,14 @@ impl TemplateSettings {
     pub(in crate::agent) async fn examine(&self) -> Vec<String> {
         let census = self.finder().take_census();
         let absent = self.process.as_ref().filter(|_| !census.is_running);
+        let marked = |text: String| {
+            let shown = self.source.display();
+            text.starts_with('\u{feff}').then(|| {
+                format!("template {shown}: its byte order mark may reach the file; save it without one")
+            })
+        };
         let mut warnings = vec![
-            TemplateSource::read(&self.source).err(),
+            TemplateSource::read(&self.source).map_or_else(Some, marked),
             self.overwrites_source(),
             unwritable(&self.target),
             self.lack_of_evidence(),

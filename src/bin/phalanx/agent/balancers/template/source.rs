@@ -3,139 +3,177 @@
 use std::{
     collections::BTreeSet,
     fs,
-    hash::{DefaultHasher, Hash as _, Hasher as _},
+    io::Read as _,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
 use tokio::time::Instant;
 
-use super::language::{Fields, Scene, TRUE, Template};
-use crate::agent::{
-    balancers::{report::tally, target::DesiredBackend},
-    clock,
-};
+use super::language::{REVISION_MARK, Template, TemplateFacts, TemplateRow};
+use crate::agent::{balancers::target::DesiredBackend, clock, sync::lock};
 
 /// An edited template must stay unchanged for this long: editors and deployment tools write files in place.
 const SETTLED: Duration = Duration::from_secs(1);
-
-/// The variable that identifies a rendered file, and the beginning of its value.
-const REVISION: &str = "revision";
-const REVISION_MARK: &str = "rev";
+/// Two writes within this time can leave the same time stamps on a coarse file system.
+const STAMP_STEP: Duration = Duration::from_secs(2);
+/// A template that has reached a limit is not tried again for this long, so that it cannot keep a core busy.
+const REST: Duration = Duration::from_secs(15);
+const TEXT_LEN_MAX: usize = 8 << 20;
 
 pub(super) struct TemplateSource {
     path: PathBuf,
-    /// The text in use.
-    text: Option<String>,
-    /// A different text, and since when the file has had it.
-    edit: Option<(String, Instant)>,
+    live: Option<Arc<Version>>,
+    /// The file's last contents, which may be an edit that is not live.
+    latest: Option<Arc<Version>>,
+    /// The file's stamp, and since when it has had it.
+    stamp: Option<([i128; 5], Instant)>,
+    /// `latest` was read so long after the stamp appeared that any further write changes the stamp.
+    trusts_stamp: bool,
+}
+
+/// One text of the file.
+struct Version {
+    text: String,
+    since: Instant,
+    template: Result<Template, String>,
+    /// When the template last reached a limit, and the error.
+    exhausted: Mutex<Option<(Instant, String)>>,
 }
 
 impl TemplateSource {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { text: Self::read(&path).ok(), path, edit: None }
+        let mut source = Self { path, live: None, latest: None, stamp: None, trusts_stamp: false };
+        source.live = source.look().ok().filter(|version| version.template.is_ok());
+        source
     }
 
     /// Reads a template, and fails unless it can be parsed.
     pub(super) fn parsed(path: &Path) -> Result<String, String> {
-        let shown = path.display();
-        let text = fs::read_to_string(path)
-            .map_err(|error| format!("template {shown}: it cannot be read ({error})"))?;
-        Template::parse(&text, &scene(&[], "", "")).map_err(|fault| format!("template {shown} {fault}"))?;
-        Ok(text)
+        let text = text_of(path)?;
+        Template::parse(&text).map(|_| text).map_err(|fault| format!("template {} {fault}", path.display()))
     }
 
     /// Reads a template that may go live. An empty one does not keep the agent from starting, but is never rendered.
     pub(super) fn read(path: &Path) -> Result<String, String> {
-        let text = Some(Self::parsed(path)?).filter(|text| !text.trim().is_empty());
-        text.ok_or_else(|| format!("template {}: it is empty; see docs/balancers.md", path.display()))
+        let text = text_of(path)?;
+        usable(path, &text).map(|_| text)
     }
 
     /// Takes over an edit that has settled. After an error the previous text stays in use.
     pub(super) fn refresh(&mut self) -> Result<(), String> {
-        let edit = self.edit.take();
-        let text = Self::read(&self.path)?;
-        if self.text.as_ref() == Some(&text) {
-            return Ok(());
-        }
-        if self.text.as_deref().is_some_and(uses_backends) && !uses_backends(&text) {
+        let latest = self.look()?;
+        let facts = &latest.template.as_ref()?.facts;
+        if self.facts().is_some_and(TemplateFacts::uses_backends) && !facts.uses_backends() {
             let shown = self.path.display();
             return Err(format!(
                 "template {shown}: it no longer uses any backend; restart the agent if that is meant"
             ));
         }
-        match edit.filter(|(edited, _)| *edited == text) {
-            Some((_, since)) if since.elapsed() >= SETTLED => self.text = Some(text),
-            edit => self.edit = edit.or_else(|| Some((text, clock::now()))),
+        if latest.since.elapsed() >= SETTLED {
+            self.live = Some(latest);
         }
         Ok(())
     }
 
-    /// Renders the text in use; `None` if there has been none.
+    /// Returns the file's contents. Reads them only if they may have changed, and parses them only if they have.
+    fn look(&mut self) -> Result<Arc<Version>, String> {
+        let stamp = fs::metadata(&self.path).ok().map(|it| {
+            [it.dev().into(), it.ino().into(), it.len().into(), it.ctime().into(), it.ctime_nsec().into()]
+        });
+        if stamp != self.stamp.map(|(stamp, _)| stamp) {
+            (self.stamp, self.trusts_stamp) = (stamp.map(|stamp| (stamp, clock::now())), false);
+        }
+        if let Some(latest) = self.latest.as_ref().filter(|_| self.trusts_stamp) {
+            return Ok(Arc::clone(latest));
+        }
+        self.trusts_stamp = self.stamp.is_some_and(|(_, since)| since.elapsed() > STAMP_STEP);
+        let (before, text) = (self.latest.take(), text_of(&self.path)?);
+        let latest = before.filter(|before| before.text == text).unwrap_or_else(|| {
+            let template = usable(&self.path, &text);
+            Arc::new(Version { text, since: clock::now(), template, exhausted: Mutex::default() })
+        });
+        Ok(Arc::clone(self.latest.insert(latest)))
+    }
+
+    /// Renders the text in use; `None` if there has been none. A backend has one target for each pool, and they are adjacent.
     pub(super) fn render(
         &self,
         targets: &[DesiredBackend],
         node: &str,
         zone: &str,
     ) -> Result<Option<String>, String> {
-        let Some(text) = &self.text else { return Ok(None) };
-        let mut scene = scene(targets, node, zone);
-        let template = Template::parse(text, &scene)
-            .map_err(|fault| format!("template {} {fault}", self.path.display()))?;
-        let contents = template.render(&scene);
-        if !text.contains(REVISION) {
-            return Ok(Some(contents));
+        let Some(live) = &self.live else { return Ok(None) };
+        if let Some((_, error)) = lock(&live.exhausted).as_ref().filter(|(at, _)| at.elapsed() < REST) {
+            return Err(error.clone());
         }
-        let mut hasher = DefaultHasher::new();
-        contents.hash(&mut hasher);
-        scene.node.insert(REVISION, format!("{REVISION_MARK}{:016x}", hasher.finish()));
-        Ok(Some(template.render(&scene)))
+        let contents = live.template.as_ref()?.render(targets.iter().map(row).collect(), node, zone);
+        contents.map(Some).map_err(|fault| {
+            let error = format!("template {} {}", self.path.display(), fault.text);
+            *lock(&live.exhausted) = fault.is_exhausted.then(|| (clock::now(), error.clone()));
+            error
+        })
     }
 
     /// The pools that the template takes backends from; `None` unless each of its loops selects by pool.
     pub(super) fn pools(&self) -> Option<BTreeSet<String>> {
-        let text = self.text.as_deref()?;
-        let conditions =
-            text.split(" in backends").skip(1).map(|rest| rest.split("%}").next().unwrap_or_default());
-        let is_plain = |condition: &str| {
-            !condition.contains("not ")
-                && condition.matches(" or ").count() < compared_pools(condition).count()
-        };
-        let pools = |condition| {
-            is_plain(condition).then(|| compared_pools(condition).map(Into::into).collect::<Vec<String>>())
-        };
-        let pools: Option<Vec<_>> = conditions.map(pools).collect();
-        pools.filter(|_| !text.contains("backends[")).map(|pools| pools.into_iter().flatten().collect())
+        self.facts()?.pools()
     }
 
     pub(super) fn text(&self) -> Option<&str> {
-        self.text.as_deref()
+        self.live.as_ref().map(|live| live.text.as_str())
     }
 
     /// The backends that the template selects by name.
     pub(super) fn named(&self) -> BTreeSet<String> {
-        let rests = self.text.iter().flat_map(|text| text.split("backends[\"").skip(1));
-        rests.filter_map(|rest| Some(rest.split_once('"')?.0.into())).collect()
+        self.facts().map(|facts| facts.named.clone()).unwrap_or_default()
     }
 
     /// Names the backends that are missing for the template's loops to produce anything; `None` if none are.
     pub(super) fn lack(&self, targets: &[DesiredBackend]) -> Option<String> {
-        let text = self.text.as_deref().filter(|text| text.contains(" in backends"))?;
+        let facts = self.facts().filter(|facts| facts.lists_backends())?;
         let listed: BTreeSet<_> =
             targets.iter().filter(|it| it.address.is_some()).map(|it| it.pool.as_deref()).collect();
-        let mut pools = compared_pools(text);
-        match pools.find(|pool| !pool.is_empty() && !listed.contains(&Some(*pool))) {
+        match facts
+            .compared_pools
+            .iter()
+            .find(|pool| !pool.is_empty() && !listed.contains(&Some(pool.as_str())))
+        {
             Some(pool) => Some(format!("pool {pool:?} has a backend in the shared list")),
             None => listed.is_empty().then(|| "the shared list has a backend".into()),
         }
     }
+
+    fn facts(&self) -> Option<&TemplateFacts> {
+        Some(&self.live.as_ref()?.template.as_ref().ok()?.facts)
+    }
 }
 
-/// The names that a text compares `.pool` with.
-fn compared_pools(text: &str) -> impl Iterator<Item = &str> {
-    text.split(".pool").skip(1).filter_map(|rest| {
-        Some(rest.trim_start().strip_prefix("==")?.trim_start().strip_prefix('"')?.split_once('"')?.0)
+fn text_of(path: &Path) -> Result<String, String> {
+    let (shown, mut bytes) = (path.display(), Vec::new());
+    fs::File::open(path)
+        .and_then(|file| file.take(TEXT_LEN_MAX as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|error| format!("template {shown}: it cannot be read ({error})"))?;
+    if bytes.len() > TEXT_LEN_MAX {
+        return Err(format!("template {shown}: it has more than {} MiB; use loops", TEXT_LEN_MAX >> 20));
+    }
+    if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, _, 0, ..] | [0, _, 0, _, ..]) {
+        return Err(format!("template {shown}: it is UTF-16; save it as UTF-8"));
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        let line = error.as_bytes()[..error.utf8_error().valid_up_to()].split(|byte| *byte == b'\n').count();
+        format!("template {shown} line {line}: it has another encoding; save it as UTF-8")
     })
+}
+
+fn usable(path: &Path, text: &str) -> Result<Template, String> {
+    let shown = path.display();
+    if text.trim().is_empty() {
+        return Err(format!("template {shown}: it is empty; see docs/balancers.md"));
+    }
+    Template::parse(text).map_err(|fault| format!("template {shown} {fault}"))
 }
 
 /// The value of `revision` in a rendered file, if it has that.
@@ -162,36 +200,19 @@ pub(super) fn addresses_between<'a>(ready: &'a str, drained: &str) -> BTreeSet<&
     if removed.is_empty() { changed } else { removed }
 }
 
-fn uses_backends(text: &str) -> bool {
-    text.contains(" in backends") || text.contains("backends[")
-}
-
-fn scene(targets: &[DesiredBackend], node: &str, zone: &str) -> Scene {
-    let truth = |holds: bool| if holds { TRUE.to_owned() } else { String::new() };
-    let is_up = |target: &DesiredBackend| target.is_ready() && target.weight != Some(0);
-    let up = tally(targets.iter().filter(|it| is_up(it) && it.address.is_some()).map(|it| &it.pool));
-    let fields = |target: &DesiredBackend| -> Fields {
-        let address = target.address;
-        [
-            ("name", target.name.clone()),
-            ("address", address.map(|address| address.to_string()).unwrap_or_default()),
-            ("host", address.map(|address| address.ip().to_string()).unwrap_or_default()),
-            ("port", address.map(|address| address.port().to_string()).unwrap_or_default()),
-            ("weight", target.weight.unwrap_or(1).max(1).to_string()), // nginx rejects 0, which sets `down`
-            ("zone", target.zone.clone().unwrap_or_default()),
-            ("pool", target.pool.clone().unwrap_or_default()),
-            ("state", target.state.to_string()),
-            ("down", truth(!is_up(target))),
-            ("unhealthy", truth(target.is_unhealthy())),
-            ("only", truth(is_up(target) && up.get(&target.pool) == Some(&1))),
-            ("why", target.why.clone()),
-        ]
-        .into()
-    };
-    Scene {
-        node: [("node", node.to_owned()), (REVISION, String::new()), ("zone", zone.to_owned())].into(),
-        backends: targets.iter().map(fields).collect(),
-        unknown: fields(&DesiredBackend::default()),
+fn row(target: &DesiredBackend) -> TemplateRow {
+    TemplateRow {
+        name: target.name.clone(),
+        address: target.address,
+        weight: target.weight.unwrap_or(1),
+        zone: target.zone.clone().unwrap_or_default(),
+        pool: target.pool.clone().unwrap_or_default(),
+        other_pools: target.other_pools.clone(),
+        labels: target.labels.clone(),
+        state: target.state,
+        why: target.why.clone(),
+        is_down: !target.is_ready() || target.weight == Some(0),
+        is_unhealthy: target.is_unhealthy(),
     }
 }
 
@@ -236,11 +257,25 @@ mod tests {
 
     #[test]
     fn a_template_lacks_the_pools_that_it_names() {
-        let source =
-            |text: &str| TemplateSource { path: PathBuf::new(), text: Some(text.into()), edit: None };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let source = |text: &str| {
+            fs::write(&file, text).unwrap();
+            TemplateSource::new(file.path().into())
+        };
+        assert!(source("{{ backends | join(' ', 'address') }}").lack(&[]).is_some());
         assert!(source(LOOP).lack(&[target("web")]).unwrap().contains("\"api\""));
         assert_eq!(source(LOOP).lack(&[target("web"), target("api")]), None);
         assert!(source("{% for b in backends %}{% endfor %}").lack(&[]).is_some());
         assert_eq!(source("{{ backends[\"db\"].state }}").lack(&[]), None);
+    }
+
+    #[test]
+    fn a_file_in_another_encoding_is_refused_with_the_cause() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (bytes, cause) in [(&b"\xff\xfea\0"[..], "UTF-16"), (b"{\0{\0", "UTF-16"), (b"\n\xe9", "line 2")]
+        {
+            fs::write(&file, bytes).unwrap();
+            assert!(TemplateSource::parsed(file.path()).unwrap_err().contains(cause), "{bytes:?}");
+        }
     }
 }

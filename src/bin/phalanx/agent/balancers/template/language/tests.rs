@@ -1,0 +1,286 @@
+//! Tables of templates and what they render.
+
+use phalanx::lb::BackendState;
+
+use super::*;
+
+fn row(name: &str, pool: &str, port: u16) -> TemplateRow {
+    TemplateRow {
+        name: name.into(),
+        pool: pool.into(),
+        address: Some(([10, 0, 0, 1], port).into()),
+        ..TemplateRow::default()
+    }
+}
+
+fn drained(row: TemplateRow) -> TemplateRow {
+    TemplateRow { state: BackendState::Drained, is_down: true, ..row }
+}
+
+fn fleet() -> Vec<TemplateRow> {
+    let labels = [("path".into(), "/a b".into())].into();
+    vec![
+        TemplateRow { zone: "fra".into(), weight: 3, labels, ..row("w", "web", 80) },
+        drained(row("x;\n$", "web", 81)),
+        row("m", "mail", 25),
+        TemplateRow { address: None, ..drained(row("db", "", 0)) },
+    ]
+}
+
+fn render(text: &str, rows: Vec<TemplateRow>) -> Result<String, String> {
+    Template::parse(text)?.render(rows, "lb-1", "fra").map_err(|fault| fault.text)
+}
+
+#[track_caller]
+fn assert_all(rows: &[TemplateRow], cases: &[(&str, &str)]) {
+    for (text, file) in cases {
+        assert_eq!(render(text, rows.into()).as_deref(), Ok(*file), "{text}");
+    }
+}
+
+/// Templates and their output in 0.1.0. Newer syntax elsewhere in a file does not change them.
+const UNCHANGED: &[(&str, &str)] = &[
+    (
+        "a { {# c #}\r\n  {% for b in backends if b.pool == \"web\" %} {# c #}\r\n {{ b.name }}{% if b.down %} down{% endif %}\r\n\t{% endfor %}\r\n\r\n}\n",
+        "a { \r\n w\r\n x%3B%0A%24 down\r\n\r\n}\n",
+    ),
+    ("{% for b in backends if b.down == b.weight %}a{% endfor %}", ""),
+    ("a\n {% if zone %}b{% endif %}\n {# c #} ", "a\n b\n"),
+    ("{% for b in backends %}{{ b.down }},{{ b.only }};{% endfor %}", ",true;true,;,true;"),
+    (r#"{% for b in backends if b.port == "80" or b.down == "true" %}{{ b.port }}{% endfor %}"#, "8081"),
+    (r#"{% for b in backends if b.down == "" and b.weight != 3 %}{{ b.host }}{% endfor %}"#, "10.0.0.1"),
+    (r#"{{ backends["w"].port | json }}{{ backends["w"].down | json }}"#, r#""80""""#),
+    (
+        r#"{{ backends["db"].state }} {{ backends["no"].state }} {{ backends["no"].weight }}"#,
+        "drained ready 1",
+    ),
+    (r#"<{{ backends["no"].name }}{{ backends["db"].port }}>"#, "<>"),
+    ("{% for b in backends if b.down %}{{ b.name | json }}{% endfor %}", r#""x;\u000a\u0024""#),
+];
+
+/// Templates and their output in 0.1.0, which Jinja would refuse or render otherwise.
+const CLASSIC: &[(&str, &str)] = &[
+    (
+        r#"{{ "%}} \n\" }} {{ "-rf ../é" }} {{ ".." }} { } {"#,
+        "%25%7D%7D%20%5Cn%5C %2Drf%20..%2F%C3%A9 %2E. { } {",
+    ),
+    ("{{ \"é\\\u{1f600}\" | json }}", r#""\u00e9\u005c\ud83d\ude00""#),
+    (r#"{{ zone or "none" }} {{ 007 }} {{ 1 == 01 }}{{ not zone | json }}"#, r#"true 007 """#),
+    ("{% if 0 %}a{% else %}b{% else %}c{% elif 1 %}d{% endif %}", "a"),
+    ("{% for loop in backendsif loop.down %}{{ loop.port }}{% endfor %}", "81"),
+    ("a {#- c -#} b{{ backends[0].name }}", "a  b"),
+    ("\u{feff}{# c #}\na", "\u{feff}\na"),
+];
+
+#[test]
+fn templates_of_the_first_release_render_as_they_did() {
+    assert_all(&fleet(), UNCHANGED);
+    assert_all(&fleet(), CLASSIC);
+    for (text, file) in UNCHANGED {
+        assert_all(&fleet(), &[(&format!("{{% set newer = 1 %}}\n{text}"), file)]);
+    }
+}
+
+#[test]
+fn everyday_jinja_renders_as_its_users_expect() {
+    assert_all(
+        &fleet(),
+        &[
+            ("[{% for b in backends %}{{ b.port }}{{ ', ' if not loop.last }}{% endfor %}]", "[80, 81, 25]"),
+            ("a\n{%- for b in backends %}\n {{ b.port }}\n{%- endfor %}\nb\n", "a\n 80\n 81\n 25\nb\n"),
+            ("{% for b in backends if b.pool == 'no' %}a{% else %}b{% endfor %}", "b"),
+            (
+                "{% for p, all in backends | groupby('pool') %}{{ p }}{{ all | length }}{% endfor %}",
+                "mail1web2",
+            ),
+            (
+                "{{ backends | rejectattr('down') | sort(attribute='port') | map(attribute='port') | tojson }}",
+                "[25, 80]",
+            ),
+            (
+                "{% for b in backends %}{{ b.zone | default('-') }}{{ b.weight * 10 - 11 }} {% endfor %}",
+                "fra19 --1 --1 ",
+            ),
+            (
+                "{% for b in backends if b.down == false and b.state in ['ready'] %}{{ b.zone or '?' }}{% endfor %}",
+                "fra?",
+            ),
+            ("\u{feff}{# a\n b #}\n{% raw %}\n{{ env \"A\" }}\n{% endraw %}\n", "{{ env \"A\" }}\n"),
+            (
+                "{% set n = namespace(sum=0) %}{% for b in backends %}{% set n.sum = n.sum + b.weight %}{% endfor %}{{ n.sum }}",
+                "5",
+            ),
+            ("{% for k, v in {'z': 1, 'a': 2}.items() %}{{ k }}{{ v }}{% endfor %}", "z1a2"),
+            (
+                "{{ backends[-1].name }} {{ 'w' in backends }} {{ no | default(1) }}{{ x if x is defined }}",
+                "m true 1",
+            ),
+            ("{% for b in backends if b.labels.path or b.labels['a'] == 'b' %}{{ b.name }}{% endfor %}", "w"),
+            ("{{ backends | selectattr('labels.path', 'eq', '/a b') | join(attribute='name') }}", "w"),
+        ],
+    );
+}
+
+#[test]
+fn values_are_escaped_and_literals_are_not() {
+    for (text, file) in [
+        ("{{ v }} {{ v | safe }} {{ v | upper }}", "%2Fa%20b /a b %2FA%20B"),
+        ("{{ 'x; ' ~ v + ' y' }}", "x; %2Fa%20b y"),
+        ("{{ [v, ';'] | join(' ') }} {{ [';', ';'] | join(v) }}", "%2Fa%20b ; ;%2Fa%20b;"),
+        ("{{ [v, v] | map('lower') | join(';\n') | indent(1) }}", "%2Fa%20b;\n %2Fa%20b"),
+        ("{{ '%s: %d;' | format(v, 1) }} {{ v | format }}", "%2Fa%20b: 1; %2Fa%20b"),
+        ("{{ '%s;%d' % (v, 1) }} {{ '%s;' % v }} {{ 'a b,'[:-1] }}", "%2Fa%20b;1 %2Fa%20b; a b"),
+        ("{{ v | replace(' ', ', ') }} {{ 'a ?' | replace('?', v) }}", "%2Fa, b a %2Fa%20b"),
+        ("{{ v.split('a') | last }} {{ v[:1] }} {{ no | default(v) }}", "%20b %2F %2Fa%20b"),
+        ("{% macro m(a, end=';') %}{{ a }} {{ end }}{% endmacro %}{{ m(v) }}", "%2Fa%20b ;"),
+        (
+            "{% set t %}< {{ v }}{% endset %}{{ t }}{% filter upper %} a {{ v }}{% endfilter %}",
+            "< %2Fa%20b A %2FA%20B",
+        ),
+        (
+            "{% set u = 'http://h' ~ v %}{{ u }} {{ u | tojson }} {{ u == 'http://h/a b' }}",
+            r#"http://h%2Fa%20b "http://h/a b" true"#,
+        ),
+        ("{{ {'a': [backends[1].name, false]} | json }}", r#"{"a": ["x;\n\u0024", false]}"#),
+    ] {
+        assert_all(&fleet(), &[(&format!("{{% set v = backends['w'].labels.path %}}{text}"), file)]);
+    }
+}
+
+#[test]
+fn a_backend_appears_for_each_pool_only_where_the_template_looks_at_pools() {
+    let both = |pool, other: &str| TemplateRow { other_pools: vec![other.into()], ..row("a", pool, 1) };
+    let rows = [both("web", "api"), drained(both("api", "web")), row("b", "api", 2)];
+    for (list, file) in [
+        ("backends", "a-b+"),
+        ("backends if b.pool == 'web'", "a+"),
+        ("backends if b.pool == \"api\"", "a-b+"),
+        ("backends if b.pool in ['web', 'api']", "a+b+"),
+        ("backends if 'web' in b.pools", "a+"),
+        ("backends | rejectattr('down')", "b+"),
+        ("backends | rejectattr('down') if b.pool == 'web'", "a+"),
+        ("backends | rejectattr('down') if 'api' in b.pools", "b+"),
+        ("backends | selectattr('pool', 'eq', 'web') if 'api' in b.pools", "a+"),
+        ("backends | selectattr('pool', 'ne', 'db')", "a-b+"),
+    ] {
+        let body = "{{ b.name }}{% if b.down %}-{% else %}+{% endif %}{% endfor %}";
+        assert_all(&rows, &[(&format!("{{% for b in {list} %}}{body}"), file)]);
+    }
+    assert_all(
+        &rows,
+        &[
+            (
+                "{% for g in backends | groupby('pool') %}{{ g.list | join('', 'name') }} {% endfor %}{{ backends | length }}",
+                "ab a 2",
+            ),
+            ("{% for b in backends %}{% if b.pool == \"api\" %}{{ b.name }}{% endif %}{% endfor %}", "ab"),
+            (
+                "{% macro m(x) %}{{ x.pool }} {% endmacro %}{% for b in backends %}{{ m(b) }}{% endfor %}",
+                "web api api ",
+            ),
+            (
+                "{% macro m(x) %}{{ x.pools | join('+') }} {% endmacro %}{% for b in backends %}{{ m(b) }}{% endfor %}",
+                "web+api api ",
+            ),
+        ],
+    );
+}
+
+#[test]
+fn a_mistake_is_found_with_its_line_before_its_code_runs() {
+    for (text, said) in [
+        ("{{ zon }}", "one of node, revision, zone, backends should be; it is undefined"),
+        (
+            "{% for b in backends %}{{ b.nam }}{% endfor %}",
+            "the field \"nam\" is undefined; use one of .address,",
+        ),
+        ("{% for b in backends %}{{ loop.lst }}{% endfor %}", "\"lst\""),
+        ("{% for b in backends %}{% endfor %}{{ b.name }}", "\"b\" where"),
+        ("{% for p, all in backends | groupby('pool') %}{{ all[0]['nam'] }}{% endfor %}", "\"nam\""),
+        ("{% set up = backends | list %}{{ up | rejectattr('dwn') }}", "\"dwn\""),
+        ("{% macro m(x) %}{{ x.nam }}{% endmacro %}{{ m(backends['a']) }}", "\"nam\""),
+        ("{% macro m() %}{{ zon }}{% endmacro %}", "\"zon\""),
+        ("{{ zone | uper }}", "no filter \"uper\""),
+        ("{{ zone is od }}", "no test \"od\""),
+        ("{{ zone.up() }}", "no method \"up\""),
+        ("{% include 'a' %}", "another file"),
+        ("{% set __1 = 1 %}", "reserved"),
+        ("{% while 1 %}", "unknown statement while"),
+    ] {
+        let fault = Template::parse(&format!("{{% if false %}}\n\n{text}\n{{% endif %}}")).err().unwrap();
+        assert!(fault.starts_with("line 3: ") && fault.contains(said), "{text}: {fault}");
+    }
+}
+
+#[test]
+fn printing_a_missing_label_names_the_line_and_the_backend() {
+    for value in ["v", "v ~ ''", "[v] | join", "[v] | tojson", "v | json", "v | upper", "v | safe"] {
+        let text = format!("{{% set v = backends['m'].labels.path %}}\n\n{{{{ {value} }}}}\n");
+        let fault = render(&text, fleet()).unwrap_err();
+        assert!(fault.starts_with("line 3: ") && fault.contains("\"m\" has no label \"path\""), "{fault}");
+    }
+}
+
+#[test]
+fn endless_work_is_refused() {
+    let repeated = |step: &str| {
+        format!("{{% set n = namespace(v='x' * 9999) %}}{{% for i in range(99999) %}}{step}{{% endfor %}}")
+    };
+    for (text, said) in [
+        (repeated("{% for j in range(99999) %}{% endfor %}"), "it takes"),
+        (repeated("{% set n.v = n.v ~ n.v %}"), "it takes"),
+        (repeated("{% set n.v = [n.v, n.v] %}"), "it takes"),
+        (repeated("{% set n.v = n %}"), "levels"),
+        (repeated("{{ n.v | trim('y' * 99999 ~ 'x') }}"), "steps"),
+        (repeated("{{ n.v }}"), "64 MiB"),
+        ("{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".into(), "recursion"),
+        (format!("{{{{ {}1 }}}}", "not ".repeat(20_000)), "split it"),
+    ] {
+        let fault = render(&text, Vec::new()).unwrap_err();
+        assert!(fault.contains(said), "{text}: {fault}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rendering_ends_when_its_time_is_up() {
+    let environment = filters::environment();
+    let mut state = environment.empty_state();
+    assert!(budget::check_time(&mut state).is_ok());
+    tokio::time::advance(std::time::Duration::from_secs(6)).await;
+    assert!(budget::check_time(&mut state).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn ten_thousand_backends_in_a_thousand_pools_are_within_the_limits() {
+    let rows = (0..10_000).map(|n| row(&format!("b{n}"), &format!("p{}", n % 1_000), n)).collect();
+    let text = "{% for p in backends | map(attribute='pool') | unique %}\n\
+        {% for b in backends if b.pool == p %}\nserver {{ b.address }};\n{% endfor %}\n{% endfor %}";
+    assert_eq!(render(text, rows).unwrap().lines().count(), 10_000);
+}
+
+#[test]
+fn the_pools_of_a_template_are_unknown_unless_it_plainly_selects_them() {
+    let joined = |names: BTreeSet<String>| names.into_iter().collect::<String>();
+    for (list, pools, compared) in [
+        ("backends if (b.pool == \"a\" or \"b\" == b.pool) and not b.down", Some("ab"), "ab"),
+        ("backends | sort if b.pool in ['a', 'b']", Some("ab"), "ab"),
+        ("backends | selectattr('pool', 'eq', 'a')", Some("a"), "a"),
+        ("backends if 'a' in b.pools", Some("a"), "a"),
+        ("backends if b.pool == 'a' or b.down", None, "a"),
+        ("backends if not b.pool == 'a'", None, "a"),
+        ("backends if b.pool in 'ab'", None, "ab"),
+        ("backends if b.pool == 'a' ~ 'b'", None, "ab"),
+        ("backends if b.pool == zone", None, ""),
+        ("backends if b.pool == 'a' and backends['x'].down", None, "a"),
+        ("backends | rejectattr('pool', 'eq', 'a')", None, ""),
+        ("backends | groupby('pool')", None, ""),
+    ] {
+        let facts = Template::parse(&format!("{{% for b in {list} %}}{{% endfor %}}")).unwrap().facts;
+        assert_eq!(facts.pools().map(joined).as_deref(), pools, "{list}");
+        assert_eq!(joined(facts.compared_pools), compared, "{list}");
+    }
+    let text = "{% set all = backends %}{{ all | selectattr('pool', 'eq', 'a') }}{{ all }}";
+    assert_eq!(Template::parse(text).unwrap().facts.pools(), None);
+    let text = "{{ backends[ 'a' ].down }}{% for n in ['b', node] %}{{ backends[n].down }}{% endfor %}{# backends[\"c\"] #}";
+    assert_eq!(joined(Template::parse(text).unwrap().facts.named), "ab");
+}
