@@ -183,7 +183,7 @@ fn add_syntax_faults(source: &Source<'_>, errors: &[toml::de::Error], faults: &m
             continue;
         }
         let fault = error.message().lines().collect::<Vec<_>>().join(", ");
-        let (line, remedy) = if may_be_key {
+        let (line, remedy) = if may_be_key || source.may_be_header(at) {
             (shown::HIDDEN.into(), "correct the line".into())
         } else {
             (shown::quoted(line), syntax::remedy(line, &fault))

@@ -26,6 +26,13 @@ impl Source<'_> {
     pub(super) fn line(&self, at: usize) -> &str {
         self.text.lines().nth(line_at(self.text.as_bytes(), at) - 1).unwrap_or("").trim()
     }
+
+    /// Whether a line may have the value of a check's header, which can be a secret: its table has `headers` up to there.
+    pub(super) fn may_be_header(&self, at: usize) -> bool {
+        let lines = self.text.lines().take(line_at(self.text.as_bytes(), at)).map(str::trim);
+        let lines = lines.filter(|line| !line.starts_with('#'));
+        lines.fold(false, |above, line| line.contains("headers") || above && !line.starts_with('['))
+    }
 }
 
 pub(super) fn line_at(text: &[u8], at: usize) -> usize {

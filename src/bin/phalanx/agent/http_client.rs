@@ -1,1 +1,128 @@
-//! The agent's HTTP client.
+//! The agent's HTTP client: one request on one connection, through hyper. It follows no redirect and uses no proxy.
+
+mod tolerant;
+
+use std::{
+    error::Error as _,
+    fmt::Write as _,
+    io,
+    sync::{Arc, Mutex, Weak},
+};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::{
+    Request, Response,
+    body::{Frame, Incoming},
+    client::conn::{http1, http2},
+    http::uri::PathAndQuery,
+    rt::Executor,
+};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    task::JoinSet,
+};
+
+use self::tolerant::{TolerantStream, not_http};
+use crate::agent::sync::lock;
+
+/// hyper's default of 100 is too few for some applications' cookies.
+const HEADERS_MAX: usize = 1_000;
+
+/// A connection with or without TLS.
+pub(super) trait HttpStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> HttpStream for T {}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HttpMode {
+    Http1,
+    /// HTTP/1, of whose response only the status line is awaited and read.
+    StatusOnly,
+    Http2,
+}
+
+/// A response whose body is still to be read. Dropping it closes the connection.
+pub(super) struct HttpReply {
+    pub(super) response: Response<Incoming>,
+    _tasks: Arc<Mutex<JoinSet<()>>>,
+}
+
+impl HttpReply {
+    /// Returns the next part of the body, or the trailers; `None` at the end.
+    pub(super) async fn frame(&mut self) -> io::Result<Option<Frame<Bytes>>> {
+        self.response.frame().await.transpose().map_err(|_| invalid("the response is incomplete"))
+    }
+}
+
+/// Gives a connection's tasks to its owner, so that none outlives a request that has timed out.
+#[derive(Clone)]
+struct Spawner(Weak<Mutex<JoinSet<()>>>);
+
+impl<F: Future + Send + 'static> Executor<F> for Spawner {
+    fn execute(&self, work: F) {
+        if let Some(tasks) = self.0.upgrade() {
+            lock(&tasks).spawn(async { _ = work.await }); // the response gets the connection's error too
+        }
+    }
+}
+
+/// Sends a request, and waits for the head of the response. No error quotes either of them.
+pub(super) async fn send(
+    stream: Box<dyn HttpStream>,
+    mode: HttpMode,
+    request: Request<Bytes>,
+) -> io::Result<HttpReply> {
+    let (tasks, request) = (Arc::default(), request.map(Full::new));
+    let spawner = Spawner(Arc::downgrade(&tasks));
+    let response = async {
+        if mode == HttpMode::Http2 {
+            let (mut sender, connection) = http2::handshake(spawner.clone(), TokioIo::new(stream)).await?;
+            spawner.execute(connection);
+            return sender.send_request(request).await;
+        }
+        let (mut sender, connection) = http1::Builder::new()
+            .title_case_headers(true)
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .ignore_invalid_headers_in_responses(true)
+            .max_headers(HEADERS_MAX)
+            .handshake(TokioIo::new(TolerantStream::new(stream, mode == HttpMode::StatusOnly)))
+            .await?;
+        let response = sender.send_request(request);
+        spawner.execute(connection);
+        response.await
+    };
+    Ok(HttpReply { response: response.await.map_err(|error| cause(&error, mode))?, _tasks: tasks })
+}
+
+/// The target of a request for a path that begins with `/`. Encodes the characters that hyper refuses.
+pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
+    let encoded = |_| {
+        let mut encoded = String::new();
+        for c in path.chars() {
+            match c {
+                '"' | '<' | '>' | '`' => _ = write!(encoded, "%{:02X}", u32::from(c)),
+                c => encoded.push(c),
+            }
+        }
+        encoded.parse()
+    };
+    path.parse().or_else(encoded).map_err(io::Error::other)
+}
+
+/// The error of the socket or of TLS behind one of hyper's, or else a text that does not depend on timing.
+fn cause(error: &hyper::Error, mode: HttpMode) -> io::Error {
+    match error.source().and_then(|source| source.downcast_ref::<io::Error>()) {
+        Some(cause) if cause.kind() == io::ErrorKind::InvalidData => invalid(&cause.to_string()),
+        _ if mode == HttpMode::Http2 => invalid("no response over HTTP/2"),
+        Some(cause) => cause.kind().into(),
+        None if error.is_parse() => not_http(),
+        None => invalid("connection closed without a response"),
+    }
+}
+
+pub(super) fn invalid(text: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}

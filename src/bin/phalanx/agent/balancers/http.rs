@@ -2,71 +2,92 @@
 
 use std::{io, time::Duration};
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
+use bytes::Bytes;
+use hyper::{
+    Request, StatusCode,
+    header::{CONNECTION, HOST},
 };
+use tokio::{net::TcpStream, time::timeout};
 
-const TIMEOUT: Duration = Duration::from_secs(2);
+use crate::agent::http_client::{self, HttpMode, invalid};
 
-/// Returns the body of a response with status 200.
+/// The longest wait for the response to begin, and then for each further part.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// The bounds on a whole response. Envoy's list of clusters can have tens of megabytes.
+const TIME_MAX: Duration = Duration::from_secs(10);
+const BODY_LEN_MAX: usize = 256 << 20;
+
+/// Returns the body of a complete response with status 200.
 pub(super) async fn get(server: &str, path: &str) -> io::Result<Vec<u8>> {
-    let asking = async {
-        let mut stream = TcpStream::connect(server).await?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {server}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        body(&answer).ok_or_else(|| {
-            let line = String::from_utf8_lossy(&answer[..answer.len().min(80)]);
-            let line = line.lines().next().unwrap_or_default().to_owned();
-            io::Error::new(io::ErrorKind::InvalidData, format!("unexpected response to {path}: {line:?}"))
-        })
-    };
-    timeout(TIMEOUT, asking).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    within(TIME_MAX, ask(server, path)).await.map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => invalid(&format!("unexpected response to {path}: {error}")),
+        _ => error,
+    })
 }
 
-/// The body of a complete response with status 200.
-fn body(answer: &[u8]) -> Option<Vec<u8>> {
-    let end = answer.windows(4).position(|window| window == b"\r\n\r\n")?;
-    let head = std::str::from_utf8(&answer[..end]).ok()?.to_ascii_lowercase();
-    let mut rest = &answer[end + 4..];
-    let mut lines = head.lines();
-    if lines.next()?.split(' ').nth(1)? != "200" {
-        return None;
+async fn ask(server: &str, path: &str) -> io::Result<Vec<u8>> {
+    let request = Request::get(http_client::target(path)?).header(HOST, server).header(CONNECTION, "close");
+    let request = request.body(Bytes::new()).map_err(io::Error::other)?;
+    let head = async {
+        http_client::send(Box::new(TcpStream::connect(server).await?), HttpMode::Http1, request).await
+    };
+    let (mut reply, mut body) = (within(SILENCE_MAX, head).await?, Vec::new());
+    if reply.response.status() != StatusCode::OK {
+        return Err(invalid(&format!("\"{:?} {}\"", reply.response.version(), reply.response.status())));
     }
-    if !lines.any(|line| line.starts_with("transfer-encoding:") && line.contains("chunked")) {
-        return Some(rest.into());
-    }
-    let mut body = Vec::new();
-    loop {
-        let end = rest.windows(2).position(|window| window == b"\r\n")?;
-        let size = std::str::from_utf8(&rest[..end]).ok()?.split(';').next()?.trim();
-        let size = usize::from_str_radix(size, 16).ok()?;
-        if size == 0 {
-            return Some(body);
+    while let Some(frame) = within(SILENCE_MAX, reply.frame()).await? {
+        body.extend_from_slice(&frame.into_data().unwrap_or_default());
+        if body.len() > BODY_LEN_MAX {
+            return Err(invalid(&format!("it has more than {} MiB", BODY_LEN_MAX >> 20)));
         }
-        let chunk = rest.get(end + 2..)?;
-        body.extend_from_slice(chunk.get(..size)?);
-        rest = chunk.get(size.checked_add(2)?..)?;
     }
+    Ok(body)
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::{
+        io::AsyncWriteExt as _,
+        net::{TcpListener, TcpSocket},
+    };
+
     use super::*;
 
-    #[test]
-    fn a_body_is_taken_whole_or_not_at_all() {
+    async fn body(answer: &[u8]) -> io::Result<Vec<u8>> {
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = server.local_addr().unwrap().to_string();
+        let serve = async {
+            let (mut stream, _) = server.accept().await.unwrap();
+            stream.write_all(answer).await.unwrap();
+            _ = stream.shutdown().await;
+            stream
+        };
+        tokio::join!(get(&address, "/a"), serve).0
+    }
+
+    #[tokio::test]
+    async fn a_body_is_taken_whole_or_not_at_all() {
         let answer =
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x\r\nde\r\n0\r\n\r\n";
-        assert_eq!(body(answer).unwrap(), b"abcde");
+        assert_eq!(body(answer).await.unwrap(), b"abcde");
         for end in 0..answer.len() - 4 {
-            assert_eq!(body(&answer[..end]), None, "{end}");
+            assert_eq!(body(&answer[..end]).await.unwrap_err().kind(), io::ErrorKind::InvalidData, "{end}");
         }
-        assert_eq!(body(b"HTTP/1.1 200 OK\r\n\r\nabc").unwrap(), b"abc");
-        assert_eq!(body(b"HTTP/1.1 404 Not Found\r\n\r\nabc"), None);
-        assert_eq!(body(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nffffffffffffffff\r\n"), None);
+        let large = [b"HTTP/1.0 200 OK\r\n\r\n".to_vec(), vec![0; 40 << 20]].concat();
+        assert_eq!(body(&large).await.unwrap().len(), 40 << 20);
+        let missing = body(b"HTTP/1.1 404 Not Found\r\n\r\nabc").await.unwrap_err();
+        assert_eq!(missing.to_string(), "unexpected response to /a: \"HTTP/1.1 404 Not Found\"");
+    }
+
+    #[tokio::test]
+    async fn a_closed_port_is_a_refused_connection() {
+        let closed = TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let refused = get(&closed.local_addr().unwrap().to_string(), "/").await.unwrap_err();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

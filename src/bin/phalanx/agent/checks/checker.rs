@@ -25,6 +25,13 @@ use crate::agent::{clock, names::Names, sync::lock};
 const ADDRESSES_MAX: usize = 4;
 /// The number of other hosts that are tried to tell a silent backend from a lost route.
 const CONTROLS: usize = 4;
+/// Among more backends than this, controls come from a sample of this size, which is kept for a while. Otherwise each check
+/// of a node that is cut off would walk all backends.
+const SAMPLE_LEN: usize = 64;
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The number of a `[[check]]` table, and a backend's pool.
+pub(super) type CheckGroup = (usize, Option<String>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Task {
@@ -33,8 +40,7 @@ pub(super) struct Task {
     pub(super) address: String,
     /// The address comes from the shared list.
     pub(super) is_listed: bool,
-    /// The number of the `[[check]]` table, and the backend's pool.
-    pub(super) group: (usize, Option<String>),
+    pub(super) group: CheckGroup,
 }
 
 /// The evidence that this host has a route to its backends.
@@ -47,26 +53,43 @@ struct Reached {
     at: Option<Instant>,
     /// The address at which each backend is checked, if it is known.
     addresses: BTreeMap<String, Option<SocketAddr>>,
+    sample: Vec<SocketAddr>,
+    sampled_at: Option<Instant>,
+}
+
+impl Reached {
+    /// Addresses spread over all backends, of two hosts or more if there are so many.
+    fn sample(&mut self) -> &[SocketAddr] {
+        if self.addresses.len() <= SAMPLE_LEN
+            || self.sampled_at.is_none_or(|at| at.elapsed() >= SAMPLE_AGE_MAX)
+        {
+            let all = || self.addresses.values().flatten().copied();
+            let mut sample: Vec<_> = all().step_by(all().count().div_ceil(SAMPLE_LEN).max(1)).collect();
+            sample.extend(all().find(|other| sample.iter().all(|taken| taken.ip() != other.ip())));
+            (self.sample, self.sampled_at) = (sample, Some(clock::now()));
+        }
+        &self.sample
+    }
 }
 
 impl Reach {
-    pub(super) fn set_backends(&self, tasks: &BTreeMap<String, Task>) {
+    /// Takes note of a backend's check, or that it has none any more.
+    pub(super) fn set_backend(&self, name: &str, task: Option<&Task>) {
         let addresses = &mut lock(&self.0).addresses;
-        let known = |(name, task): (&String, &Task)| {
-            (name.clone(), task.address.parse().ok().or_else(|| *addresses.get(name)?))
-        };
-        *addresses = tasks.iter().map(known).collect();
+        let before = addresses.remove(name).flatten();
+        addresses.extend(task.map(|task| (name.into(), task.address.parse().ok().or(before))));
     }
 
     /// Tries other backends, and returns whether none answers either. The silence may then be this node's own.
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
         let controls: Vec<_> = {
-            let reached = lock(&self.0);
+            let mut reached = lock(&self.0);
             if reached.at.is_some_and(|at| at.elapsed() < settings.timeout) {
                 return false;
             }
+            let sample = reached.sample();
             // Other hosts if there are any, and spread over all of them, because neighbours often fail together.
-            let all = || reached.addresses.values().flatten().filter(|other| **other != silent);
+            let all = || sample.iter().filter(|other| **other != silent);
             let is_one_host = all().all(|other| other.ip() == silent.ip());
             let others = || all().filter(|other| is_one_host || other.ip() != silent.ip());
             others().step_by(others().count().div_ceil(CONTROLS).max(1)).copied().collect()
@@ -125,7 +148,8 @@ impl BackendChecker {
         let _place = self.places.acquire().await;
         let mut first = None;
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
-            let mut health = self.check_at(address).await;
+            // Boxed, so that the thousands of checkers that wait do not each hold the room for a connection.
+            let mut health = Box::pin(self.check_at(address)).await;
             health.address = port.map(|_| address);
             if health.status == HealthStatus::Healthy {
                 return health;

@@ -1,12 +1,18 @@
 //! Schedules active health checks. Two agents in each zone check a backend and share the result with the fleet.
 
 mod checker;
+mod grpc;
+mod headers;
 mod probe;
 mod settings;
+mod tls;
+mod verifier;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use phalanx::lb::{Backend, Change, Fleet};
@@ -18,7 +24,7 @@ use tokio::{
 
 pub(super) use self::settings::CheckSettings;
 use self::{
-    checker::{BackendChecker, Reach, Task},
+    checker::{BackendChecker, CheckGroup, Reach, Task},
     settings::Selection,
 };
 use crate::agent::{names::Names, sync::lock};
@@ -26,6 +32,8 @@ use crate::agent::{names::Names, sync::lock};
 /// The most and the fewest concurrent checks of one pool.
 const AT_ONCE_MAX: usize = 256;
 const AT_ONCE_MIN: usize = 2;
+/// Host names that nothing uses any more are forgotten this often.
+const SWEEP: Duration = Duration::from_secs(600);
 
 struct Running {
     task: Task,
@@ -36,13 +44,21 @@ struct Running {
 
 type All = Arc<Mutex<BTreeMap<String, Running>>>;
 
+/// The backends whose entries have changed since the scheduler last looked; `None` if any may have.
+type Changed = Option<BTreeSet<String>>;
+
 struct Scheduler {
     fleet: Fleet,
     names: Names,
+    checks: Vec<Arc<CheckSettings>>,
     all: All,
+    /// The number of backends in each group.
+    sizes: BTreeMap<CheckGroup, usize>,
     /// The places for concurrent checks. Each pool has its own, so that a hanging pool delays no other.
-    places: BTreeMap<(usize, Option<String>), Arc<Semaphore>>,
+    places: BTreeMap<CheckGroup, Arc<Semaphore>>,
     reach: Arc<Reach>,
+    /// The backends that were logged as having no address.
+    unknown: BTreeSet<String>,
 }
 
 /// Checks backends until the agent stops.
@@ -52,34 +68,23 @@ pub(super) async fn run(
     checks: Vec<CheckSettings>,
     mut ended: watch::Receiver<bool>,
 ) {
-    let all = All::default();
-    let turns = Arc::clone(&all);
-    let turns = fleet.health().on_turn(move |name| {
-        if let Some(running) = lock(&turns).get(name) {
-            running.due.notify_one();
+    let checking = async {
+        if checks.is_empty() {
+            _ = ended.wait_for(|ended| *ended).await;
+        } else {
+            Scheduler::new(fleet, names.clone(), checks).run(ended).await;
         }
-    });
-    let (change, mut changed) = watch::channel(());
-    let listing = fleet.on_change(move |news| match news {
-        Change::Changed { old: Some(old), new: Some(new), .. } if old.entry == new.entry => {}
-        _ => _ = change.send(()),
-    });
-    let mut scheduler = Scheduler { fleet, names, all, places: BTreeMap::new(), reach: Arc::default() };
-    let mut unknown = BTreeSet::new();
-    loop {
-        let listed = scheduler.fleet.entries();
-        let tasks = tasks(&checks, &listed);
-        log_unknown(&checks, &tasks, &mut unknown);
-        scheduler.names.retain(|name| listed.contains_key(name));
-        scheduler.reconcile(tasks);
-        tokio::select! {
-            _ = ended.wait_for(|ended| *ended) => break, // also if the sender was dropped
-            _ = changed.changed() => {}
+    };
+    let sweeping = async {
+        loop {
+            tokio::time::sleep(SWEEP).await;
+            names.retain(|_| true);
         }
+    };
+    tokio::select! {
+        () = checking => {}
+        () = sweeping => {}
     }
-    turns.unsubscribe();
-    listing.unsubscribe();
-    lock(&scheduler.all).values().for_each(|running| running.work.abort());
 }
 
 /// The backends that each `[[check]]` names with their addresses, as pools for the floor.
@@ -92,66 +97,135 @@ pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
     checks.iter().enumerate().filter_map(pool).collect()
 }
 
-/// The check of each backend. The first table that selects a backend wins.
-fn tasks(checks: &[CheckSettings], listed: &BTreeMap<String, Backend>) -> BTreeMap<String, Task> {
-    let (mut tasks, unlisted) = (BTreeMap::new(), Backend::default());
-    for (table, settings) in checks.iter().enumerate() {
-        let named: BTreeMap<_, _> = match &settings.of {
-            Selection::These(names) => names.iter().map(|(name, given)| (name, given.as_ref())).collect(),
-            Selection::All | Selection::Pool(_) => listed.keys().map(|name| (name, None)).collect(),
+/// The check of a backend. The first table that selects it and knows its address wins.
+fn task(checks: &[Arc<CheckSettings>], name: &str, entry: &Backend) -> Option<Task> {
+    let mut selecting = checks.iter().enumerate().filter(|(_, settings)| settings.selects(name, entry));
+    selecting.find_map(|(table, settings)| {
+        let (given, pool) = match &settings.of {
+            Selection::These(names) => (names.get(name)?.as_ref(), entry.pool.as_ref()),
+            Selection::Pool(pool) => (None, Some(pool)),
+            Selection::All => (None, entry.pool.as_ref()),
         };
-        let settings = Arc::new(settings.clone());
-        for (name, given) in named {
-            let entry = listed.get(name).unwrap_or(&unlisted);
-            let Some(address) = given.or(entry.address.as_ref()).filter(|_| settings.selects(name, entry))
-            else {
-                continue;
-            };
-            tasks.entry(name.clone()).or_insert_with(|| Task {
-                settings: Arc::clone(&settings),
-                address: address.clone(),
-                is_listed: given.is_none(),
-                group: (table, entry.pool.clone()),
-            });
-        }
-    }
-    tasks
-}
-
-/// Logs each selected backend that has no address, once.
-fn log_unknown(checks: &[CheckSettings], tasks: &BTreeMap<String, Task>, logged: &mut BTreeSet<String>) {
-    let named = checks.iter().filter_map(|settings| match &settings.of {
-        Selection::These(names) => Some(names.keys()),
-        Selection::All | Selection::Pool(_) => None,
-    });
-    for name in named.flatten().filter(|name| !tasks.contains_key(*name)) {
-        if logged.insert(name.clone()) {
-            tracing::info!(backend = name, "not checked: no address in [[check]] or in the shared list");
-        }
-    }
+        Some(Task {
+            settings: Arc::clone(settings),
+            address: given.or(entry.address.as_ref())?.clone(),
+            is_listed: given.is_none(),
+            group: (table, pool.cloned()),
+        })
+    })
 }
 
 impl Scheduler {
-    /// Starts and stops checkers to match `tasks`.
-    fn reconcile(&mut self, mut tasks: BTreeMap<String, Task>) {
-        let groups: BTreeSet<_> = tasks.values().map(|task| task.group.clone()).collect();
-        self.places.retain(|group, _| groups.contains(group));
-        self.reach.set_backends(&tasks);
-        let mut all = lock(&self.all);
-        all.retain(|name, running| {
-            let stays = tasks.get(name) == Some(&running.task);
-            if stays {
-                tasks.remove(name);
-            } else {
-                running.work.abort();
-                // The report is about an address that the backend no longer has, or about no backend.
-                if tasks.get(name).is_none_or(|task| task.address != running.task.address) {
-                    self.fleet.health().withdraw(name);
-                }
+    fn new(fleet: Fleet, names: Names, checks: Vec<CheckSettings>) -> Self {
+        Self {
+            fleet,
+            names,
+            checks: checks.into_iter().map(Arc::new).collect(),
+            all: All::default(),
+            sizes: BTreeMap::new(),
+            places: BTreeMap::new(),
+            reach: Arc::default(),
+            unknown: BTreeSet::new(),
+        }
+    }
+
+    async fn run(mut self, mut ended: watch::Receiver<bool>) {
+        let all = Arc::clone(&self.all);
+        let turns = self.fleet.health().on_turn(move |name| {
+            if let Some(running) = lock(&all).get(name) {
+                running.due.notify_one();
             }
-            stays
         });
-        let at_once = at_once(groups.len());
+        let inbox = Arc::new((Mutex::new(Changed::None), Notify::new()));
+        let shared = Arc::clone(&inbox);
+        let listing = self.fleet.on_change(move |news| {
+            let (changed, wake) = &*shared;
+            match news {
+                Change::Changed { old: Some(old), new: Some(new), .. } if old.entry == new.entry => return,
+                Change::Changed { key, .. } => {
+                    _ = lock(changed).as_mut().map(|names| names.insert(key.clone()))
+                }
+                _ => *lock(changed) = None,
+            }
+            wake.notify_one();
+        });
+        let (changed, wake) = &*inbox;
+        loop {
+            let names = lock(changed).replace(BTreeSet::new());
+            self.reconcile(self.entries(names));
+            tokio::select! {
+                _ = ended.wait_for(|ended| *ended) => break, // also if the sender was dropped
+                () = wake.notified() => {}
+            }
+        }
+        turns.unsubscribe();
+        listing.unsubscribe();
+        lock(&self.all).values().for_each(|running| running.work.abort());
+    }
+
+    /// The entries of the backends to look at. One that is not listed has an empty entry.
+    fn entries(&self, changed: Changed) -> BTreeMap<String, Backend> {
+        if let Some(names) = changed {
+            return names.into_iter().map(|name| (name.clone(), self.fleet.view(name).entry)).collect();
+        }
+        let named = self.checks.iter().filter_map(|settings| match &settings.of {
+            Selection::These(names) => Some(names.keys()),
+            Selection::All | Selection::Pool(_) => None,
+        });
+        let mut entries = self.fleet.entries();
+        for name in named.flatten().chain(lock(&self.all).keys()) {
+            entries.entry(name.clone()).or_default();
+        }
+        entries
+    }
+
+    /// Starts and stops the checkers of these backends, and touches no other.
+    fn reconcile(&mut self, entries: BTreeMap<String, Backend>) {
+        let (mut started, mut removed) = (Vec::new(), BTreeSet::new());
+        for (name, entry) in entries {
+            let task = task(&self.checks, &name, &entry);
+            let is_selected = || self.checks.iter().any(|settings| settings.selects(&name, &entry));
+            if task.is_none() && is_selected() && self.unknown.insert(name.clone()) {
+                tracing::info!(backend = name, "not checked: no address in [[check]] or in the shared list");
+            }
+            if lock(&self.all).get(&name).map(|running| &running.task) == task.as_ref() {
+                continue;
+            }
+            let before = self.stop(&name).map(|task| task.address);
+            // The report is about an address that the backend no longer has, or about no backend.
+            if before.is_some() && before.as_ref() != task.as_ref().map(|task| &task.address) {
+                self.fleet.health().withdraw(&name);
+            }
+            self.reach.set_backend(&name, task.as_ref());
+            if let Some(task) = task {
+                *self.sizes.entry(task.group.clone()).or_default() += 1;
+                started.push((name, task));
+            } else if entry.address.is_none()
+                && before.is_some_and(|text| text.parse::<SocketAddr>().is_err())
+            {
+                removed.insert(name); // its checker has chosen among the addresses of a host name
+            }
+        }
+        if !removed.is_empty() {
+            self.names.retain(|name| !removed.contains(name));
+        }
+        self.start(started);
+    }
+
+    fn stop(&mut self, name: &str) -> Option<Task> {
+        let Running { task, work, .. } = lock(&self.all).remove(name)?;
+        work.abort();
+        if let Some(size) = self.sizes.get_mut(&task.group).filter(|size| **size > 1) {
+            *size -= 1;
+        } else {
+            self.sizes.remove(&task.group);
+            self.places.remove(&task.group);
+        }
+        Some(task)
+    }
+
+    fn start(&mut self, tasks: Vec<(String, Task)>) {
+        let (mut all, at_once) = (lock(&self.all), at_once(self.sizes.len()));
         for (name, task) in tasks {
             let places =
                 self.places.entry(task.group.clone()).or_insert_with(|| Semaphore::new(at_once).into());

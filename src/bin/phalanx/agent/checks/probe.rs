@@ -1,19 +1,30 @@
-//! Runs one TCP or HTTP health check. Error texts are stable, so that a repeated failure is not a change.
+//! Runs one TCP, HTTP or gRPC health check. Error texts are stable, so that a repeated failure is not a change.
 
 use std::{io, net::SocketAddr, ops::RangeInclusive, time::Duration};
 
+use bytes::Bytes;
+use hyper::{
+    Request,
+    header::{ACCEPT, CONNECTION, CONTENT_TYPE, HOST, TE, USER_AGENT},
+};
 use rustix::io::Errno;
+use rustls::pki_types::ServerName;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::AsyncWriteExt as _,
     net::TcpStream,
     time::{timeout, timeout_at},
 };
+use tokio_rustls::TlsConnector;
 
-use super::settings::{CheckProtocol, CheckSettings};
-use crate::agent::clock;
-
-/// The most bytes read in search of the final status line.
-const HEAD_LEN_MAX: usize = 16 * 1024;
+use super::{
+    grpc,
+    settings::{BODY_LEN_MAX, CheckProtocol, CheckSettings, split},
+    tls, verifier,
+};
+use crate::agent::{
+    clock,
+    http_client::{self, HttpMode, HttpReply, HttpStream, invalid},
+};
 
 /// A failed check with its reason, by whose trouble it shows.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,7 +33,7 @@ pub(super) enum CheckFailure {
     Backend(String),
     /// Nothing came back: the backend's host is down, or this one is cut off.
     Silent(String),
-    /// This host could not try: it lacks a file descriptor, a port, memory or a route.
+    /// This host could not try: it lacks a file descriptor, a port, memory, a route or a valid certificate.
     Own(String),
 }
 
@@ -32,11 +43,51 @@ pub(super) async fn check(
     host: &str,
     settings: &CheckSettings,
 ) -> Result<(), CheckFailure> {
+    let secure = secure(host, settings).map_err(CheckFailure::Own)?;
+    let request = request(address, host, settings).map_err(|error| CheckFailure::Own(error.to_string()))?;
     let deadline = clock::now() + settings.timeout;
     let stream = connect(address, settings.timeout).await?;
-    let CheckProtocol::Http { path, host: given, expected } = &settings.how else { return Ok(()) };
-    let answer = timeout_at(deadline, get(stream, path, given.as_deref().unwrap_or(host), expected)).await;
-    answer.unwrap_or_else(|_| Err(late(settings.timeout))).map_err(CheckFailure::Backend)
+    match timeout_at(deadline, ask(stream, secure, request, &settings.how)).await {
+        Ok(answer) => answer.map_err(|error| CheckFailure::Backend(describe(&error))),
+        Err(_) => Err(CheckFailure::Backend(late(settings.timeout))),
+    }
+}
+
+fn secure(
+    host: &str,
+    settings: &CheckSettings,
+) -> Result<Option<(TlsConnector, ServerName<'static>)>, String> {
+    let Some(tls) = &settings.tls else { return Ok(None) };
+    let name = tls::server_name(settings.server_name().unwrap_or_else(|| split(host).0))?;
+    Ok(Some((tls.config()?.into(), name)))
+}
+
+fn request(address: SocketAddr, host: &str, settings: &CheckSettings) -> hyper::http::Result<Request<Bytes>> {
+    // Servers refuse a `Host` that differs from the name in the handshake.
+    let name = settings.server_name().filter(|name| !name.contains(':'));
+    let named = name.map(|name| format!("{name}:{}", address.port()));
+    let host = settings.host().or(named.as_deref()).unwrap_or(host);
+    let mut request = match &settings.how {
+        CheckProtocol::Tcp => return Ok(Request::default()),
+        CheckProtocol::Http { path, .. } => Request::get(path.clone())
+            .header(HOST, host)
+            .header(USER_AGENT, "phalanx-check")
+            .header(ACCEPT, "*/*")
+            .header(CONNECTION, "close")
+            .body(Bytes::new())?,
+        CheckProtocol::Grpc { service } => {
+            let scheme = if settings.tls.is_some() { "https" } else { "http" };
+            Request::post(format!("{scheme}://{host}{}", grpc::PATH))
+                .header(USER_AGENT, "phalanx-check")
+                .header(CONTENT_TYPE, "application/grpc")
+                .header(TE, "trailers")
+                .body(grpc::request(service))?
+        }
+    };
+    for (name, value) in settings.headers.iter().filter(|(name, _)| **name != HOST) {
+        request.headers_mut().insert(name, value.clone());
+    }
+    Ok(request)
 }
 
 pub(super) async fn connect(address: SocketAddr, limit: Duration) -> Result<TcpStream, CheckFailure> {
@@ -56,97 +107,141 @@ fn late(limit: Duration) -> String {
     format!("no answer within {limit:?}")
 }
 
-/// Succeeds if the backend responds with an expected status.
-async fn get(
-    mut stream: TcpStream,
-    path: &str,
-    host: &str,
-    expected: &[RangeInclusive<u16>],
-) -> Result<(), String> {
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: phalanx-check\r\nAccept: */*\r\nConnection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await.map_err(|error| describe(&error))?;
-    let mut head = Vec::new();
-    loop {
-        match status(&head) {
-            Ok(Some(status)) if expected.iter().any(|range| range.contains(&status)) => return Ok(()),
-            Ok(Some(status)) => return Err(format!("HTTP status {status}")),
-            Ok(None) if head.len() < HEAD_LEN_MAX => {}
-            _ => return Err("the response is not HTTP".into()),
+async fn ask(
+    stream: TcpStream,
+    secure: Option<(TlsConnector, ServerName<'static>)>,
+    request: Request<Bytes>,
+    how: &CheckProtocol,
+) -> io::Result<()> {
+    _ = stream.set_nodelay(true); // a request follows the handshake at once
+    let mut stream: Box<dyn HttpStream> = match secure {
+        Some((connector, name)) => Box::new(Box::pin(connector.connect(name, stream)).await?),
+        None => Box::new(stream),
+    };
+    match how {
+        CheckProtocol::Tcp => stream.shutdown().await.or(Ok(())),
+        CheckProtocol::Grpc { .. } => {
+            grpc::judge(http_client::send(stream, HttpMode::Http2, request).await?).await
         }
-        if stream.read_buf(&mut head).await.map_err(|error| describe(&error))? == 0 {
-            return Err("connection closed without a response".into());
+        CheckProtocol::Http { expected, body, .. } => {
+            let mode = if body.is_some() { HttpMode::Http1 } else { HttpMode::StatusOnly };
+            judge(http_client::send(stream, mode, request).await?, expected, body.as_deref()).await
         }
     }
 }
 
-/// The final status of a partial response; `None` if more bytes are needed.
-fn status(head: &[u8]) -> Result<Option<u16>, ()> {
-    let mut rest = head;
-    loop {
-        let begins = rest.len().min(7);
-        if rest[..begins] != b"HTTP/1."[..begins] {
-            return Err(());
-        }
-        let Some(end) = rest.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
-        let code = rest[..end].get(9..12).and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
-        match code.ok_or(())? {
-            // An interim response precedes the final one.
-            100..=199 => {}
-            code => return Ok(Some(code)),
-        }
-        let Some(end) = rest.windows(4).position(|four| four == b"\r\n\r\n") else { return Ok(None) };
-        rest = &rest[end + 4..];
+/// Succeeds if a response has an expected status, and `wanted` in the beginning of its body.
+async fn judge(
+    mut reply: HttpReply,
+    expected: &[RangeInclusive<u16>],
+    wanted: Option<&str>,
+) -> io::Result<()> {
+    let status = reply.response.status().as_u16();
+    if !expected.iter().any(|range| range.contains(&status)) {
+        return Err(invalid(&format!("HTTP status {status}")));
     }
+    let Some(wanted) = wanted.map(str::as_bytes) else { return Ok(()) };
+    let mut body = Vec::new();
+    while let Some(frame) = reply.frame().await? {
+        let searched = body.len().saturating_sub(wanted.len());
+        body.extend_from_slice(&frame.into_data().unwrap_or_default());
+        body.truncate(BODY_LEN_MAX);
+        if body[searched..].windows(wanted.len()).any(|part| part == wanted) {
+            return Ok(());
+        }
+        if body.len() == BODY_LEN_MAX {
+            return Err(invalid(&format!(
+                "the first {} KiB of the body lack the expected text",
+                BODY_LEN_MAX >> 10
+            )));
+        }
+    }
+    Err(invalid("the body lacks the expected text"))
 }
 
 fn describe(error: &io::Error) -> String {
+    if let Some(error) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        return verifier::describe(error);
+    }
     // "connection refused", without the error number.
     if error.raw_os_error().is_some() { error.kind().to_string() } else { error.to_string() }
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::{io::AsyncReadExt as _, net::TcpListener};
 
     use super::*;
 
-    #[test]
-    fn the_status_is_that_of_the_last_answer_however_it_comes() {
-        let early = "HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\nHTTP/1.1 204 No Content\r\n";
-        for (head, found) in [
-            ("", Ok(None)),
-            ("HTT", Ok(None)),
-            ("HTTP/1.1 20", Ok(None)),
-            ("HTTP/1.1 200 OK\r\n", Ok(Some(200))),
-            ("HTTP/1.0 404\r\n", Ok(Some(404))),
-            (&early[..45], Ok(None)),
-            (early, Ok(Some(204))),
-            ("SSH-2.0-OpenSSH_9.6\r\n", Err(())),
-            ("HTTP/1.1 OK\r\n", Err(())),
-            ("HTTP/1.1\n", Err(())),
-        ] {
-            assert_eq!(status(head.as_bytes()), found, "{head:?}");
+    /// Checks a server that sends `answer` unasked, and closes only if that is empty. Also returns the request.
+    async fn exchange(table: &str, answer: &[u8]) -> (Result<(), String>, String) {
+        let settings = toml::from_str(&format!("interval = 30\ntimeout = 30\n{table}")).unwrap();
+        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let serve = async {
+            let (mut stream, mut request) = (server.accept().await.unwrap().0, Vec::new());
+            _ = if answer.is_empty() { stream.shutdown().await } else { stream.write_all(answer).await };
+            _ = stream.read_to_end(&mut request).await;
+            String::from_utf8_lossy(&request).into()
+        };
+        match tokio::join!(check(server.local_addr().unwrap(), "shop.example", &settings), serve) {
+            (Ok(()), request) => (Ok(()), request),
+            (Err(CheckFailure::Backend(reason)), request) => (Err(reason), request),
+            (Err(other), _) => panic!("{other:?}"),
         }
     }
 
-    /// Checks a server that sends `answer`.
-    async fn found(answer: &'static [u8]) -> Result<(), String> {
-        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = server.local_addr().unwrap();
-        let serve = tokio::spawn(async move {
-            let (mut stream, _) = server.accept().await.unwrap();
-            let mut request = vec![0; 1_024];
-            let length = stream.read(&mut request).await.unwrap();
-            stream.write_all(answer).await.unwrap();
-            String::from_utf8(request[..length].to_vec()).unwrap()
-        });
-        let found =
-            get(TcpStream::connect(address).await.unwrap(), "/health", "shop.example", &[200..=399]).await;
-        let request = serve.await.unwrap();
-        assert!(request.starts_with("GET /health HTTP/1.1\r\nHost: shop.example\r\n"), "{request}");
+    async fn found(answer: &[u8]) -> Result<(), String> {
+        let (found, request) = exchange("http = '/health'", answer).await;
+        let headers = "Host: shop.example\r\nUser-Agent: phalanx-check\r\nAccept: */*\r\nConnection: close";
+        assert_eq!(request, format!("GET /health HTTP/1.1\r\n{headers}\r\n\r\n"));
         found
+    }
+
+    #[tokio::test]
+    async fn the_status_line_of_a_sloppy_backend_is_enough() {
+        for answer in [
+            &b"HTTP/1.0 200\n"[..],
+            b"HTTP/1.1 200 OK\r\nContent-Length: many\r\nno colon\r\n\0: \xff\r\n\r\n",
+            b"HTTP/1.0 200OK\nTransfer-Encoding: chunked\n\nendless",
+            b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 302 Found\r\n",
+        ] {
+            assert_eq!(found(answer).await, Ok(()), "{answer:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn given_headers_replace_the_default_ones() {
+        let table = "http = '/<a>?{b}'\nheaders = { host = 'h', User-Agent = 'u', X-Token = 't' }";
+        let headers = "Host: h\r\nUser-Agent: u\r\nAccept: */*\r\nConnection: close\r\nX-Token: t";
+        assert_eq!(exchange(table, b"").await.1, format!("GET /%3Ca%3E?{{b}} HTTP/1.1\r\n{headers}\r\n\r\n"));
+    }
+
+    #[tokio::test]
+    async fn the_expected_text_is_sought_in_the_beginning_of_the_body() {
+        let after = |length| format!("200 OK\n\n{}well", "a".repeat(length));
+        for (answer, fault) in [
+            ("200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nwe\r\n2\r\nll\r\n", None),
+            ("200 OK\nodd header\nA : b\n\nwell", None),
+            ("200 well\r\nContent-Length: 3\r\n\r\nill", Some("the body lacks the expected text")),
+            ("500 Error\r\n\r\nwell", Some("HTTP status 500")),
+            (&after(BODY_LEN_MAX - 4), None),
+            (&after(BODY_LEN_MAX - 3), Some("the first 64 KiB of the body lack the expected text")),
+        ] {
+            let (found, _) =
+                exchange("http = '/'\nbody = 'well'", format!("HTTP/1.1 {answer}").as_bytes()).await;
+            assert_eq!(found.err().as_deref(), fault, "{answer:.80}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_unreadable_file_is_no_verdict_on_the_backend() {
+        let (dir, server) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let settings =
+            toml::from_str(&format!("https = '/'\ntls.ca = '{}/none'", dir.path().display())).unwrap();
+        assert!(matches!(
+            check(server.local_addr().unwrap(), "a", &settings).await,
+            Err(CheckFailure::Own(_))
+        ));
     }
 
     #[tokio::test]

@@ -1,14 +1,29 @@
 //! Parses and validates the `[[check]]` tables of the agent's configuration.
 
-use std::{collections::BTreeMap, net::Ipv6Addr, ops::RangeInclusive, time::Duration};
+use std::{collections::BTreeMap, net::Ipv6Addr, ops::RangeInclusive, path::Path, time::Duration};
 
+use hyper::{
+    HeaderMap,
+    header::HOST,
+    http::uri::{Authority, PathAndQuery},
+};
 use phalanx::lb::Backend;
 use serde::Deserialize;
 
-use crate::{agent::input::GivenDuration, client::protocol::is_mistyped_ip, shown};
+use super::{
+    headers,
+    tls::{self, CheckTls},
+};
+use crate::{
+    agent::{http_client, input::GivenDuration},
+    client::protocol::is_mistyped_ip,
+    shown,
+};
 
 /// A bare number of seconds from here on was probably meant as milliseconds, which HAProxy and `[cluster]` count.
 const SUSPICIOUS: Duration = Duration::from_secs(100);
+/// The most bytes of a body that are searched for the expected text.
+pub(super) const BODY_LEN_MAX: usize = 64 << 10;
 
 /// A validated `[[check]]` table.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -16,6 +31,9 @@ const SUSPICIOUS: Duration = Duration::from_secs(100);
 pub(in crate::agent) struct CheckSettings {
     pub(super) of: Selection,
     pub(super) how: CheckProtocol,
+    pub(super) tls: Option<CheckTls>,
+    /// The given request headers, with `Host`.
+    pub(super) headers: HeaderMap,
     /// Overrides the port of the backend's address.
     pub(super) port: Option<u16>,
     pub(super) interval: Duration,
@@ -40,11 +58,15 @@ pub(super) enum Selection {
 pub(super) enum CheckProtocol {
     Tcp,
     Http {
-        path: String,
-        /// The `Host` header; the address by default.
-        host: Option<String>,
+        path: PathAndQuery,
         /// The statuses that count as healthy.
         expected: Vec<RangeInclusive<u16>>,
+        /// A text that the body must contain; never empty.
+        body: Option<String>,
+    },
+    Grpc {
+        /// Empty for the whole server.
+        service: String,
     },
 }
 
@@ -55,8 +77,14 @@ struct Table {
     pool: Option<String>,
     backends: Option<Names>,
     http: Option<String>,
+    https: Option<String>,
+    grpc: Option<Service>,
     #[serde(default)]
     tcp: bool,
+    // These two are untyped, because serde's errors would quote their values.
+    tls: Option<toml::Value>,
+    headers: Option<toml::Value>,
+    body: Option<String>,
     host: Option<String>,
     status: Option<Status>,
     port: Option<u16>,
@@ -80,10 +108,60 @@ enum Status {
     Some(String),
 }
 
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "grpc is true, or the name of a service")]
+enum Service {
+    Whole(bool),
+    Named(String),
+}
+
+impl Table {
+    fn take_protocol(&mut self) -> Result<CheckProtocol, String> {
+        let service = self.grpc.take().and_then(|service| match service {
+            Service::Whole(is_on) => is_on.then(String::new),
+            Service::Named(name) => Some(name),
+        });
+        match (&self.http, &self.https, service, self.tcp) {
+            (Some(path), None, None, false) | (None, Some(path), None, false) => Ok(CheckProtocol::Http {
+                path: path_of(if self.http.is_some() { "http" } else { "https" }, path)?,
+                expected: expected(self.status.take())?,
+                body: self.body.take().map(body_of).transpose()?,
+            }),
+            (None, None, ..) if self.status.is_some() || self.body.is_some() => {
+                Err("status and body belong to checks with http or https".into())
+            }
+            (None, None, Some(service), false) => Ok(CheckProtocol::Grpc { service }),
+            (None, None, None, true) if self.host.is_some() || self.headers.is_some() => {
+                Err("host and headers belong to checks with http, https or grpc".into())
+            }
+            (None, None, None, true) => Ok(CheckProtocol::Tcp),
+            _ => {
+                Err("a check needs either http = \"/health\", https = \"/health\", grpc = true or tcp = true"
+                    .into())
+            }
+        }
+    }
+
+    fn take_tls(&mut self, how: &CheckProtocol) -> Result<Option<CheckTls>, String> {
+        let is_https = self.https.is_some();
+        let Some(mut tls) = CheckTls::from_value(self.tls.take().unwrap_or_else(|| is_https.into()))? else {
+            return if is_https { Err("https contradicts tls = false; use http".into()) } else { Ok(None) };
+        };
+        tls.alpn = match how {
+            CheckProtocol::Tcp => None,
+            CheckProtocol::Http { .. } => Some("http/1.1"),
+            CheckProtocol::Grpc { .. } => Some("h2"),
+        };
+        Ok(Some(tls))
+    }
+}
+
 impl TryFrom<Table> for CheckSettings {
     type Error = String;
 
-    fn try_from(table: Table) -> Result<Self, String> {
+    fn try_from(mut table: Table) -> Result<Self, String> {
+        let how = table.take_protocol()?;
+        let tls = table.take_tls(&how)?;
         let of = match (table.pool, table.backends) {
             (None, None) => Selection::All,
             (Some(pool), None) => Selection::Pool(pool),
@@ -97,18 +175,7 @@ impl TryFrom<Table> for CheckSettings {
             }
             (Some(_), Some(_)) => return Err("a check has a pool or backends, not both".into()),
         };
-        let how = match (table.http, table.tcp) {
-            (Some(path), false) => CheckProtocol::Http {
-                path: path_of(path)?,
-                host: table.host.map(host_of).transpose()?,
-                expected: expected(table.status)?,
-            },
-            (None, true) if table.host.is_some() || table.status.is_some() => {
-                return Err("host and status belong to checks with http".into());
-            }
-            (None, true) => CheckProtocol::Tcp,
-            _ => return Err("a check needs either http = \"/health\" or tcp = true".into()),
-        };
+        let headers = headers::read(table.headers, table.host.map(host_of).transpose()?)?;
         let interval = span("interval", table.interval, Duration::from_secs(2))?;
         let timeout = span("timeout", table.timeout, Duration::from_secs(1).min(interval))?;
         let warnings = warnings(&of, [("interval", table.interval), ("timeout", table.timeout)]);
@@ -119,16 +186,40 @@ impl TryFrom<Table> for CheckSettings {
         }
         let (rise, fall) = (times("rise", table.rise, 2)?, times("fall", table.fall, 3)?);
         let port = table.port.map(|port| if port == 0 { Err("port 0 cannot be reached") } else { Ok(port) });
-        Ok(Self { of, how, port: port.transpose()?, interval, timeout, rise, fall, warnings })
+        let settings =
+            Self { of, how, tls, headers, port: port.transpose()?, interval, timeout, rise, fall, warnings };
+        settings.server_name().map(tls::server_name).transpose()?;
+        if let (CheckProtocol::Grpc { .. }, Some(Err(_))) =
+            (&settings.how, settings.host().map(Authority::try_from))
+        {
+            return Err("the host of a gRPC check is NAME or NAME:PORT".into());
+        }
+        Ok(settings)
     }
 }
 
 impl CheckSettings {
+    /// Reads the files of TLS, whose paths are relative to `dir`.
+    pub(in crate::agent) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
+        let loaded = self.tls.as_mut().map_or(Ok(()), |tls| tls.load_files(dir));
+        loaded.map_err(|fault| format!("[[check]] {fault}"))
+    }
+
+    /// The given `Host` header.
+    pub(super) fn host(&self) -> Option<&str> {
+        self.headers.get(HOST)?.to_str().ok()
+    }
+
+    /// The name that each backend's certificate must have; `None` if that is the backend's own, or without TLS.
+    pub(super) fn server_name(&self) -> Option<&str> {
+        self.tls.as_ref()?.server_name.as_deref().or_else(|| Some(split(self.host()?).0))
+    }
+
     /// Whether this table checks the backend with this entry of the shared list.
     pub(in crate::agent) fn selects(&self, name: &str, entry: &Backend) -> bool {
         match &self.of {
             Selection::All => entry.address.is_some(),
-            Selection::Pool(pool) => entry.address.is_some() && entry.pool.as_ref() == Some(pool),
+            Selection::Pool(pool) => entry.address.is_some() && entry.pools().any(|own| own == pool),
             Selection::These(names) => names.contains_key(name),
         }
     }
@@ -156,12 +247,21 @@ fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
     })
 }
 
-fn path_of(path: String) -> Result<String, String> {
-    if path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Ok(path);
+fn path_of(key: &str, path: &str) -> Result<PathAndQuery, String> {
+    let is_valid = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
+    http_client::target(path).ok().filter(|_| is_valid).ok_or_else(|| {
+        format!(
+            "{key} = {}: a path begins with / and has no blanks; write others as %20",
+            shown::quoted(path)
+        )
+    })
+}
+
+fn body_of(text: String) -> Result<String, String> {
+    if (1..=BODY_LEN_MAX).contains(&text.len()) {
+        return Ok(text);
     }
-    let path = shown::quoted(&path);
-    Err(format!("http = {path}: a path begins with / and has no blanks; write others as %20"))
+    Err(format!("body: use a text of 1 to {BODY_LEN_MAX} bytes that a healthy response contains"))
 }
 
 fn host_of(host: String) -> Result<String, String> {
@@ -244,6 +344,32 @@ mod tests {
     }
 
     #[test]
+    fn the_value_of_a_header_is_never_shown() {
+        for (headers, is_valid) in [
+            ("{ A = 'secret' }", true),
+            ("'A: secret'", false),
+            ("['A: secret']", false),
+            ("{ 'A: secret' = '' }", false),
+            ("{ A = \"secret\\r\\nB: c\" }", false),
+        ] {
+            let settings = read(&format!("http = '/'\nheaders = {headers}"));
+            assert!(
+                settings.is_ok() == is_valid && !format!("{settings:?}").contains("secret"),
+                "{settings:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_pool_selects_a_backend_by_any_of_its_pools() {
+        let mut entry = Backend::default();
+        entry.address = Some("10.0.0.1:80".into());
+        (entry.pool, entry.other_pools) = (Some("web".into()), vec!["api".into()]);
+        let selects = |pool| read(&format!("tcp = true\npool = '{pool}'")).unwrap().selects("a", &entry);
+        assert_eq!(["web", "api", "db"].map(selects), [true, true, false]);
+    }
+
+    #[test]
     fn an_ipv6_address_without_a_port_is_not_cut() {
         assert!(read("tcp = true\nport = 80\nbackends = { db = \"[::1]\" }").is_ok());
         assert_eq!([split("[::1]"), split("[::1]:80")], [("[::1]", None), ("[::1]", Some(80))]);
@@ -282,6 +408,20 @@ mod tests {
             ("tcp = true\ninterval = nan", "use seconds"),
             ("tcp = true\ninterval = '2 weeks'", "use seconds"),
             ("tcp = true\ninterval = 1\ntimeout = 2", "longer than the interval"),
+            ("http = '/'\nhttps = '/'", "either http"),
+            ("grpc = false", "either http"),
+            ("grpc = 1", "name of a service"),
+            ("grpc = true\nbody = 'a'", "belong to checks with http"),
+            ("grpc = true\nhost = 'a/b'", "NAME:PORT"),
+            ("tcp = true\nheaders.a = 'b'", "belong to checks with http"),
+            ("http = '/'\nbody = ''", "1 to 65536"),
+            ("http = '/'\nhost = 'a'\nheaders.Host = 'b'", "twice"),
+            ("http = '/'\nheaders.Content-Length = '1'", "take it out"),
+            ("https = '/'\ntls = false", "contradicts"),
+            ("https = '/'\ntls.cert = 'a'", "both"),
+            ("https = '/'\ntls.roots = 'a'", "unknown field"),
+            ("https = '/'\ntls.ca = '-----BEGIN CERTIFICATE-----'", "path of its file"),
+            ("https = '/'\ntls.server-name = 'a b'", "a DNS name"),
             ("tcp = true\nfall = 0", "1 to 100"),
             ("tcp = true\nport = 0", "port 0"),
             ("tcp = true\nintervall = 2", "unknown field"),

@@ -1,0 +1,100 @@
+//! Calls `grpc.health.v1.Health/Check`. Its two messages have one field each, which needs no library for protocol buffers.
+
+use std::io;
+
+use bytes::Bytes;
+use hyper::{HeaderMap, StatusCode};
+
+use crate::agent::http_client::{HttpReply, invalid};
+
+pub(super) const PATH: &str = "/grpc.health.v1.Health/Check";
+const RESPONSE_LEN_MAX: usize = 4_096;
+/// The keys of field 1, as a string in the request and as a number in the response.
+const SERVICE: u8 = 0x0a;
+const STATUS: u64 = 0x08;
+
+/// The body of a request. An empty name asks about the whole server.
+pub(super) fn request(service: &str) -> Bytes {
+    let (mut message, mut length) = (vec![SERVICE], service.len());
+    while length >= 0x80 {
+        message.push(length.to_le_bytes()[0] | 0x80);
+        length >>= 7;
+    }
+    message.push(length.to_le_bytes()[0]);
+    message.extend(service.bytes());
+    let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+    [&[0][..], &length.to_be_bytes(), &message].concat().into()
+}
+
+/// Succeeds if the call succeeds and answers `SERVING`. The server's own message is left out: it may quote a header.
+pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
+    if reply.response.status() != StatusCode::OK {
+        return Err(invalid(&format!("HTTP status {}", reply.response.status().as_u16())));
+    }
+    let code_in = |headers: &HeaderMap| headers.get("grpc-status")?.to_str().ok()?.parse::<u8>().ok();
+    // A call that fails at once has its trailers in the head.
+    let (mut code, mut body) = (code_in(reply.response.headers()), Vec::new());
+    while code.is_none()
+        && body.len() <= RESPONSE_LEN_MAX
+        && let Some(frame) = reply.frame().await?
+    {
+        code = frame.trailers_ref().and_then(code_in);
+        body.extend_from_slice(&frame.into_data().unwrap_or_default());
+    }
+    Err(match (code, serving_status(&body)) {
+        (Some(0), Some(1)) => return Ok(()),
+        (Some(0), Some(2)) => invalid("gRPC health NOT_SERVING"),
+        (Some(0), Some(3)) | (Some(5), _) => invalid("gRPC health does not know the service"),
+        (Some(0), Some(_)) => invalid("gRPC health UNKNOWN"),
+        (Some(0) | None, _) => invalid("the response is not gRPC"),
+        (Some(12), _) => invalid("the server has no gRPC health service"),
+        (Some(code), _) => invalid(&format!("gRPC status {code}")),
+    })
+}
+
+/// Decodes a body of exactly one uncompressed message. Skips the fields that later versions may add.
+fn serving_status(body: &[u8]) -> Option<u64> {
+    let (length, mut rest) = body.strip_prefix(&[0])?.split_first_chunk()?;
+    let mut status = (u32::try_from(rest.len()) == Ok(u32::from_be_bytes(*length))).then_some(0)?;
+    while !rest.is_empty() {
+        let key = varint(&mut rest)?;
+        let skipped = match key & 7 {
+            0 if key == STATUS => {
+                status = varint(&mut rest)?;
+                0
+            }
+            0 => varint(&mut rest).map(|_| 0)?,
+            1 => 8,
+            2 => varint(&mut rest)?.try_into().ok()?,
+            5 => 4,
+            _ => return None,
+        };
+        rest = rest.get(skipped..)?;
+    }
+    Some(status)
+}
+
+fn varint(rest: &mut &[u8]) -> Option<u64> {
+    let bytes = rest.split_off(..=rest.iter().take(10).position(|byte| *byte < 0x80)?)?;
+    Some(bytes.iter().rev().fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_message_has_a_status() {
+        let longer = b"\0\0\0\0\x09\x12\x02\x08\x02\x08\x01\x18\x80\x01";
+        assert_eq!(serving_status(longer), Some(1));
+        assert!((0..longer.len()).all(|end| serving_status(&longer[..end]).is_none()));
+        assert_eq!(serving_status(&[0; 5]), Some(0));
+        assert_eq!(serving_status(b"\x01\0\0\0\x02\x08\x01"), None);
+        assert_eq!(serving_status(b"\0\0\0\0\x02\x12\x7f"), None);
+    }
+
+    #[test]
+    fn a_long_name_has_a_length_of_two_bytes() {
+        assert_eq!(request(&"a".repeat(200))[..9], *b"\0\0\0\0\xcb\x0a\xc8\x01a");
+    }
+}

@@ -1,0 +1,251 @@
+//! The TLS of checks: its settings, and its files, which are read again when they change. It shares nothing with the cluster's.
+
+use std::{
+    fmt, fs,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+#[cfg(feature = "aws-lc-rs")]
+use rustls::crypto::aws_lc_rs as backend;
+#[cfg(all(feature = "ring", not(feature = "aws-lc-rs")))]
+use rustls::crypto::ring as backend;
+use rustls::{
+    ClientConfig,
+    client::Resumption,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject as _},
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+use serde::Deserialize;
+use tokio::time::Instant;
+use x509_parser::{certificate::Validity, parse_x509_certificate};
+use zeroize::Zeroizing;
+
+use super::verifier::{BackendVerifier, covers};
+use crate::{
+    agent::{clock, input::path_below, sync::lock},
+    shown,
+};
+
+/// The files are looked at this often, while checks run.
+const LOOK: Duration = Duration::from_secs(1);
+/// The system's roots are hundreds of files, so they are read again only this often.
+const SYSTEM_ROOTS_AGE_MAX: Duration = Duration::from_secs(600);
+const FILE_LEN_MAX: u64 = 4 << 20;
+
+/// The keys `tls.…` of a `[[check]]`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub(super) struct CheckTls {
+    ca: Option<PathBuf>,
+    cert: Option<PathBuf>,
+    key: Option<PathBuf>,
+    pub(super) server_name: Option<String>,
+    /// The protocol to offer in the handshake.
+    #[serde(skip)]
+    pub(super) alpn: Option<&'static str>,
+    #[serde(skip)]
+    cache: Cache,
+}
+
+/// The loaded files. They are no setting, so a renewal does not make two configurations differ.
+#[derive(Clone, Default)]
+struct Cache(Arc<Mutex<Option<Loaded>>>);
+
+impl PartialEq for Cache {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Cache {}
+
+impl fmt::Debug for Cache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
+}
+
+/// The contents of `ca`, `cert` and `key`; empty where the key is not set.
+type Contents = [Zeroizing<Vec<u8>>; 3];
+
+struct Loaded {
+    config: Arc<ClientConfig>,
+    /// The validity of the client certificate.
+    validity: Option<Validity>,
+    contents: Contents,
+    at: Instant,
+    looked_at: Instant,
+    logged: Option<String>,
+}
+
+impl CheckTls {
+    /// Reads `tls = true` or a table. No error quotes a value, which may be a key.
+    pub(super) fn from_value(value: toml::Value) -> Result<Option<Self>, String> {
+        let is_pem = |value: &toml::Value| value.as_str().is_some_and(shown::is_pem);
+        let tls: Self = match value {
+            toml::Value::Boolean(is_on) => return Ok(is_on.then(Self::default)),
+            toml::Value::Table(keys) if keys.values().any(is_pem) => {
+                return Err("tls has a key or certificate in it; give the path of its file".into());
+            }
+            toml::Value::Table(keys) => {
+                keys.try_into().map_err(|error| format!("tls: {}", error.message()))?
+            }
+            _ => return Err("tls is true, or has the keys ca, cert, key and server-name".into()),
+        };
+        if tls.cert.is_some() != tls.key.is_some() {
+            return Err(
+                "a client certificate needs both tls.cert and tls.key, which may name one file".into()
+            );
+        }
+        Ok(Some(tls))
+    }
+
+    /// Resolves the paths and reads the files.
+    pub(super) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
+        for path in [&mut self.ca, &mut self.cert, &mut self.key].into_iter().flatten() {
+            *path = path_below(dir, path);
+        }
+        self.config().map(drop)
+    }
+
+    /// Returns the configuration for a handshake. While the files are unusable, as in the middle of a renewal, it stays as it was.
+    pub(super) fn config(&self) -> Result<Arc<ClientConfig>, String> {
+        let mut cache = lock(&self.cache.0);
+        let loaded = match &mut *cache {
+            Some(loaded) => loaded,
+            empty => empty.insert(self.load(self.read()?)?),
+        };
+        if loaded.looked_at.elapsed() >= LOOK {
+            let fault = self.reload(loaded).err();
+            if let Some(fault) = fault.as_ref().filter(|_| fault != loaded.logged) {
+                tracing::warn!("cannot reload the TLS files of a check: {fault}");
+            }
+            (loaded.looked_at, loaded.logged) = (clock::now(), fault);
+        }
+        self.check_validity(loaded.validity.as_ref()).map(|()| Arc::clone(&loaded.config))
+    }
+
+    fn reload(&self, loaded: &mut Loaded) -> Result<(), String> {
+        let contents = self.read()?;
+        if contents != loaded.contents || self.ca.is_none() && loaded.at.elapsed() >= SYSTEM_ROOTS_AGE_MAX {
+            *loaded = self.load(contents)?;
+        }
+        self.check_validity(loaded.validity.as_ref())
+    }
+
+    fn read(&self) -> Result<Contents, String> {
+        Ok([
+            read("ca", self.ca.as_deref())?,
+            read("cert", self.cert.as_deref())?,
+            read("key", self.key.as_deref())?,
+        ])
+    }
+
+    fn load(&self, contents: Contents) -> Result<Loaded, String> {
+        let (provider, [ca, cert, key]) = (Arc::new(backend::default_provider()), &contents);
+        let verifier = match &self.ca {
+            Some(path) => certificates(ca)
+                .and_then(|roots| BackendVerifier::new(roots, &provider))
+                .ok_or_else(|| fault("ca", Some(path), NO_CERTIFICATE))?,
+            None => BackendVerifier::new(rustls_native_certs::load_native_certs().certs, &provider)
+                .ok_or("this system has no root certificates; install them, or set tls.ca")?,
+        };
+        let (identity, validity) =
+            self.cert.as_ref().map(|_| self.identity(cert, key, &provider)).transpose()?.unzip();
+        self.check_validity(validity.as_ref())?;
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match identity {
+            Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+            None => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols.extend(self.alpn.map(Vec::from));
+        config.resumption = Resumption::disabled(); // a resumed session would hide a certificate that has expired
+        let at = clock::now();
+        Ok(Loaded { config: config.into(), validity, contents, at, looked_at: at, logged: None })
+    }
+
+    fn identity(
+        &self,
+        cert: &[u8],
+        key: &[u8],
+        provider: &CryptoProvider,
+    ) -> Result<(CertifiedKey, Validity), String> {
+        let no_certificate = || fault("cert", self.cert.as_deref(), NO_CERTIFICATE);
+        let chain = certificates(cert).ok_or_else(no_certificate)?;
+        // rustls would compare the keys too, but refuses the certificates of version 1 that `openssl x509 -req` makes.
+        let (_, own) = parse_x509_certificate(&chain[0]).map_err(|_| no_certificate())?;
+        let key = PrivateKeyDer::from_pem_slice(key)
+            .ok()
+            .and_then(|key| provider.key_provider.load_private_key(key).ok());
+        let key = key.ok_or_else(|| {
+            fault("key", self.key.as_deref(), "it has no usable private key; use PEM without a passphrase")
+        })?;
+        if key.public_key().is_some_and(|public| *public != *own.public_key().raw) {
+            return Err(fault(
+                "key",
+                self.key.as_deref(),
+                "it is not the key of the first certificate in tls.cert",
+            ));
+        }
+        let validity = own.validity().clone();
+        Ok((CertifiedKey::new(chain, key), validity))
+    }
+
+    /// Every backend would refuse a client certificate that has expired, and none of them would be to blame.
+    fn check_validity(&self, validity: Option<&Validity>) -> Result<(), String> {
+        let Some(Validity { not_before, not_after }) = validity.filter(|it| !covers(it, UnixTime::now()))
+        else {
+            return Ok(());
+        };
+        Err(fault(
+            "cert",
+            self.cert.as_deref(),
+            &format!("it is valid only from {not_before} to {not_after}; renew it"),
+        ))
+    }
+}
+
+const NO_CERTIFICATE: &str = "it has no certificate, or a damaged one; use PEM";
+
+/// The name to ask for and to verify. An IPv6 address may have brackets.
+pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, String> {
+    ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| {
+        format!(
+            "{} is no name for a certificate; set tls.server-name to a DNS name or an IP address",
+            shown::quoted(host)
+        )
+    })
+}
+
+fn read(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, String> {
+    let Some(file) = path else { return Ok(Zeroizing::default()) };
+    // Opening a FIFO would block.
+    if fs::metadata(file).is_ok_and(|it| !it.is_file() || it.len() > FILE_LEN_MAX) {
+        return Err(fault(key, path, &format!("it is no regular file of up to {} MiB", FILE_LEN_MAX >> 20)));
+    }
+    let unreadable = |error| fault(key, path, &format!("it cannot be read ({error}); check path and rights"));
+    let mut bytes = Zeroizing::new(fs::read(file).map_err(unreadable)?);
+    // PEM is ASCII, so this undoes byte order marks and UTF-16.
+    bytes.retain(|byte| (1..0x80).contains(byte));
+    Ok(bytes)
+}
+
+/// The certificates of a file; `None` if it has none, or a damaged one.
+fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
+    let whole = CertificateDer::pem_slice_iter(pem)
+        .map(|der| der.ok().filter(|der| parse_x509_certificate(der).is_ok()));
+    // The parser passes over a block that is indented, or that begins on the last line of another.
+    let begun = pem.split(|byte| *byte == b'-').filter(|label| *label == b"BEGIN CERTIFICATE").count();
+    whole.collect::<Option<Vec<_>>>().filter(|all| begun > 0 && all.len() == begun)
+}
+
+fn fault(key: &str, path: Option<&Path>, what: &str) -> String {
+    format!("tls.{key} {}: {what}", path.map(shown::path).unwrap_or_default())
+}

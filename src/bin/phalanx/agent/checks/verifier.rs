@@ -1,0 +1,103 @@
+//! Verifies a backend's certificate, and describes failed handshakes.
+
+use std::sync::Arc;
+
+use rustls::{
+    CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        WebPkiServerVerifier,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_name,
+    },
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+};
+use x509_parser::{certificate::Validity, parse_x509_certificate};
+
+/// The usual verifier, which also accepts a certificate that is itself one of the roots.
+///
+/// `openssl req -x509` marks a self-signed certificate as an authority. webpki refuses that from a server; balancers do not.
+#[derive(Debug)]
+pub(super) struct BackendVerifier {
+    usual: Arc<WebPkiServerVerifier>,
+    roots: Vec<CertificateDer<'static>>,
+}
+
+impl BackendVerifier {
+    /// Returns `None` if no root is usable.
+    pub(super) fn new(roots: Vec<CertificateDer<'static>>, provider: &Arc<CryptoProvider>) -> Option<Self> {
+        let mut store = RootCertStore::empty();
+        store.add_parsable_certificates(roots.iter().cloned());
+        let usual = WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider)).build();
+        Some(Self { usual: usual.ok()?, roots })
+    }
+}
+
+impl ServerCertVerifier for BackendVerifier {
+    fn verify_server_cert(
+        &self,
+        shown: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.roots.contains(shown)
+            && parse_x509_certificate(shown).is_ok_and(|(_, it)| covers(it.validity(), now))
+        {
+            return verify_server_name(&shown.try_into()?, name).map(|()| ServerCertVerified::assertion());
+        }
+        self.usual.verify_server_cert(shown, intermediates, name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        shown: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.usual.verify_tls12_signature(message, shown, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        shown: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.usual.verify_tls13_signature(message, shown, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.usual.supported_verify_schemes()
+    }
+}
+
+pub(super) fn covers(validity: &Validity, now: UnixTime) -> bool {
+    (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now.as_secs().cast_signed())
+}
+
+/// Describes a failure without the current time, which rustls would put in.
+pub(super) fn describe(error: &Error) -> String {
+    const UNTRUSTED: &str = "its certificate is not trusted; see tls.ca";
+    let fault = match error {
+        Error::InvalidCertificate(fault) => fault,
+        Error::InvalidMessage(_) => return "the response is not TLS".into(),
+        other => return format!("TLS: {other}"),
+    };
+    match fault {
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "its certificate has expired".into()
+        }
+        CertificateError::NotValidYetContext { .. } => "its certificate is not valid yet".into(),
+        CertificateError::NotValidForNameContext { expected, .. } => {
+            format!("its certificate lacks the alternative name {}; see tls.server-name", expected.to_str())
+        }
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => UNTRUSTED.into(),
+        CertificateError::Other(other) => match other.0.downcast_ref() {
+            Some(webpki::Error::CaUsedAsEndEntity) => UNTRUSTED.into(),
+            _ => format!("its certificate is invalid: {other}"),
+        },
+        other => format!("its certificate is invalid: {other}"),
+    }
+}

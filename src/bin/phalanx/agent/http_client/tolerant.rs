@@ -1,0 +1,148 @@
+//! Lets hyper talk to the shell scripts and small servers that answer health checks.
+//!
+//! They answer before they are asked, state a wrong length, never end their headers, or close TLS without notice. Balancers
+//! accept that, and hyper alone does not.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll, Waker, ready},
+};
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// The most bytes read in search of the final status line.
+const HEAD_LEN_MAX: usize = 16 * 1024;
+
+pub(super) struct TolerantStream<S> {
+    stream: S,
+    /// Until the request is written, the task that waits to read.
+    early_reader: Option<Waker>,
+    reading: Reading,
+}
+
+enum Reading {
+    Everything,
+    /// The bytes so far of a response whose status alone counts.
+    Status(Vec<u8>),
+    /// The rest of a well-formed response with that status.
+    Substitute(Bytes),
+}
+
+impl<S> TolerantStream<S> {
+    pub(super) fn new(stream: S, is_status_enough: bool) -> Self {
+        let reading = if is_status_enough { Reading::Status(Vec::new()) } else { Reading::Everything };
+        Self { stream, early_reader: Some(Waker::noop().clone()), reading }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { stream, early_reader, reading } = self.get_mut();
+        if let Some(reader) = early_reader {
+            reader.clone_from(context.waker());
+            return Poll::Pending;
+        }
+        let mut read = |out: &mut ReadBuf<'_>| match ready!(Pin::new(&mut *stream).poll_read(context, out)) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            result => Poll::Ready(result),
+        };
+        loop {
+            match reading {
+                Reading::Everything => return read(out),
+                Reading::Substitute(rest) => {
+                    out.put_slice(&rest.split_to(rest.len().min(out.remaining())));
+                    return Poll::Ready(Ok(()));
+                }
+                Reading::Status(head) => {
+                    let mut buffer = [0; 4_096];
+                    let mut more = ReadBuf::new(&mut buffer);
+                    ready!(read(&mut more))?;
+                    head.extend(more.filled());
+                    match status(head) {
+                        Ok(Some(code)) => {
+                            *reading = Reading::Substitute(format!("HTTP/1.1 {code} \r\n\r\n").into())
+                        }
+                        Ok(None) if more.filled().is_empty() => return Poll::Ready(Ok(())),
+                        Ok(None) if head.len() < HEAD_LEN_MAX => {}
+                        _ => return Poll::Ready(Err(not_http())),
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for TolerantStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        if let Some(reader) = self.early_reader.take() {
+            reader.wake();
+        }
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+pub(super) fn not_http() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the response is not HTTP")
+}
+
+/// The final status of a partial response; `None` if more bytes are needed.
+fn status(head: &[u8]) -> Result<Option<u16>, ()> {
+    let mut rest = head;
+    loop {
+        let begins = rest.len().min(7);
+        if rest[..begins] != b"HTTP/1."[..begins] {
+            return Err(());
+        }
+        let Some(end) = rest.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
+        let code = rest[..end].get(9..12).and_then(|code| std::str::from_utf8(code).ok()?.parse().ok());
+        match code.ok_or(())? {
+            // An interim response precedes the final one.
+            100..=199 => {}
+            code => return Ok(Some(code)),
+        }
+        let Some(end) = rest.windows(4).position(|four| four == b"\r\n\r\n") else { return Ok(None) };
+        rest = &rest[end + 4..];
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_is_that_of_the_last_answer_however_it_comes() {
+        let early = "HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\nHTTP/1.1 204 No Content\r\n";
+        for (head, found) in [
+            ("", Ok(None)),
+            ("HTT", Ok(None)),
+            ("HTTP/1.1 20", Ok(None)),
+            ("HTTP/1.1 200 OK\r\n", Ok(Some(200))),
+            ("HTTP/1.0 404\r\n", Ok(Some(404))),
+            (&early[..45], Ok(None)),
+            (early, Ok(Some(204))),
+            ("SSH-2.0-OpenSSH_9.6\r\n", Err(())),
+            ("HTTP/1.1 OK\r\n", Err(())),
+            ("HTTP/1.1\n", Err(())),
+        ] {
+            assert_eq!(status(head.as_bytes()), found, "{head:?}");
+        }
+    }
+}
