@@ -538,7 +538,9 @@ async fn top_follows_backend_events_and_restores_the_terminal() {
 fn the_example_configuration_is_one_that_an_agent_starts_with() {
     let desk = Desk::new();
     desk.authority.issue(&id("lb-1")).unwrap().write_to(desk.path("etc")).unwrap();
-    let example = include_str!("../../contrib/agent.toml");
+    desk.authority.issue(&id("lb-2")).unwrap().write_to(desk.path("etc/state/tls")).unwrap();
+    desk.authority.write_crl_with_issuers(desk.path("etc/state/tls/crl.pem")).unwrap();
+    let example = include_str!("../../contrib/agent.toml").replace("/var/lib/phalanx", "state");
     // Once as shipped and once with its commented settings, except those that need a missing file, group or feature.
     let is_usable = |setting: &str| {
         !setting.contains("tls.crl")
@@ -554,7 +556,7 @@ fn the_example_configuration_is_one_that_an_agent_starts_with() {
             _ => line,
         })
         .collect();
-    for text in [example.to_owned(), whole.join("\n")] {
+    for text in [example.clone(), whole.join("\n")] {
         fs::write(desk.path("etc/agent.toml"), &text).unwrap();
         let mut doctor = desk.command(&["doctor", "--config", "etc/agent.toml"]);
         let output = outcome(&doctor.env("PHALANX_BIND_PORT", "0").output().unwrap());

@@ -5,7 +5,10 @@ mod agent;
 mod ca;
 #[cfg(feature = "agent")]
 mod client;
+mod default_config;
 mod doctor;
+#[cfg(feature = "agent")]
+mod manual;
 mod options;
 mod report;
 #[cfg(test)]
@@ -38,6 +41,7 @@ fn main() -> ExitCode {
 fn options() -> Result<(Cli, String), ExitCode> {
     let parsed = Cli::command().try_get_matches().and_then(|matches| {
         let options = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
+        default_config::check(&matches)?;
         Ok((options, command_name(&matches)))
     });
     let is_about_key = match &parsed {
@@ -133,6 +137,8 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
         CliCommand::Node(NodeCommand::List { home }) => node::list(&home.dir),
         CliCommand::Inspect { file } => inspect::inspect(&file),
         CliCommand::Doctor { config } => Ok(doctor::doctor(&config)),
+        #[cfg(feature = "agent")]
+        CliCommand::Manual { out } => manual::write(&out),
         #[cfg(feature = "agent")]
         CliCommand::Agent(command) => return run_agent_command(command, name, options.socket, options.json),
     };

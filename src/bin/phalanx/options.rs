@@ -5,6 +5,8 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Parser, Subcommand};
 use phalanx::Grants;
 
+use crate::default_config::SYSTEM_CONFIG;
+
 /// Manage a phalanx cluster's certificates and, with the feature `agent`, run and control its nodes.
 #[derive(Debug, Parser)]
 #[command(
@@ -39,12 +41,24 @@ pub(crate) struct Cli {
 pub(crate) enum CliCommand {
     /// Create the certificate authority, or rotate its root
     #[command(subcommand)]
+    #[command(after_help = "\
+Examples:
+  phalanx ca init edge
+  phalanx ca rotate begin")]
     Ca(Ca),
     /// Issue, sign, renew and revoke node certificates
     #[command(subcommand)]
+    #[command(after_help = "\
+Examples:
+  phalanx node issue lb-1 --zone fra --out lb-1
+  phalanx node revoke lb-1")]
     Node(NodeCommand),
     /// Create, list and revoke issuers: agents that enrol nodes and renew their certificates
     #[command(subcommand)]
+    #[command(after_help = "\
+Examples:
+  phalanx issuer create fra --address issuer.example:7947 --out issuer-fra
+  phalanx issuer list")]
     Issuer(IssuerCommand),
     /// Create a token, with which a host gets its first certificate; or list and revoke tokens
     #[command(after_help = "\
@@ -55,8 +69,8 @@ Examples:
     /// On a new host: get a certificate with a token, and write a configuration for the agent
     ///
     /// The key is made here and never leaves. It is safe to run this again after any failure. Run it as the agent's user,
-    /// who must be able to replace the certificate.
-    #[command(after_help = "Example:\n  phalanx enrol --token-file token --out /etc/phalanx")]
+    /// who must be able to replace the certificate. The Debian package's service enrols by itself, with /etc/phalanx/token.
+    #[command(after_help = "Example:\n  phalanx enrol --token-file token --out lb-4")]
     Enrol {
         /// The file with the token, or - for standard input. Default: the variable `PHALANX_TOKEN`
         #[arg(long, value_name = "FILE")]
@@ -67,8 +81,10 @@ Examples:
     },
     /// Publish the revocation list
     #[command(subcommand)]
+    #[command(after_help = "Example:\n  phalanx crl publish --out crl.pem")]
     Crl(Crl),
     /// Describe a certificate, revocation list, signing request, CA file, token or key; never prints a key
+    #[command(after_help = "Example:\n  phalanx inspect lb-1/cert.pem")]
     Inspect {
         /// The file, in PEM
         file: PathBuf,
@@ -76,14 +92,26 @@ Examples:
     /// Check a configuration for anything that would keep its node from starting
     ///
     /// PHALANX_* variables apply, as at a start. The node's port is bound briefly, unless the node is already running.
+    #[command(after_help = "\
+Examples:
+  phalanx doctor
+  phalanx doctor --config lb-1.toml")]
     Doctor {
         /// The configuration file
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", default_value = SYSTEM_CONFIG)]
         config: PathBuf,
     },
     #[cfg(feature = "agent")]
     #[command(flatten)]
     Agent(crate::client::options::AgentCommand),
+    /// Write a manual page for each command
+    #[cfg(feature = "agent")]
+    #[command(after_help = "Example:\n  phalanx manual --out /usr/local/share/man/man1")]
+    Manual {
+        /// The directory for the pages
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
 }
 
 impl Cli {
@@ -121,6 +149,7 @@ pub(crate) struct Revoking {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Ca {
     /// Create a cluster's certificate authority
+    #[command(after_help = "Example:\n  phalanx ca init edge")]
     Init {
         /// The cluster's name: 1 to 255 of a-z 0-9 . _ -
         cluster: String,
@@ -200,6 +229,10 @@ pub(crate) struct Terms {
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
     /// Create a key and a certificate for a node
+    #[command(after_help = "\
+Examples:
+  phalanx node issue lb-1 --zone fra --out lb-1
+  phalanx node issue ops-1 --grant operator --out ops-1")]
     Issue {
         /// The node's id: 1 to 128 of A-Z a-z 0-9 . _ -
         id: String,
@@ -212,6 +245,7 @@ pub(crate) enum NodeCommand {
         home: Home,
     },
     /// On the node: create a key that stays there, and a signing request for the authority
+    #[command(after_help = "Example:\n  phalanx node csr lb-1 --out lb-1")]
     Csr {
         /// The node's id
         id: String,
@@ -225,6 +259,7 @@ pub(crate) enum NodeCommand {
     /// At the authority: certify the key of a signing request
     ///
     /// Only the request's key and signature are used. Requested names and extensions are ignored; --id names the node.
+    #[command(after_help = "Example:\n  phalanx node sign node.csr --id lb-1 --out lb-1")]
     Sign {
         /// The request
         csr: PathBuf,
@@ -242,6 +277,7 @@ pub(crate) enum NodeCommand {
     /// Renew a node's certificate, with a new serial number and a new key
     ///
     /// The old certificate stays valid until it expires. If the node made its own key, use csr and sign, or --keep-key.
+    #[command(after_help = "Example:\n  phalanx node renew lb-1 --out lb-1")]
     Renew {
         /// The node's id
         id: String,
@@ -257,6 +293,7 @@ pub(crate) enum NodeCommand {
         home: Home,
     },
     /// Revoke all certificates of a node, or one by its serial number
+    #[command(after_help = "Example:\n  phalanx node revoke lb-1")]
     Revoke {
         /// A node's id, or a serial number in hexadecimal
         #[arg(value_name = "ID|SERIAL", required_unless_present = "cert", conflicts_with = "cert")]
@@ -280,6 +317,7 @@ pub(crate) enum NodeCommand {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Crl {
     /// Sign a new revocation list and write it to a file for distribution
+    #[command(after_help = "Example:\n  phalanx crl publish --out crl.pem")]
     Publish {
         /// The output file, which nodes read as tls.crl
         #[arg(long, value_name = "FILE")]
@@ -329,6 +367,12 @@ pub(crate) struct NewIssuer {
     /// A member that its agent joins through; may be repeated. Default: port 7946 of the other issuers' hosts
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) seed: Vec<String>,
+    /// Restrict the issuer's own agent to this zone; it still enrols nodes of any zone
+    #[arg(long)]
+    pub(crate) zone: Option<String>,
+    /// Let the issuer's own agent give orders. Unlike --grant, this gives nothing to the nodes that it enrols
+    #[arg(long)]
+    pub(crate) operator: bool,
     /// Validity in days. The default leaves a month for replacing it each year
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=3_650))]
     pub(crate) days: u32,
@@ -395,4 +439,52 @@ pub(crate) enum TokenCommand {
 
 fn time(text: &str) -> Result<Duration, &'static str> {
     phalanx::for_command::duration(text).ok_or("use a number with a unit, such as 30m, 1h or 90d")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Command, CommandFactory as _};
+
+    use super::*;
+
+    /// The arguments of each example in a command's help, up to the first operator of the shell.
+    fn examples(command: &Command) -> Vec<Vec<String>> {
+        let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        let lines = help.lines().skip_while(|line| !matches!(*line, "Example:" | "Examples:"));
+        lines.filter(|line| line.starts_with("  phalanx ")).map(arguments).collect()
+    }
+
+    fn arguments(line: &str) -> Vec<String> {
+        let (mut words, mut quote) = (vec![String::new()], None);
+        for letter in line.chars() {
+            match (quote, letter) {
+                (None, '|' | '&' | '<' | '>' | '#') => break,
+                (None, ' ') => words.push(String::new()),
+                (None, '"' | '\'') => quote = Some(letter),
+                _ if quote == Some(letter) => quote = None,
+                _ => words.last_mut().unwrap().push(letter),
+            }
+        }
+        words.retain(|word| !word.is_empty());
+        words
+    }
+
+    #[test]
+    fn each_main_command_has_an_example_of_itself() {
+        for command in Cli::command().get_subcommands() {
+            let name = command.get_name();
+            assert!(examples(command).iter().any(|example| example[1] == name), "{name} has no example");
+        }
+    }
+
+    #[test]
+    fn each_example_parses() {
+        let mut commands = vec![Cli::command()];
+        while let Some(command) = commands.pop() {
+            for example in examples(&command) {
+                Cli::try_parse_from(&example).unwrap_or_else(|error| panic!("{example:?}: {error}"));
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
+    }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use phalanx::{Config, control::ControlSocket};
 
 use super::{notify::ReadyFile, read_config, settings::AgentSettings};
-use crate::client;
+use crate::client::{self, protocol::default_sockets};
 
 #[derive(Debug, Default)]
 pub(crate) struct AgentDiagnosis {
@@ -41,7 +41,9 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
         return found;
     }
     let socket = settings.socket();
-    found.is_running = client::runs_by(config, &socket);
+    // The unit gives the agent root's default socket, which is not the default in a shell of the service's user.
+    found.is_running = client::runs_by(config, &socket)
+        || default_sockets(0).iter().any(|other| *other != socket && client::runs_by(config, other));
     // The node's own faults are reported with its settings.
     found.faults.extend(Config::load(config).ok().and_then(|_| read_config(config, &settings).err()));
     // Opening the socket creates its directory.

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, path::Path};
 
-use phalanx::{Authority, IssuerInfo, NodeId, Standing, Validity};
+use phalanx::{Authority, Grants, IssuerInfo, NodeId, Standing, Validity};
 use serde_json::{Value, json};
 
 use super::{
@@ -30,13 +30,20 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
     let seeds = if new.seed.is_empty() { agents_of_others(&authority, name) } else { new.seed.clone() };
     let grants = new.grant.iter().cloned().collect();
     let issuer = authority.create_issuer_granted(name, address, validity, &grants)?;
+    let node = node_of(name)?;
+    if let Some(zone) = &new.zone {
+        authority.pin_zone(&node, Some(zone.as_str()).filter(|zone| !zone.is_empty()))?;
+    }
+    if new.operator {
+        authority.grant_next(&node, &Grants::operator());
+    }
     // From the root, so that the only issuer can start after its nodes' certificates have expired.
-    let identity = authority.issue_for(&node_of(name)?, validity)?;
+    let identity = authority.issue_for(&node, validity)?;
     authority.write_to(&home.dir)?;
     identity.write_to(out)?;
     authority.write_crl_with_issuers(out.join("crl.pem"))?;
     issuer.write_to(out)?;
-    write_new(&out.join("agent.toml"), &settings(address, seeds))?;
+    write_new(&out.join("agent.toml"), &settings(address, seeds, identity.zone()))?;
     let info = issuer.info();
     let done = format!("made the issuer {name} at {address}, valid until {}", utc(info.not_after));
     Ok(Report::new(done + &suffix(&grants))
@@ -44,6 +51,7 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
         .line(format!("  in {}", out.display()))
         .line("  issuer.key  its key: whoever has it can be any node, so keep it away from the edge")
         .line("  agent.toml  the configuration of its agent, which uses the other files")
+        .line(format!("  cert.pem    the certificate of that agent, {node}{}", suffix(&identity.grants())))
         .next(format!(
             "move {} to the issuer's host, and run there: phalanx agent --config agent.toml",
             shell(out)
@@ -81,12 +89,13 @@ fn agents_of_others(authority: &Authority, name: &str) -> Vec<String> {
     seeds
 }
 
-fn settings(address: &str, seeds: Vec<String>) -> String {
+fn settings(address: &str, seeds: Vec<String>, zone: Option<&str>) -> String {
     let is_ipv6 = address.parse::<SocketAddr>().is_ok_and(|address| address.is_ipv6());
     format!(
         "{NODE_SETTINGS}tls.watch = true # copy each new crl.pem here, and it spreads to all nodes\n\
-         seeds = {}\n{}\n[agent]\n\n[issuer]\ncert = \"issuer.pem\"\nkey = \"issuer.key\"\n",
+         seeds = {}\n{}{}\n[agent]\n\n[issuer]\ncert = \"issuer.pem\"\nkey = \"issuer.key\"\n",
         toml::Value::from(seeds),
+        zone.map(|zone| format!("zone = {}\n", toml::Value::from(zone))).unwrap_or_default(),
         if is_ipv6 { "bind-address = \"::\"\n" } else { "" },
     )
 }
@@ -111,20 +120,25 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
             "issuer {what}: none has that name or serial number; see phalanx issuer list{dir}"
         )));
     }
+    let mut grants: Vec<_> = meant().into_iter().map(|issuer| issuer.grants).collect();
     for issuer in meant() {
         authority.revoke_issuer(&issuer.serial)?;
         // Its agent's certificate was made with it, and lay beside its key.
         let (node, issued) = (Some(node_of(&issuer.name)?), authority.issued());
         for own in issued.iter().filter(|it| {
-            it.node_id == node && it.not_after == issuer.not_after && it.standing == Standing::Valid
+            // The key of an expired operator can still backdate an order.
+            let has_rights =
+                it.standing == Standing::Valid || (it.standing == Standing::Expired && !it.grants.is_empty());
+            it.node_id == node && it.not_after == issuer.not_after && has_rights
         }) {
             authority.revoke_serial(&own.serial)?;
+            grants.push(own.grants.clone());
         }
     }
     operators.store(&authority, revoking)?;
     let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, and must \
                    enrol again with a new token";
-    let adoption = adoption(&authority, meant().iter().map(|issuer| &issuer.grants));
+    let adoption = adoption(&authority, grants.iter());
     Ok(Report::new(format!("revoked the issuer {what}, and its agent"))
         .lines(meant().iter().map(line))
         .warning(Some(adoption.map_or_else(|| warning.into(), |adoption| format!("{warning}; {adoption}"))))

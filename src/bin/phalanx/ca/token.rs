@@ -36,6 +36,7 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     let report = Report::new(format!("made a token for {}", for_whom(info)))
         .line(format!("  serial number {}, valid until {}", info.serial, utc(info.not_after)))
         .next("phalanx agent --config /etc/phalanx/agent.toml --token-file FILE   (on the new host, with the token in FILE)")
+        .next("install -m 640 -g phalanx FILE /etc/phalanx/token && systemctl start phalanx-agent   (instead, with the Debian package)")
         .field("serial", info.serial.as_str())
         .field("not_after", utc(info.not_after))
         .field("terms", described(info));

@@ -10,7 +10,7 @@ use crate::client::protocol::{LIMIT, duration};
 #[derive(Debug, Args)]
 pub(crate) struct AgentOptions {
     /// The configuration file, with [cluster] for the node and [agent] for the agent
-    #[arg(long, value_name = "FILE", default_value = crate::options::SYSTEM_CONFIG)]
+    #[arg(long, value_name = "FILE", default_value = crate::default_config::SYSTEM_CONFIG)]
     pub(crate) config: PathBuf,
     /// A token, with which the node enrols if it has no certificate. If --config names no existing file, the agent writes
     /// one, with the certificate beside it. The variable `PHALANX_TOKEN` may hold the token instead

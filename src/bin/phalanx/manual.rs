@@ -1,0 +1,79 @@
+//! The `manual` command: writes a manual page for each command, from its help texts.
+
+use std::{fs, io, path::Path};
+
+use clap::{Command, CommandFactory as _};
+use clap_mangen::{
+    Man,
+    roff::{Roff, roman},
+};
+
+use crate::{
+    options::Cli,
+    report::{Failure, Report, shell},
+};
+
+/// The end of `phalanx(1)`, in roff.
+const FILES: &str = "\
+.SH FILES
+.TP
+/etc/phalanx/agent.toml
+The default configuration of agent and doctor.
+.TP
+/run/phalanx/agent.sock
+The control socket of the system's agent.
+.TP
+/var/lib/phalanx
+The saved state of the package's agent, and its key if it has enrolled.
+.TP
+/usr/share/doc/phalanx/docs
+The package's guides. Begin with deploying.md.
+";
+
+pub(crate) fn write(out: &Path) -> Result<Report, Failure> {
+    let mut command = Cli::command().disable_help_subcommand(true);
+    command.build(); // gives each subcommand its full name
+    let count =
+        fs::create_dir_all(out).and_then(|()| write_pages(&command, FILES, out)).map_err(|error| {
+            Failure::new(format!(
+                "{}: it cannot be written ({error}); choose another directory",
+                out.display()
+            ))
+        })?;
+    Ok(Report::new(format!("wrote {count} manual pages to {}", out.display()))
+        .next(format!("man -l {}", shell(&out.join("phalanx.1"))))
+        .field("dir", out.display().to_string())
+        .field("count", count))
+}
+
+/// Writes the pages of a command and its subcommands, and returns their number.
+fn write_pages(command: &Command, ending: &str, out: &Path) -> io::Result<usize> {
+    // `clap_mangen` would put the examples under the heading EXTRA.
+    let man = Man::new(command.clone().after_help(None::<&str>));
+    let man = man.date("\"\"").source(concat!("phalanx ", env!("CARGO_PKG_VERSION")));
+    let mut page = Vec::new();
+    man.render(&mut page)?;
+    page.extend(sections(&command.get_after_help().map(ToString::to_string).unwrap_or_default()).bytes());
+    page.extend(ending.bytes());
+    fs::write(out.join(man.get_filename()), page)?;
+    command
+        .get_subcommands()
+        .try_fold(1, |count, below| Ok(count + write_pages(below, ".SH SEE ALSO\nphalanx(1)\n", out)?))
+}
+
+/// Converts the end of a help text to roff. A paragraph's first line is a heading if the next one is indented.
+fn sections(help: &str) -> String {
+    let mut roff = Roff::new();
+    for paragraph in help.split_terminator("\n\n") {
+        let Some((heading, items)) = paragraph.split_once(":\n  ") else {
+            roff.control("PP", []).text([roman(paragraph)]);
+            continue;
+        };
+        roff.control("SH", [heading.to_uppercase().as_str()]).control("nh", []).control("na", []);
+        // A line with a deeper indent continues the one before it.
+        for item in items.replace("\n     ", " ").lines() {
+            roff.control("PP", []).text([roman(item.trim())]);
+        }
+    }
+    roff.render()
+}
