@@ -1,0 +1,165 @@
+"""Follows docs/deploying.md on test hosts, and checks what each section promises. `docs/try` runs this."""
+
+import json
+import os
+import shutil
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import package
+import pods
+from hosts import Failed, Host, at_once, boot_all, expect, isolated, until
+from pages import Page
+from traffic import ALL, Clients, all_use, get, start_backends
+
+PROGRAMS = [
+    "dpkg-shlibdeps",
+    "etcd",
+    "haproxy",
+    "ip",
+    "kube-apiserver",
+    "kubectl",
+    "man",
+    "openssl",
+    "pgrep",
+    "prometheus",
+    "systemctl",
+]
+ADDRESSES = {
+    "workstation": "10.0.0.1",
+    "ops-fra": "10.1.0.100",
+    "ops-lon": "10.2.0.100",
+    **{f"lb-{n}": f"10.{1 if n <= 4 else 2}.0.{n}" for n in range(1, 9)},
+    "pod-1": "10.1.2.1",
+    "pod-2": "10.1.2.2",
+}
+
+
+class Deployment:
+    def __init__(self, hosts: dict[str, Host], packages: Path) -> None:
+        self.hosts, self.page = hosts, Page("docs/deploying.md", hosts)
+        self.old, self.new = sorted(packages.iterdir())
+        self.desk, self.operator = hosts["workstation"], hosts["ops-fra"]
+        self.balancers = [host for host in hosts.values() if host.name.startswith("lb-")]
+        self.fleet = [self.operator, hosts["ops-lon"], *self.balancers]
+
+    def follow(self) -> None:
+        self.start_haproxies()
+        clients = Clients(self.balancers)
+        self.install()
+        self.observe()
+        self.page.follow("Drain a backend")
+        drained = time.monotonic()
+        self.page.follow("The floor")
+        self.alert()
+        self.upgrade()
+        clients.stop()
+        expect(clients.since(0) == ALL, f"no request fails: {clients.since(0)}")
+        expect(clients.since(drained) == ALL - {"web-1"}, "no request reaches the drained backend")
+        print(f"ok  {len(clients.answers)} requests: none failed, and none reached web-1 after its drain", flush=True)
+        pods.start_api_server(self.desk)
+        self.restart_all()
+        self.page.follow("Afterwards")
+        self.page.finish()
+        until("web-1 is back", lambda: all_use(ALL, self.balancers))
+        pods.follow(self.hosts)
+        package.check_removal(self.balancers[0])
+        package.check_sample(self.desk)
+        print("ok  remove, reinstall and purge keep the key; the sample keeps its state", flush=True)
+
+    def start_haproxies(self) -> None:
+        start_backends()
+        for host in self.balancers:
+            with host.path("/etc/haproxy/haproxy.cfg").open("a") as config:
+                config.write(self.page.text.split("```text\n")[1].split("```")[0])
+        at_once(self.balancers, lambda host: host.sh("systemctl add-wants multi-user.target haproxy; systemctl start haproxy"))
+
+    def install(self) -> None:
+        shutil.copy(self.old, self.desk.path("."))
+        self.page.follow("Prepare the files")
+        package.check_unconfigured(self.desk)
+        for host in self.fleet:
+            shutil.copytree(self.desk.path(host.name), host.path("."), dirs_exist_ok=True)
+            shutil.rmtree(self.desk.path(host.name))
+        self.page.follow("Start the operators")
+        self.page.follow("Add the balancers")
+        self.settle("observing")
+        zones = sorted(member["zone"] for member in self.operator.ask("members")["members"])
+        expect(zones == ["fra"] * 5 + ["lon"] * 5, f"five members in each zone: {zones}")
+        expect(self.balancers[0].sh("ps -o user= -C phalanx") == "phalanx\n", "the agent runs as its own user")
+
+    def observe(self) -> None:
+        self.page.follow("Observe")
+        until("the agent says what it would do", lambda: "would" in self.balancers[0].sh("phalanx backends"))
+        expect(all_use(ALL, self.balancers), "an observing agent changes nothing")
+        expect("lacks the grant" in self.balancers[0].sh("phalanx drain web-2", 3), "a balancer gives no orders")
+        self.page.follow("Let the agents steer")
+        self.settle("ok")
+
+    def alert(self) -> None:
+        self.page.follow("Alerts")
+        self.balancers[0].sh("phalanx freeze")
+
+        def series(query: str) -> int:
+            return len(json.loads(get(self.operator, 9090, f"/api/v1/query?query={query}"))["data"]["result"])
+
+        until("Prometheus scrapes all hosts", lambda: series("phalanx_running") == len(self.fleet))
+        until("the alert is pending", lambda: series("ALERTS{alertname='PhalanxNodeFrozen'}"))
+        self.balancers[0].sh("phalanx thaw")
+
+    def upgrade(self) -> None:
+        for host in self.fleet:
+            host.path(self.old.name).unlink()
+            shutil.copy(self.new, host.path("."))
+        self.page.follow("Upgrade")
+        at_once(self.fleet, lambda host: host.sh("test /proc/$(pgrep -x phalanx)/exe -ef /usr/bin/phalanx"))
+
+    def restart_all(self) -> None:
+        at_once(self.fleet, lambda host: host.sh("systemctl stop phalanx-agent haproxy"))
+        at_once(self.fleet, Host.power_off)
+        at_once(self.fleet, Host.boot)
+        expect(all_use(ALL - {"web-1"}, self.balancers), "HAProxy boots with the drain")
+        self.settle("ok")
+        expect("kernel update" in self.operator.sh("phalanx backends"), "the order is kept")
+        expect(all_use(ALL - {"web-1"}, self.balancers), "the agents keep the drain")
+        print("ok  the drain survives a restart of all hosts", flush=True)
+
+    def settle(self, condition: str) -> None:
+        """Waits until all nodes are synced, and both operators see each balancer in this condition."""
+
+        def is_settled(host: Host) -> bool:
+            return [it["condition"] for it in host.ask("balancers")["balancers"]] == [condition] * len(self.balancers)
+
+        until(f"all balancers are {condition}", lambda: all(map(is_settled, self.fleet[:2])))
+        until("all nodes are synced", lambda: all(host.ask("info")["info"]["synced"] for host in self.fleet))
+
+
+def inside(packages: Path, home: Path, group: Path) -> None:
+    hosts = boot_all(ADDRESSES, home, group)
+    try:
+        Deployment(hosts, packages).follow()
+    except Failed:
+        for host in hosts.values():
+            with suppress(Failed):
+                print(f"==> the journal of {host.name}\n{host.sh('journalctl -o cat -n 25 -t phalanx -t systemd -t setpriv')}")
+        raise
+
+
+def main() -> int:
+    if missing := [program for program in PROGRAMS if not shutil.which(program)]:
+        sys.exit(f"these programs are missing: {', '.join(missing)}; `.ci/run deploy` installs them")
+    with tempfile.TemporaryDirectory(prefix="phalanx-packages-") as packages:
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda revision: package.build(Path(packages), revision), [1, 2]))
+        return isolated(sys.executable, "-B", __file__, packages)
+
+
+if __name__ == "__main__":
+    if os.getpid() == 1 and sys.argv[1:]:
+        inside(*map(Path, sys.argv[1:]))
+    else:
+        sys.exit(main())
