@@ -1,10 +1,13 @@
 //! Turns declarations into writes of the shared list that keep the operators' orders, and judges them against the floor.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use super::{Service, journal::OrderLine, targets::ANSWER_WITHIN};
+use super::{Service, journal::OrderLine};
 use crate::{
-    Error,
+    Error, Value,
     lb::{
         Backend, BackendState, Fleet, PoolMargin,
         backends::{EntryOwner, EntryWrite, Listing},
@@ -13,6 +16,8 @@ use crate::{
     util::clock,
 };
 
+/// The wait for the other nodes' floors. A declaration is in less of a hurry than an order, and may take out far more.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The most writes of one step whose log lines name their author. Each note is a record that every node keeps for an hour.
 pub(super) const NOTED_MAX: usize = 100;
 
@@ -96,7 +101,9 @@ pub(super) async fn margins_after(fleet: &Fleet, writes: &[EntryWrite]) -> Vec<P
 /// The tightest margin of each pool. Files and sources are often applied at a node without balancer or floor.
 pub(super) async fn margins_at_all_nodes(fleet: &Fleet, taken: &[Taken]) -> Vec<PoolMargin> {
     let mut all = fleet.margins_of(taken, false);
-    if !taken.is_empty() {
+    if Value::encode(taken).is_err() {
+        raise_floors(fleet, taken, &mut all).await;
+    } else if !taken.is_empty() {
         all.extend(fleet.margins_everywhere(taken, ANSWER_WITHIN).await);
     }
     all.sort_by_cached_key(|it| {
@@ -106,6 +113,24 @@ pub(super) async fn margins_at_all_nodes(fleet: &Fleet, taken: &[Taken]) -> Vec<
     all.dedup_by(|later, first| later.pool == first.pool);
     all.reverse();
     all
+}
+
+/// Applies the other nodes' floors to this node's margins, for more names than fit a question. One name of each pool
+/// tells its floor.
+async fn raise_floors(fleet: &Fleet, taken: &[Taken], own: &mut [PoolMargin]) {
+    let (mut pools, mut sample) = (BTreeSet::new(), Vec::<Taken>::new());
+    for (name, _) in taken {
+        let known = pools.len();
+        pools.extend(fleet.margins(name).into_iter().map(|margin| margin.pool));
+        sample.extend((pools.len() > known).then(|| (name.clone(), None)));
+    }
+    let mut own: BTreeMap<_, _> = own.iter_mut().map(|margin| (margin.pool.clone(), margin)).collect();
+    for theirs in fleet.margins_everywhere(&sample, ANSWER_WITHIN).await {
+        if let Some(margin) = own.get_mut(&theirs.pool) {
+            margin.floor = margin.floor.max(theirs.floor);
+            margin.crosses_floor |= margin.remaining < margin.floor;
+        }
+    }
 }
 
 /// The number of backends that each pool gains, without those that are drained or known to fail.

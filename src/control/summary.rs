@@ -275,6 +275,7 @@ mod tests {
         use NodeStatus::{Alive, Dead, Suspect};
 
         let seen = |nodes, lost: &[&str], backends: &[(&str, BackendState)]| Seen {
+            troubled_sources: Vec::new(),
             is_isolated: false,
             local: Local::default(),
             balancers: Vec::new(),

@@ -36,6 +36,8 @@ fn file(numbers: impl IntoIterator<Item = u32>, lines: &str) -> String {
     text
 }
 
+/// The check makes the agent one that others ask for its floor.
+const FLOOR: &str = "min-ready = '75%'\n[[check]]\npool = 'other'\ntcp = true";
 const RULE: &str = "[[limit]]\nname = 'all'\nkeys = 'edge/*'\nrate = '5/s'\n";
 
 #[tokio::test]
@@ -139,7 +141,7 @@ async fn an_operators_orders_outlast_a_changed_file() {
 #[tokio::test]
 async fn the_floor_of_any_balancer_is_judged_on_the_end_state() {
     let desk = Desk::new();
-    let balancer = alone(&desk, "min-ready = '75%'\n[[check]]\npool = 'other'\ntcp = true").await;
+    let balancer = alone(&desk, FLOOR).await;
     let laptop = desk.start("ops", &[&balancer]).await;
     let apply = |flags: &str, text: String, code| {
         run(&desk, &laptop, &format!("apply - --prune{flags}"), &text, code)
@@ -191,6 +193,17 @@ mod slow {
         export.say(b"{\"command\":\"export\"}\n");
         assert!(run(&desk, &agent, "apply -", &file([1], ""), 3).contains("not in sync"));
         assert!(export.line()["error"].as_str().unwrap().contains("not in sync"));
+    }
+
+    #[tokio::test]
+    async fn another_nodes_floor_counts_for_more_names_than_fit_a_question() {
+        let desk = Desk::new();
+        let balancer = alone(&desk, FLOOR).await;
+        let laptop = desk.start("ops", &[&balancer]).await;
+        run(&desk, &laptop, "apply -", &file(0..600, "pool = 'web'").replace("web-", &"w".repeat(470)), 0);
+        let has_all = || desk.json(&balancer, &["export"])["message"] == "600 backends, 0 limit rules";
+        until("the balancer has the list", has_all).await;
+        assert!(run(&desk, &laptop, "apply - --prune --allow-empty", "", 1).contains("its floor is 450"));
     }
 
     #[tokio::test]
