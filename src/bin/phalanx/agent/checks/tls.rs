@@ -121,7 +121,7 @@ impl CheckTls {
         if loaded.looked_at.elapsed() >= LOOK {
             let fault = self.reload(loaded).err();
             if let Some(fault) = fault.as_ref().filter(|_| fault != loaded.logged) {
-                tracing::warn!("cannot reload the TLS files of a check: {fault}");
+                tracing::warn!(%fault, "cannot reload the TLS files of a check");
             }
             (loaded.looked_at, loaded.logged) = (clock::now(), fault);
         }
