@@ -14,6 +14,7 @@ data:
     roles = "enforce"  # as in the rest of the fleet
 
     [agent]
+    ready-file = "/run/phalanx/ready"
     min-ready = "50%"
     metrics = "0.0.0.0:9946"
 
@@ -85,6 +86,16 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 6
             failureThreshold: 60
+          lifecycle:
+            # Drains would wait for an agent that leaves before it has reported the end of its HAProxy.
+            preStop:
+              exec:
+                command:
+                  - sh
+                  - -c
+                  - |
+                    read -r node address </run/phalanx/ready || exit 0
+                    until phalanx balancers | grep -q "^$node/haproxy  *stopped"; do sleep 1; done
           resources:
             requests: { cpu: 50m, memory: 64Mi }
           securityContext:

@@ -52,7 +52,7 @@ def follow(hosts: dict[str, Host]) -> None:
     pods[0].sh("systemctl restart container-agent")
     until("a restarted agent syncs", lambda: json.loads(pods[0].sh(info))["info"]["synced"])
     expect(json.loads(pods[0].sh(info))["info"]["node_id"] == ids[0] != ids[1], "each pod keeps an id of its own")
-    at_once(pods, lambda pod: pod.sh("systemctl stop container-haproxy; systemctl stop container-agent"))
+    at_once(pods, lambda pod: stop_pod(pod, spec))
     operator.sh("phalanx drain web-3 --wait 30 --strict")
     print("ok  two pods enrol, obey a drain and leave", flush=True)
 
@@ -85,11 +85,28 @@ def start_pod(pod: Host, spec: Any, volumes: dict[str, dict[str, tuple[bytes, in
             file.write_bytes(content)
             file.chmod(mode)
     for container in spec["initContainers"] + spec["containers"]:
-        start_container(pod, container, spec["securityContext"] | container["securityContext"])
+        start_container(pod, spec, container)
 
 
-def start_container(pod: Host, container: Any, security: Any) -> None:
-    options = ["-pProtectSystem=strict", "-pReadOnlyPaths=/run"]
+def start_container(pod: Host, spec: Any, container: Any) -> None:
+    run_in(pod, spec, container, container["command"], f"--unit=container-{container['name']}")
+    probe, what = container["startupProbe"], f"{container['name']} starts"
+    if "exec" in probe:
+        until(what, lambda: run_in(pod, spec, container, probe["exec"]["command"]))
+    else:
+        until(what, lambda: get(pod, probe["httpGet"]["port"], probe["httpGet"]["path"]))
+
+
+def stop_pod(pod: Host, spec: Any) -> None:
+    for container in spec["containers"] + spec["initContainers"]:
+        run_in(pod, spec, container, container["lifecycle"]["preStop"]["exec"]["command"])
+        pod.sh(f"systemctl stop container-{container['name']}")
+
+
+def run_in(pod: Host, spec: Any, container: Any, command: list[str], mode: str = "-pType=oneshot") -> bool:
+    """Runs a command with a container's user, variables and volumes, by default to its end. Raises if it fails."""
+    security = spec["securityContext"] | container["securityContext"]
+    options = [mode, "-pProtectSystem=strict", "-pReadOnlyPaths=/run"]
     for mount in container["volumeMounts"]:
         kind = "BindReadOnlyPaths" if mount.get("readOnly") else "BindPaths"
         options.append(f"-p{kind}={FOLDER}/volumes/{mount['name']}:{mount['mountPath']}")
@@ -97,10 +114,5 @@ def start_container(pod: Host, container: Any, security: Any) -> None:
         value = variable.get("value") or {"status.podIP": pod.address}[variable["valueFrom"]["fieldRef"]["fieldPath"]]
         options.append(f"--setenv={variable['name']}={value}")
     user = "--reuid {runAsUser} --regid {runAsGroup} --groups {fsGroup}".format(**security)
-    inside = f"{shlex.join(options)} setpriv {user} --no-new-privs --bounding-set -all"
-    pod.sh(f"systemd-run --unit container-{container['name']} {inside} {shlex.join(container['command'])}")
-    probe, what = container["startupProbe"], f"{container['name']} starts"
-    if "exec" in probe:
-        until(what, lambda: pod.sh(f"systemd-run -pType=oneshot {inside} {shlex.join(probe['exec']['command'])}; echo passed"))
-    else:
-        until(what, lambda: get(pod, probe["httpGet"]["port"], probe["httpGet"]["path"]))
+    pod.sh(f"systemd-run {shlex.join(options)} setpriv {user} --no-new-privs --bounding-set -all {shlex.join(command)}")
+    return True
