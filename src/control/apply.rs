@@ -184,7 +184,7 @@ fn plan_backends(
         match &write {
             None => changes.unchanged += 1,
             Some(write) if plan::is_declared(&old) => {
-                _ = changes.changed.insert(name.clone(), differences(write))
+                _ = changes.changed.insert(name.clone(), differences(write));
             }
             Some(_) => changes.added.push(name.clone()),
         }

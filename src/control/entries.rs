@@ -164,10 +164,10 @@ fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
         _ if !changed.iter().any(|field| matches!(field, Address | Zone | Pool | Labels)) => {}
         EntryOwner::Hand => {}
         EntryOwner::File => {
-            notes.push("a file declares it: change that too, or the next apply undoes this".into())
+            notes.push("a file declares it: change that too, or the next apply undoes this".into());
         }
         EntryOwner::Source(source) => {
-            notes.push(format!("source {} keeps it, and will undo this", shown::bare(source)))
+            notes.push(format!("source {} keeps it, and will undo this", shown::bare(source)));
         }
     }
     notes

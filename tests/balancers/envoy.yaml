@@ -33,4 +33,4 @@ static_resources:
       healthy_threshold: 1
     eds_cluster_config:
       eds_config:
-        path_config_source: { path: @EDS/web.json, watched_directory: { path: @EDS } }
+        path_config_source: { path: @EDS/web.json }

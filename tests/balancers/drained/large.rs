@@ -70,6 +70,13 @@ async fn a_manual_change_since_the_last_full_poll_outlasts_a_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_idle_agent_saves_a_manual_change_in_a_large_haproxy() {
+    let Some((host, _)) = large_haproxy().await else { return };
+    host.program.ask_haproxy("set server many/s2999 state maint");
+    until("the state file has it", || host.read("haproxy.state").contains(" s2999 ")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn connections_are_counted_when_someone_asks() {
     let Some(mut host) = Host::new(|desk, _| Program::nginx(desk)).await else { return };
     host.start(2).await;

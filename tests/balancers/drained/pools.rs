@@ -43,7 +43,10 @@ mod slow {
         let (_, cluster) = text.split_once("  - name: web\n").unwrap();
         host.write(
             "envoy.yaml",
-            &format!("{text}  - name: api\n{}", cluster.replace("web.json", "api.json")),
+            &format!(
+                "{text}  - name: api\n{}",
+                cluster.replace("web.json", "api.json, watched_directory: { path: eds }")
+            ),
         );
         host.program.table = host.program.table.replace("pools = [", "pools = ['api', ");
         host.start(1).await;

@@ -50,7 +50,8 @@ pub(super) struct Bridge {
     has_resolved: bool,
     /// When the desired state was last known, or the agent started.
     known_at: Instant,
-    servers: Vec<PoolServer>,
+    /// The number of the balancer's servers.
+    size: usize,
     pools: OwnPools,
     /// From the last report: the pools that the balancer can use, and the load of the backends whose order it obeys.
     usable_pools: Option<BTreeSet<String>>,
@@ -79,7 +80,7 @@ impl Bridge {
             continuity: file.filter(|_| !node.fleet.is_observing()).map(Continuity::new),
             has_resolved: false,
             known_at: clock::now(),
-            servers: Vec::new(),
+            size: 0,
             pools: OwnPools::new(),
             usable_pools: None,
             obeyed: BTreeMap::new(),
@@ -153,7 +154,8 @@ impl Bridge {
     ) -> Vec<Arc<DesiredBackend>> {
         let mut targets: Vec<_> = self.targets().values().flat_map(DesiredBackend::in_each_pool).collect();
         if changes.has_others {
-            self.set_servers(targets.iter().filter(|it| has(it)).map(|it| it.server()).collect());
+            let servers: Vec<_> = targets.iter().filter(|it| has(it)).map(|it| it.server()).collect();
+            self.follow_scopes(&servers);
         }
         for target in targets.iter_mut().filter(|_| !self.scopes.is_empty()) {
             if let Some(scoped) = self.scopes.applied(&target.in_pool(), Some(target)) {
@@ -164,13 +166,11 @@ impl Bridge {
         targets
     }
 
-    /// Takes note of the balancer's servers, and decides on the orders for their scopes.
-    pub(super) fn set_servers(&mut self, servers: Vec<PoolServer>) {
+    /// Decides on the orders for the scopes of the balancer's servers.
+    pub(super) fn follow_scopes(&mut self, servers: &[PoolServer]) {
         let before = self.scopes.obeyed.clone();
-        self.scopes.follow(&self.node.fleet, &servers, &self.desired.all);
-        if self.servers != servers {
-            self.servers = servers;
-        }
+        self.scopes.follow(&self.node.fleet, servers, &self.desired.all);
+        self.size = servers.len();
         if self.scopes.obeyed != before {
             self.send_pools();
         }
@@ -226,9 +226,6 @@ impl Bridge {
     pub(super) fn report(&mut self, BalancerReport { mut view, findings }: BalancerReport) {
         self.obeyed.clear();
         self.complete(&mut view);
-        if view.fault.as_ref().is_none_or(|fault| fault.condition != BalancerCondition::Stopped) {
-            view.servers.clone_from(&self.servers);
-        }
         view.knows_scopes = true;
         self.usable_pools.clone_from(&view.pools);
         // An observer's findings would steer the balancers of other nodes.
@@ -309,7 +306,7 @@ impl Bridge {
                 biased;
                 _ = self.node.ended.wait_for(|ended| *ended) => return false, // also if the sender was dropped
                 Some(query) = self.queries.recv() => break self.asked.push(query),
-                () = self.inbox.due(self.servers.len()) => break,
+                () = self.inbox.due(self.size) => break,
                 () = &mut pause => return true,
                 Ok(()) = self.node.resolved.changed() => self.inbox.note_lookup(),
             }

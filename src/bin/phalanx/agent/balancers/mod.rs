@@ -15,23 +15,21 @@ mod report;
 mod scopes;
 mod target;
 mod template;
+mod thread;
 
 use std::{
     collections::BTreeSet,
+    future::ready,
     marker::PhantomData,
     path::{Path, PathBuf},
-    pin::Pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::SeqCst},
 };
 
 use phalanx::{Cluster, Subscription, lb::Fleet};
 use serde::{Deserialize, Deserializer, de};
-use tokio::{
-    sync::{oneshot, watch},
-    task::{JoinSet, spawn_blocking},
-};
+use tokio::{sync::watch, task::JoinSet};
 
-use self::{bridge::Bridge, findings::Findings, node::LocalNode};
+use self::{bridge::Bridge, findings::Findings, node::LocalNode, thread::DriverThread};
 pub(super) use self::{
     envoy::EnvoySettings as Envoy, file::beside, haproxy::HaProxySettings as HaProxy,
     template::TemplateSettings as Template,
@@ -130,12 +128,10 @@ pub(super) struct BalancerSetup<'a> {
     pub(super) memory_file: &'a Path,
 }
 
-type Driving = Pin<Box<dyn Future<Output = ()> + Send>>;
-
 /// The local balancers. Registered before the node starts, so that no drain completes without them.
 pub(super) struct Balancers {
-    drivers: Vec<Driving>,
-    following: Subscription,
+    drivers: Vec<DriverThread>,
+    following: [Subscription; 2],
 }
 
 impl Balancers {
@@ -155,12 +151,15 @@ impl Balancers {
             checks: checks.into(),
             shared_pools: shared_pools.into(),
             inboxes: Arc::default(),
+            health_changes: Arc::default(),
             resolved: names.changes(),
             ended: ended.clone(),
         };
-        let inboxes = Arc::clone(&node.inboxes);
-        let following =
-            fleet.on_change(move |change| lock(&inboxes).iter().for_each(|inbox| inbox.note(change)));
+        let (inboxes, health_changes) = (Arc::clone(&node.inboxes), Arc::clone(&node.health_changes));
+        let following = [
+            fleet.on_change(move |change| lock(&inboxes).iter().for_each(|inbox| inbox.note(change))),
+            fleet.health().on_change(move |_| _ = health_changes.fetch_add(1, SeqCst)),
+        ];
         let mut all = Self { drivers: Vec::new(), following };
         for (number, settings) in settings.haproxy.iter().cloned().enumerate() {
             let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
@@ -168,42 +167,26 @@ impl Balancers {
                 Some(state_file) => beside(state_file, "notes"),
                 None => format!("{}-haproxy-{}", memory_file.display(), number + 1).into(),
             };
-            all.drivers.push(Box::pin(haproxy::HaProxy::new(bridge, settings, notes).await.run()));
+            let new = haproxy::HaProxy::new(bridge, settings, notes);
+            all.drivers.push(DriverThread::prepare(new, haproxy::HaProxy::run).await);
         }
         for settings in settings.envoy.iter().cloned() {
             let bridge = Bridge::new(&node, &settings.name, Some(&settings.endpoints.join("endpoints")));
-            all.drivers.push(Box::pin(envoy::run(bridge, settings)));
+            all.drivers
+                .push(DriverThread::prepare(ready(bridge), |bridge| envoy::run(bridge, settings)).await);
         }
         for settings in settings.template.iter().cloned() {
             let bridge = Bridge::new(&node, &settings.name, Some(&settings.target));
-            all.drivers.push(Box::pin(template::Program::new(bridge, settings).run()));
+            let new = ready(template::Program::new(bridge, settings));
+            all.drivers.push(DriverThread::prepare(new, template::Program::run).await);
         }
         all
     }
 
     /// Drives the balancers until the agent stops. They then keep their orders, and lose the fleet's verdicts.
     pub(super) async fn run(self) {
-        let mut all: JoinSet<()> = self.drivers.into_iter().map(on_own_thread).collect();
+        let mut all: JoinSet<()> = self.drivers.into_iter().map(DriverThread::run).collect();
         while all.join_next().await.is_some() {}
-        self.following.unsubscribe();
+        self.following.into_iter().for_each(Subscription::unsubscribe);
     }
-}
-
-/// A driver waits for the disk, and computes for tens of milliseconds at a large balancer. On the node's threads that would
-/// delay pings, and the allocator would keep the memory of a poll once for each thread.
-async fn on_own_thread(driver: Driving) {
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
-        return driver.await;
-    };
-    let (_is_awaited, abandoned) = oneshot::channel::<()>();
-    let running = spawn_blocking(move || {
-        runtime.block_on(async {
-            tokio::select! {
-                () = driver => {}
-                _ = abandoned => {}
-            }
-        });
-        runtime.shutdown_background(); // a DNS lookup can block a thread for a long time
-    });
-    let _ = running.await;
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::AtomicU64},
 };
 
 use phalanx::{Cluster, lb::Fleet};
@@ -22,6 +22,8 @@ pub(super) struct LocalNode {
     pub(super) shared_pools: Arc<BTreeSet<String>>,
     /// Each of these gets every change of the fleet.
     pub(super) inboxes: Arc<Mutex<Vec<Arc<ChangeInbox>>>>,
+    /// Counts the changes of the health table. Those of a service, which is no backend, reach no inbox.
+    pub(super) health_changes: Arc<AtomicU64>,
     pub(super) resolved: watch::Receiver<()>,
     pub(super) ended: watch::Receiver<bool>,
 }

@@ -143,7 +143,7 @@ impl Scheduler {
             match news {
                 Change::Changed { old: Some(old), new: Some(new), .. } if old.entry == new.entry => return,
                 Change::Changed { key, .. } => {
-                    _ = lock(changed).as_mut().map(|names| names.insert(key.clone()))
+                    _ = lock(changed).as_mut().map(|names| names.insert(key.clone()));
                 }
                 _ => *lock(changed) = None,
             }

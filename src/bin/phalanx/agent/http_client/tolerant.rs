@@ -66,7 +66,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
                     head.extend(more.filled());
                     match status(head) {
                         Ok(Some(code)) => {
-                            *reading = Reading::Substitute(format!("HTTP/1.1 {code} \r\n\r\n").into())
+                            *reading = Reading::Substitute(format!("HTTP/1.1 {code} \r\n\r\n").into());
                         }
                         Ok(None) if more.filled().is_empty() => return Poll::Ready(Ok(())),
                         Ok(None) if head.len() < HEAD_LEN_MAX => {}

@@ -61,7 +61,7 @@ fn backend(words: &[&str], settings: &SourceSettings) -> Result<DeclaredBackend,
         match pair.split_once('=').ok_or_else(|| wrong(FORM))? {
             (_, "") => {} // a template has found no value
             ("weight", weight) => {
-                backend.weight = Some(weight.parse().map_err(|_| wrong("use a whole number"))?)
+                backend.weight = Some(weight.parse().map_err(|_| wrong("use a whole number"))?);
             }
             ("zone", zone) => backend.zone = Some(zone.into()),
             (label, text) => labels.push((label.into(), text.into())),

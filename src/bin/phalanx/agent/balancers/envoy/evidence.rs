@@ -48,6 +48,8 @@ impl Envoy {
 
     fn report_all(&mut self) {
         let mut report = BalancerReport::default();
+        report.view.servers =
+            self.pools.values().flat_map(|pool| &pool.listed).map(|it| it.server()).collect();
         report.view.pools = Some(self.pools.keys().cloned().collect());
         for pool in self.pools.values() {
             for target in &pool.listed {

@@ -174,7 +174,7 @@ impl Envoy {
 
     /// Gives each pool its backends, and writes the files that are out of date.
     fn follow(&mut self, changes: &DesiredChanges) -> io::Result<()> {
-        if !changes.is_empty() {
+        if changes.has_others || !changes.states.iter().all(|name| self.follow_one(name)) {
             let has = |it: &DesiredBackend| {
                 self.settings.pool_of(it).is_some_and(|pool| self.pools.contains_key(pool))
             };
@@ -193,6 +193,20 @@ impl Envoy {
             self.is_steered = true;
         }
         self.pools.values_mut().try_for_each(|pool| pool.update(&self.bridge.node))
+    }
+
+    /// Gives a backend's pools its new state. Returns `false` if that is not enough.
+    fn follow_one(&mut self, name: &str) -> bool {
+        let target = self
+            .bridge
+            .targets()
+            .get(name)
+            .filter(|it| it.address.is_some() && self.bridge.scopes.is_empty());
+        let Some(target) = target else { return false };
+        target.in_each_pool().all(|target| {
+            let pool = self.settings.pool_of(&target).and_then(|pool| self.pools.get_mut(pool));
+            pool.is_none_or(|pool| pool.replace(target))
+        })
     }
 
     /// Reports an Envoy that has not answered, and returns the text for the log. `fault` says why the files cannot be written.

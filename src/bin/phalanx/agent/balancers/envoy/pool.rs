@@ -91,8 +91,18 @@ impl PoolFile {
         self.listed = listed;
     }
 
+    /// Replaces a listed backend. Returns whether the pool has it.
+    pub(super) fn replace(&mut self, target: Arc<DesiredBackend>) -> bool {
+        self.is_stale = true;
+        self.position(&target.name).map(|at| self.listed[at] = target).is_some()
+    }
+
     pub(super) fn find(&self, name: &str) -> Option<&DesiredBackend> {
-        Some(&self.listed[self.listed.binary_search_by(|target| target.name.as_str().cmp(name)).ok()?])
+        Some(&self.listed[self.position(name)?])
+    }
+
+    fn position(&self, name: &str) -> Option<usize> {
+        self.listed.binary_search_by(|target| target.name.as_str().cmp(name)).ok()
     }
 
     /// Whether an order on this backend or scope may concern the pool.

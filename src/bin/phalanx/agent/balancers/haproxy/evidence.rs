@@ -29,6 +29,7 @@ impl HaProxy {
             (report.view.is_silent, report.view.fault) =
                 (true, Some(BalancerStatus::new(BalancerCondition::Refusing, why)));
         }
+        report.view.servers = self.reconciler.pool_servers(&self.last, &self.settings);
         self.bridge.report(report);
     }
 

@@ -6,7 +6,7 @@ use crate::agent::balancers::file::unwritable;
 /// Returns a warning for each thing that the agent could not do.
 pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> Vec<String> {
     let (socket, mut warnings) = (settings.socket.display(), Vec::new());
-    match runtime_state(&settings.socket).await {
+    match runtime_state(&settings.socket, &[]).await {
         Err(error) => {
             warnings
                 .push(format!("HAProxy does not answer at {socket} ({error}); drains wait until it does"));

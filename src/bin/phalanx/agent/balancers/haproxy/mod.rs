@@ -7,6 +7,7 @@ mod files;
 mod health;
 mod old;
 mod plan;
+mod reply;
 mod report;
 mod settings;
 mod slots;
@@ -15,9 +16,10 @@ mod sticky;
 mod targeted;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     io,
     path::PathBuf,
+    sync::atomic::Ordering::SeqCst,
     time::Duration,
 };
 
@@ -46,8 +48,10 @@ use crate::agent::{
 
 /// A command line must fit `tune.bufsize`, which is 16 kB by default and may be set as low as this.
 const LINE_MAX: usize = 1_000;
-/// The pause between two full polls, for each server. It keeps them at about 2 % of a core, in HAProxy and in the agent.
+/// The pause between two full polls, for each server. They then cost HAProxy about 2 % of a core.
 const FULL_POLL_EACH: Duration = Duration::from_micros(500);
+/// A large HAProxy in which nothing changes is still planned for this often, which also repeats failed writes of its files.
+const PLAN_AT_LEAST: Duration = Duration::from_secs(60);
 
 pub(super) struct HaProxy {
     bridge: Bridge,
@@ -61,9 +65,12 @@ pub(super) struct HaProxy {
     files: StateFiles,
     config: ConfigFiles,
     results: CheckResults,
-    /// When the last full poll ended.
+    /// When the last full poll ended, and the last one with a plan and a report.
     polled_at: Instant,
-    /// The commands that HAProxy has answered with an error since then, each with that error.
+    planned_at: Instant,
+    /// The count of the changes of health that the last plan knew; `None` if a command has been sent since.
+    planned_for: Option<u64>,
+    /// The commands that HAProxy has answered with an error since the last full poll, each with that error.
     sent: Vec<(SetServer, String)>,
     /// The notes of the last plan.
     differences: BTreeMap<String, String>,
@@ -83,7 +90,7 @@ impl HaProxy {
     /// Reports HAProxy's sections to the fleet, which needs them for the floor before it has any order.
     pub(super) async fn new(bridge: Bridge, settings: HaProxySettings, notes: PathBuf) -> Self {
         let (files, rows, notes) = StateFiles::open(settings.state_file.clone(), notes);
-        let answer = runtime_state(&settings.socket).await;
+        let answer = runtime_state(&settings.socket, &rows).await;
         let rows = answer.ok().filter(|report| report.process.is_some()).map_or(rows, |report| report.rows);
         let mut haproxy = Self {
             bridge,
@@ -96,6 +103,8 @@ impl HaProxy {
             config: ConfigFiles::default(),
             results: CheckResults::default(),
             polled_at: clock::now(),
+            planned_at: clock::now(),
+            planned_for: None,
             sent: Vec::new(),
             differences: BTreeMap::new(),
             unusable: BTreeMap::new(),
@@ -126,33 +135,48 @@ impl HaProxy {
 
     /// Reconciles HAProxy with the fleet once, and returns the pause until the next time.
     async fn poll(&mut self) -> Duration {
-        let (queries, changes, age) =
-            (self.bridge.take_queries(), self.bridge.refresh(), self.polled_at.elapsed());
-        let (pause, idle) =
-            (polling_pause(self.last.rows.len()), times(FULL_POLL_EACH, self.last.rows.len()));
-        let is_large = idle > pause;
-        // A small HAProxy is planned for from its previous report: querying first would double the latency of a drain.
-        // That of a large one is too old, and may lack an operator's change.
-        let plans_first = !is_large && changes.as_ref().is_some_and(|changes| !changes.is_empty());
-        if let Some(changes) = changes.filter(|changes| is_large && !changes.has_others) {
-            let names = &changes.states | &self.bridge.awaited_drains();
-            let is_due = age >= if queries.is_empty() { idle } else { pause };
-            if self.poll_only(&names).await.is_some() && !is_due {
-                return if names.is_empty() { pause } else { polling_pause(names.len()) };
+        let (queries, changes, servers) =
+            (self.bridge.take_queries(), self.bridge.refresh(), self.last.rows.len());
+        let (pause, idle) = (polling_pause(servers), times(FULL_POLL_EACH, servers));
+        let mut is_routine = false;
+        match changes {
+            Some(changes) if idle > pause && !changes.has_others => {
+                let names = &changes.states | &self.bridge.awaited_drains();
+                let is_asked = !queries.is_empty() && self.planned_at.elapsed() >= pause;
+                let is_done = self.poll_only(&names).await.is_some() && !is_asked;
+                if is_done && self.polled_at.elapsed() < idle {
+                    return if names.is_empty() { pause } else { polling_pause(names.len()) };
+                }
+                is_routine = is_done && names.is_empty();
             }
+            // A small HAProxy is planned for from its previous report: querying first would double the latency of a drain.
+            // That of a large one is too old, and may lack an operator's change.
+            Some(changes)
+                if idle <= pause && !changes.is_empty() && self.is_settled && self.fault.is_none() =>
+            {
+                let commands = self.settle();
+                self.sent = self.order(commands).await;
+            }
+            _ => {}
         }
-        self.poll_all(plans_first).await;
+        self.poll_all(is_routine).await;
         self.polled_at = clock::now();
         polling_pause(self.last.rows.len())
     }
 
-    async fn poll_all(&mut self, plans_first: bool) {
-        let mut sent = std::mem::take(&mut self.sent);
-        if plans_first && self.is_settled && self.fault.is_none() {
-            let commands = self.settle();
-            sent = self.order(commands).await;
-        }
-        match runtime_state(&self.settings.socket).await {
+    /// Whether the last plan and report stand, as long as HAProxy's state and the fleet's orders do.
+    fn is_plan_current(&self) -> bool {
+        self.planned_for == Some(self.bridge.node.health_changes.load(SeqCst))
+            && self.planned_at.elapsed() < PLAN_AT_LEAST
+            && self.old.is_empty()
+            && (!self.steers() || self.settings.state_file.as_ref().is_none_or(|file| file.exists()))
+    }
+
+    /// Reads all servers. `is_routine` if nothing but the time calls for that.
+    async fn poll_all(&mut self, is_routine: bool) {
+        let sent = std::mem::take(&mut self.sent);
+        match runtime_state(&self.settings.socket, &self.last.rows).await {
+            Ok(report) if is_routine && self.is_plan_current() && report.repeats(&self.last) => {}
             Ok(report) if report.process.is_some() => self.answered(report, sent).await,
             Ok(_) => self.on_unreachable("the reply is not from a stats socket".into()),
             Err(error)
@@ -179,13 +203,14 @@ impl HaProxy {
             self.on_new_process(process, report.uptime).await;
         }
         self.last = report;
+        self.planned_for = Some(self.bridge.node.health_changes.load(SeqCst));
         self.note_refusals(sent);
         self.report_pools();
         let commands = self.settle();
         if !commands.is_empty() {
             let sent = self.order(commands).await;
             // Only HAProxy's own word shows that it obeys, and counts the requests that arrived until it did.
-            let after = runtime_state(&self.settings.socket).await;
+            let after = runtime_state(&self.settings.socket, &self.last.rows).await;
             match after.ok().filter(|after| after.process == self.last.process) {
                 Some(after) => self.last = after,
                 None => self.is_settled = false,
@@ -195,6 +220,7 @@ impl HaProxy {
         if self.is_settled {
             self.save();
             self.report().await;
+            self.planned_at = clock::now();
         } else {
             self.bridge.report_unsteered(); // slots and counts are not known yet
             if self.bridge.is_adrift() {
@@ -255,7 +281,7 @@ impl HaProxy {
         self.config.refresh();
         let mut commands = if is_new && steers { self.restore_ports() } else { Vec::new() };
         self.reconciler.fill_slots(&self.last, self.bridge.targets(), &self.settings);
-        self.bridge.set_servers(self.reconciler.pool_servers(&self.last, &self.settings));
+        self.bridge.follow_scopes(&self.reconciler.pool_servers(&self.last, &self.settings));
         let is_ours = |place: &ServerId| self.reconciler.ordered(place) == Some(AdminState::Maint);
         let sealed = &self.sticky.sealed(&self.last, self.settings.sticky_timeout(), is_ours);
         let Bridge { node, scopes, .. } = &self.bridge;
@@ -305,6 +331,7 @@ impl HaProxy {
         let socket = self.settings.socket.display();
         let mut lines: Vec<(String, Vec<SetServer>)> = Vec::new();
         for command in commands {
+            self.planned_for = None;
             let text = command.to_string();
             tracing::info!(%socket, "sending to HAProxy: {text}");
             match lines.last_mut().filter(|(line, _)| line.len() + text.len() < LINE_MAX) {
@@ -357,7 +384,7 @@ impl HaProxy {
         }
         self.is_settled = false;
         // No process has read the configuration.
-        (self.last.process, self.last.traffic, self.last.uptime) = (None, BTreeMap::new(), Duration::MAX);
+        (self.last.process, self.last.traffic, self.last.uptime) = (None, HashMap::new(), Duration::MAX);
         self.settle();
         if !std::mem::take(&mut self.is_settled) {
             return self.bridge.report_unsteered(); // the state file may lack a drain

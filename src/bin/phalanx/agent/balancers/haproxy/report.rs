@@ -1,7 +1,7 @@
-//! Parses the replies of HAProxy's runtime socket, whose rows are also those of its server-state file. Does no I/O.
+//! The state of an HAProxy as its runtime socket shows it. Its rows are also those of its server-state file. Does no I/O.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     hash::{Hash, Hasher},
     net::{IpAddr, SocketAddr},
     sync::{Arc, LazyLock},
@@ -12,11 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::HaProxySettings;
 use crate::agent::balancers::findings::Finding;
-
-/// The query for a [`RuntimeState`]. Server statistics come last because they quote text from backends.
-pub(super) const QUERY: &str = "show cli level;show info;show servers state;show stat -1 4 -1";
-
-const TITLE: &str = "# be_id ";
 
 /// HAProxy's names of a `backend` section and one of its servers. Neither contains a space.
 pub(super) type ServerId = (Arc<str>, Arc<str>);
@@ -288,7 +283,7 @@ pub(super) struct Traffic {
     /// The server follows the checks of another one.
     pub(super) is_tracking: bool,
     /// The words for the last check; `None` without checks, before the first, and in maintenance.
-    checked: Option<String>,
+    pub(super) checked: Option<String>,
 }
 
 impl Traffic {
@@ -311,22 +306,18 @@ pub(super) struct RuntimeState {
     pub(super) low_level: Option<&'static str>,
     pub(super) uptime: Duration,
     pub(super) rows: Vec<Row>,
-    pub(super) traffic: BTreeMap<ServerId, Traffic>,
+    pub(super) traffic: HashMap<ServerId, Traffic>,
 }
 
 impl RuntimeState {
-    /// Reads the answer to [`QUERY`], or to a part of it.
-    pub(super) fn read(answer: &str) -> Self {
-        // Quoted text in the statistics may contain line breaks.
-        let (head, statistics) = answer.split_once("# pxname").unwrap_or((answer, ""));
-        let number =
-            |title| head.lines().find_map(|line| line.strip_prefix(title)?.trim().parse::<u32>().ok());
-        let (process, uptime) =
-            (number("Pid: "), Duration::from_secs(number("Uptime_sec: ").unwrap_or(0).into()));
-        let rows = head.lines().skip_while(|line| !line.starts_with(TITLE)).skip(1);
-        let rows = rows.take_while(|line| !line.is_empty()).filter_map(Row::read).collect();
-        let low_level = ["operator", "user"].into_iter().find(|level| head.lines().next() == Some(level));
-        Self { process, low_level, uptime, rows, traffic: traffic(statistics) }
+    /// Whether a plan would find nothing new in this state, which follows `earlier`. The load of ready servers decides nothing.
+    pub(super) fn repeats(&self, earlier: &Self) -> bool {
+        let decisive = |state: &Self, row: &Row| {
+            let it = state.traffic_of(row);
+            (it.is_open, it.is_down, it.checked.is_some(), it.open > 0 && row.order() != AdminState::Ready)
+        };
+        (self.process, self.low_level, &self.rows) == (earlier.process, earlier.low_level, &earlier.rows)
+            && self.rows.iter().all(|row| decisive(self, row) == decisive(earlier, row))
     }
 
     /// Says that the socket's level is too low for any order, if it is.
@@ -348,80 +339,6 @@ impl RuntimeState {
         static NONE: LazyLock<Traffic> = LazyLock::new(Traffic::default);
         self.traffic.get(&row.id).unwrap_or(&NONE)
     }
-}
-
-/// The columns of `show stat` that a [`Traffic`] is made of.
-const TEXTS: [&str; 7] = ["svname", "status", "check_status", "last_chk", "addr", "cookie", "tracked"];
-const NUMBERS: [&str; 7] = ["scur", "qcur", "stot", "weight", "check_health", "check_rise", "check_fall"];
-
-/// Parses `show stat`, starting after the title of the first column.
-fn traffic(mut statistics: &str) -> BTreeMap<ServerId, Traffic> {
-    let (mut line, mut pool) = (Vec::new(), Arc::<str>::from(""));
-    read_csv_line(&mut statistics, &mut line);
-    let [texts, numbers] =
-        [TEXTS, NUMBERS].map(|titles| titles.map(|title| line.iter().position(|found| *found == title)));
-    let servers = std::iter::from_fn(|| {
-        read_csv_line(&mut statistics, &mut line)?;
-        let text =
-            |column: Option<usize>| column.and_then(|column| line.get(column).copied()).unwrap_or_default();
-        let [name, status, checked, last_check, address, cookie, tracked] = texts.map(text);
-        let [active, queued, total, weight, health, rise, fall] =
-            numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
-        let checked = checked.trim_start_matches("* "); // a check is under way
-        let is_checked = !matches!(checked, "" | "INI") && !status.starts_with("MAINT");
-        // Only the status tells: after a start, HAProxy 3.4 counts `check_health` up from 0 while the server is up.
-        let (is_down, is_open) =
-            (status.starts_with("DOWN"), status.starts_with("UP") || status == "no check");
-        let reason = || match last_check {
-            "" => checked.into(),
-            _ => format!("{checked}: {}", last_check.replace("\"\"", "\"")),
-        };
-        let traffic = Traffic {
-            open: active + queued,
-            total,
-            address: address.parse().ok(),
-            order: match status {
-                "MAINT" => Some(AdminState::Maint),
-                "DRAIN" if weight > 0 => Some(AdminState::Drain), // a weight of 0 has this status too
-                _ => is_open.then_some(AdminState::Ready),
-            },
-            has_cookie: !cookie.is_empty(),
-            is_draining: status.starts_with("DRAIN") || status.starts_with("NOLB"),
-            is_open,
-            is_down,
-            has_passed: is_checked && health + 1 >= rise + fall,
-            is_tracking: !tracked.is_empty(),
-            checked: is_checked.then(reason),
-        };
-        if *pool != *line[0] {
-            pool = line[0].into();
-        }
-        Some(((Arc::clone(&pool), name.into()), traffic))
-    });
-    servers.collect()
-}
-
-/// Moves the next whole line of several comma-separated values from `text` to `line`. Quotes inside a value stay doubled.
-fn read_csv_line<'a>(text: &mut &'a str, line: &mut Vec<&'a str>) -> Option<()> {
-    let (all, mut start, mut is_quoted) = (*text, 0, false);
-    line.clear();
-    for (at, byte) in all.bytes().enumerate() {
-        match byte {
-            b'"' => is_quoted = !is_quoted,
-            b'\n' if !is_quoted && line.is_empty() => start = at + 1,
-            b',' | b'\n' if !is_quoted => {
-                let value = &all[start..at];
-                line.push(value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value));
-                start = at + 1;
-                if byte == b'\n' {
-                    *text = &all[start..];
-                    return Some(());
-                }
-            }
-            _ => {}
-        }
-    }
-    None
 }
 
 #[cfg(test)]
@@ -478,13 +395,6 @@ web,slot2,0,0,0,MAINT,,,,,,
         );
         let reason = "L7STS: 503, \"busy\"\n\n# pxname".into();
         assert_eq!(web("slot1").finding(), Some(Finding { is_up: false, reason, ..Finding::default() }));
-    }
-
-    #[test]
-    fn an_answer_that_ends_in_the_middle_is_read_as_far_as_it_goes() {
-        for end in 0..ANSWER.len() {
-            let _ = RuntimeState::read(&ANSWER[..end]); // ASCII
-        }
     }
 
     #[test]

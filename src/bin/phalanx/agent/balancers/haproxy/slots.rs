@@ -120,7 +120,7 @@ impl SpareServers {
 pub(super) const UNRESOLVED: &str =
     "has slots that HAProxy cannot use: give them `init-addr last,127.0.0.1` and no `resolvers`";
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Shortage {
     /// The backends that have no slot, each with the reason.
     pub(super) unplaced: BTreeMap<String, String>,

@@ -8,25 +8,46 @@ use tokio::{
     time::timeout,
 };
 
-use super::report::{QUERY, RuntimeState};
+use super::{
+    reply::{QUERY, ReplyReader},
+    report::{Row, RuntimeState},
+};
 
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest silence, and the longest reply. A busy HAProxy with many servers answers slowly, but steadily.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+const REPLY_MAX: Duration = Duration::from_secs(10);
+const BUFFER: usize = 64 << 10;
 
-pub(super) async fn runtime_state(socket: &Path) -> io::Result<RuntimeState> {
-    Ok(RuntimeState::read(&ask(socket, QUERY).await?))
+/// `known` are the rows of the previous state.
+pub(super) async fn runtime_state(socket: &Path, known: &[Row]) -> io::Result<RuntimeState> {
+    let (mut reader, mut unread) = (ReplyReader::after(known), String::new());
+    let read = |lines: &str| {
+        unread.push_str(lines);
+        let rest = reader.read(&unread).len();
+        unread.drain(..unread.len() - rest);
+    };
+    within(REPLY_MAX, exchange(socket, QUERY, read)).await.map(|()| reader.state)
 }
 
 /// Sends one command line and returns the whole reply.
 pub(super) async fn ask(socket: &Path, question: &str) -> io::Result<String> {
-    let asking = async {
-        let mut stream = UnixStream::connect(socket).await?;
-        stream.write_all(format!("{question}\n").as_bytes()).await?;
-        stream.shutdown().await?; // the master process waits for end of input
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        // Check results quote arbitrary bytes.
-        Ok(String::from_utf8(answer)
-            .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
-    };
-    timeout(TIMEOUT, asking).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    let mut answer = String::new();
+    within(REPLY_MAX, exchange(socket, question, |lines| answer.push_str(lines))).await.map(|()| answer)
+}
+
+/// Sends one command line, and passes the reply on as its lines arrive.
+async fn exchange(socket: &Path, question: &str, mut read: impl FnMut(&str)) -> io::Result<()> {
+    let (mut stream, mut bytes) = (UnixStream::connect(socket).await?, Vec::with_capacity(BUFFER));
+    stream.write_all(format!("{question}\n").as_bytes()).await?;
+    stream.shutdown().await?; // the master process waits for end of input
+    while within(SILENCE_MAX, stream.read_buf(&mut bytes)).await? > 0 {
+        let end = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        read(&String::from_utf8_lossy(bytes.drain(..end).as_slice())); // check results quote arbitrary bytes
+    }
+    read(&String::from_utf8_lossy(&bytes));
+    Ok(())
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

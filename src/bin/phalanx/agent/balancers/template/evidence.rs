@@ -185,7 +185,10 @@ impl Program {
 
     pub(super) fn report(&mut self) {
         let (Some(targets), Some(census)) = (&self.targets, &self.census) else {
-            return self.bridge.report_unsteered();
+            return match &self.contents {
+                Ok(_) => self.bridge.report_unsteered(),
+                Err(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
+            };
         };
         if let Some(process) = self.settings.process.as_ref().filter(|_| !census.is_running) {
             return match (self.counter.has_run, self.is_written && census.at >= self.written_at, self.lag()) {
@@ -209,10 +212,8 @@ impl Program {
         // A connection does not show its pool. So it counts once for the backend, and once for each of its scopes.
         let mut count = |name: &str, places: &[DesiredBackend]| {
             let gate = cannot_tell.clone().map_or_else(|| self.gate(name, lag.as_ref()), Gate::Unknown);
-            let (open, in_pools) = (
-                open.get(name).copied().unwrap_or_default(),
-                Vec::from_iter(places.iter().map(DesiredBackend::in_pool)),
-            );
+            let open = open.get(name).copied().unwrap_or_default();
+            let in_pools: Vec<_> = places.iter().map(DesiredBackend::in_pool).collect();
             report.count(name, open, &gate);
             let is_partly_ordered = places.iter().any(|place| place.is_ordered() != places[0].is_ordered());
             let gate = if is_partly_ordered { Gate::Unknown(IN_OTHER_POOLS.into()) } else { gate };
@@ -240,6 +241,7 @@ impl Program {
             report.view.differs.extend(difference.or_else(lags).map(|text| (target.name.clone(), text)));
         }
         report.add_fault(BalancerCondition::Outdated, lag);
+        report.view.servers = targets.iter().map(DesiredBackend::server).collect();
         report.view.pools = self.source.pools();
         self.bridge.cannot_close(&mut report);
         self.bridge.report(report);

@@ -32,7 +32,7 @@ use crate::agent::balancers::{
 const WEIGHT_MAX: u32 = 256;
 
 /// The values that phalanx has set in an HAProxy and not reverted.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Reconciler {
     servers: BTreeMap<ServerId, Box<ManagedServer>>,
     pub(super) slots: SpareServers,
@@ -101,7 +101,9 @@ impl Reconciler {
             }
             Some(server)
         };
-        report.rows.iter().filter(|row| settings.has_pool(row.pool())).filter_map(server).collect()
+        let mut servers = Vec::with_capacity(report.rows.len());
+        servers.extend(report.rows.iter().filter(|row| settings.has_pool(row.pool())).filter_map(server));
+        servers
     }
 
     /// Assigns the slots for the plan that follows.

@@ -159,7 +159,8 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         DesiredBackend { address: "10.0.0.1:80".parse().ok(), ..target("web-1", BackendState::Ready) };
     let targets = [moved, stays];
     haproxy.settle(&targets);
-    let notes = haproxy.reconciler.notes();
+    let notes: BTreeMap<_, _> =
+        haproxy.reconciler.notes().map(|(place, it)| (place.clone(), it.clone())).collect();
     assert!(notes[&place("web-1")].is_held && !notes[&place("web-2")].is_held);
 
     // HAProxy starts with that, and then the agent as well.

@@ -180,7 +180,7 @@ fn pool(state: &State<'_, '_>, pool: Value) -> Value {
         && let Some(list) =
             state.lookup("backends").and_then(|list| list.downcast_object::<TemplateBackends>())
     {
-        let pools = pool.as_object().and_then(|pools| pools.try_iter()).into_iter().flatten();
+        let pools = pool.as_object().and_then(minijinja::value::DynObject::try_iter).into_iter().flatten();
         pools.chain([pool.clone()]).filter_map(|pool| pool.to_str()).for_each(|pool| list.note_pool(&pool));
     }
     pool

@@ -47,7 +47,7 @@ pub(super) fn layout(text: &str) -> Result<BTreeSet<usize>, String> {
             Token::VariableStart => (line.is_kept, tokens) = (true, 1), // no keyword follows
             Token::BlockStart => tokens = 0,
             Token::Ident(block @ ("if" | "for")) if tokens == 1 => {
-                outer.push((block, span.start_line, branches))
+                outer.push((block, span.start_line, branches));
             }
             Token::Ident("elif") if tokens == 1 => branches += 1,
             Token::Ident(end @ ("endif" | "endfor")) if tokens == 1 => {

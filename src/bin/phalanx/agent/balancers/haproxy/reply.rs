@@ -1,0 +1,165 @@
+//! Parses a reply of HAProxy's runtime socket while it arrives: that of ten thousand servers has 3 MB. Does no I/O.
+
+use std::{sync::Arc, time::Duration};
+
+use super::report::{AdminState, Row, RuntimeState, ServerId, Traffic};
+
+/// The query for a [`RuntimeState`]. Server statistics come last because they quote text from backends.
+pub(super) const QUERY: &str = "show cli level;show info;show servers state;show stat -1 4 -1";
+
+const ROWS_TITLE: &str = "# be_id ";
+const STATISTICS_TITLE: &str = "# pxname";
+/// The columns of `show stat` that a [`Traffic`] is made of.
+const TEXTS: [&str; 7] = ["svname", "status", "check_status", "last_chk", "addr", "cookie", "tracked"];
+const NUMBERS: [&str; 7] = ["scur", "qcur", "stot", "weight", "check_health", "check_rise", "check_fall"];
+
+/// The positions of [`TEXTS`] and of [`NUMBERS`].
+type Columns = [[Option<usize>; 7]; 2];
+
+impl RuntimeState {
+    /// Reads the whole answer to a query.
+    pub(super) fn read(answer: &str) -> Self {
+        let mut reader = ReplyReader::default();
+        reader.read(answer);
+        reader.state
+    }
+}
+
+#[derive(Default)]
+pub(super) struct ReplyReader<'a> {
+    pub(super) state: RuntimeState,
+    /// The rows of the previous reply. New rows share their names, so that all maps of servers have one copy.
+    known: &'a [Row],
+    has_rows: bool,
+    /// `None` until the statistics begin.
+    columns: Option<Columns>,
+}
+
+impl<'a> ReplyReader<'a> {
+    pub(super) fn after(known: &'a [Row]) -> Self {
+        let mut reader = Self { known, ..Self::default() };
+        reader.state.rows.reserve_exact(known.len());
+        reader
+    }
+
+    /// Reads the whole lines of a text, and returns the rest.
+    pub(super) fn read<'t>(&mut self, mut text: &'t str) -> &'t str {
+        while self.columns.is_none()
+            && let Some((line, rest)) = text.split_once('\n')
+        {
+            self.read_head(line);
+            text = rest;
+        }
+        let mut line = Vec::new();
+        while let Some(columns) = &self.columns
+            && read_csv_line(&mut text, &mut line).is_some()
+        {
+            let ((name, traffic), RuntimeState { rows, traffic: all, .. }) =
+                (traffic(&line, columns), &mut self.state);
+            all.insert(shared_id(rows.get(all.len()), line[0], name), traffic);
+        }
+        text
+    }
+
+    fn read_head(&mut self, line: &str) {
+        let state = &mut self.state;
+        let number = |title| line.strip_prefix(title)?.trim().parse::<u32>().ok();
+        if line.starts_with(STATISTICS_TITLE) {
+            let column = |title| line.split(',').position(|found| found == title);
+            self.columns = Some([TEXTS, NUMBERS].map(|titles| titles.map(column)));
+            state.traffic.reserve(state.rows.len());
+        } else if !self.has_rows {
+            self.has_rows = line.starts_with(ROWS_TITLE);
+            state.process = state.process.or(number("Pid: "));
+            state.uptime = number("Uptime_sec: ").map_or(state.uptime, |it| Duration::from_secs(it.into()));
+            state.low_level =
+                state.low_level.or(["operator", "user"].into_iter().find(|level| *level == line));
+        } else if let Some(mut row) = Row::read(line) {
+            row.id =
+                shared_id(self.known.get(state.rows.len()).or(state.rows.last()), row.pool(), row.name());
+            state.rows.push(row);
+        }
+    }
+}
+
+/// Makes an id, from the texts of a row where they are equal.
+fn shared_id(like: Option<&Row>, pool: &str, name: &str) -> ServerId {
+    let share = |known: Option<&Arc<str>>, text: &str| {
+        known.filter(|it| ***it == *text).map_or_else(|| text.into(), Arc::clone)
+    };
+    (share(like.map(|row| &row.id.0), pool), share(like.map(|row| &row.id.1), name))
+}
+
+/// Reads a line of `show stat`, with the server's name.
+fn traffic<'t>(line: &[&'t str], [texts, numbers]: &Columns) -> (&'t str, Traffic) {
+    let text =
+        |column: Option<usize>| column.and_then(|column| line.get(column).copied()).unwrap_or_default();
+    let [name, status, checked, last_check, address, cookie, tracked] = texts.map(text);
+    let [active, queued, total, weight, health, rise, fall] =
+        numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
+    let checked = checked.trim_start_matches("* "); // a check is under way
+    let is_checked = !matches!(checked, "" | "INI") && !status.starts_with("MAINT");
+    // Only the status tells: after a start, HAProxy 3.4 counts `check_health` up from 0 while the server is up.
+    let (is_down, is_open) = (status.starts_with("DOWN"), status.starts_with("UP") || status == "no check");
+    let reason = || match last_check {
+        "" => checked.into(),
+        _ => format!("{checked}: {}", last_check.replace("\"\"", "\"")),
+    };
+    let traffic = Traffic {
+        open: active + queued,
+        total,
+        address: address.parse().ok(),
+        order: match status {
+            "MAINT" => Some(AdminState::Maint),
+            "DRAIN" if weight > 0 => Some(AdminState::Drain), // a weight of 0 has this status too
+            _ => is_open.then_some(AdminState::Ready),
+        },
+        has_cookie: !cookie.is_empty(),
+        is_draining: status.starts_with("DRAIN") || status.starts_with("NOLB"),
+        is_open,
+        is_down,
+        has_passed: is_checked && health + 1 >= rise + fall,
+        is_tracking: !tracked.is_empty(),
+        checked: is_checked.then(reason),
+    };
+    (name, traffic)
+}
+
+/// Moves the next whole line of several comma-separated values from `text` to `line`. Quotes inside a value stay doubled.
+fn read_csv_line<'a>(text: &mut &'a str, line: &mut Vec<&'a str>) -> Option<()> {
+    let (all, mut start, mut is_quoted) = (*text, 0, false);
+    line.clear();
+    for (at, byte) in all.bytes().enumerate() {
+        match byte {
+            b'"' => is_quoted = !is_quoted,
+            b'\n' if !is_quoted && line.is_empty() => start = at + 1,
+            b',' | b'\n' if !is_quoted => {
+                let value = &all[start..at];
+                line.push(value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value));
+                start = at + 1;
+                if byte == b'\n' {
+                    *text = &all[start..];
+                    return Some(());
+                }
+            }
+            _ => {}
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::report::tests::ANSWER, *};
+
+    #[test]
+    fn a_reply_reads_the_same_wherever_it_is_split() {
+        let whole = RuntimeState::read(ANSWER);
+        for (first, second) in (0..ANSWER.len()).map(|at| ANSWER.split_at(at)) {
+            let mut reader = ReplyReader::after(&whole.rows[1..]);
+            let rest = reader.read(first).to_owned() + second;
+            reader.read(&rest);
+            assert_eq!(reader.state, whole, "{first}");
+        }
+    }
+}

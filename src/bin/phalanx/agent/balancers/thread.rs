@@ -1,0 +1,50 @@
+//! Gives each driver a thread of its own.
+//!
+//! A driver waits for the disk, and computes for tens of milliseconds at a large balancer. On the node's threads that would
+//! delay pings, and the allocator would keep the memory of a poll once for each thread.
+
+use tokio::{
+    runtime::Builder,
+    sync::{oneshot, watch},
+    task::{JoinHandle, spawn_blocking},
+};
+
+/// A driver that is ready to run. Dropping this ends it at its next wait.
+pub(super) struct DriverThread {
+    start: watch::Sender<()>,
+    thread: JoinHandle<()>,
+}
+
+impl DriverThread {
+    /// Returns once `new` has made the driver.
+    pub(super) async fn prepare<D: Send, F: Future<Output = ()> + Send>(
+        new: impl Future<Output = D> + Send + 'static,
+        run: impl FnOnce(D) -> F + Send + 'static,
+    ) -> Self {
+        let ((start, mut started), (preparing, prepared)) = (watch::channel(()), oneshot::channel::<()>());
+        let life = Box::pin(async move {
+            let driver = new.await;
+            drop(preparing);
+            if started.changed().await.is_ok() {
+                tokio::select! {
+                    () = run(driver) => {}
+                    _ = started.changed() => {}
+                }
+            }
+        });
+        let thread = match Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => spawn_blocking(move || {
+                runtime.block_on(life);
+                runtime.shutdown_background(); // a DNS lookup can block a thread for a long time
+            }),
+            Err(_) => tokio::spawn(life), // without spare file descriptors it shares the node's threads
+        };
+        let _ = prepared.await;
+        Self { start, thread }
+    }
+
+    pub(super) async fn run(self) {
+        self.start.send_replace(());
+        let _ = self.thread.await;
+    }
+}
