@@ -2,7 +2,7 @@
 
 use phalanx::{
     Error,
-    lb::{DrainRules, DrainState, Drains, Fleet},
+    lb::{BalancerView, Carried, DrainRules, DrainState, Drains, Fleet},
     testing::TestCluster,
 };
 use tokio::time::sleep;
@@ -37,6 +37,27 @@ async fn a_leaver_is_waited_for_unless_it_said_that_no_balancer_outlasts_it() ->
         assert_eq!(drains.status("web-1").state == DrainState::Drained, has_said);
         let ended = drains.wait_drained("web-1", secs(40)).await?;
         assert_eq!(ended.unconfirmed.contains(&nodes[1].node_id()), !has_said);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_gets_a_fresh_count_of_twenty_thousand_backends_or_else_the_last_report() -> Result<(), Error>
+{
+    let nodes = TestCluster::start(2).await?;
+    let (asking, counting) = (Fleet::attach(&nodes[0])?, Fleet::attach(&nodes[1])?);
+    let (balancer, mut view) = (counting.balancer("haproxy"), BalancerView::default());
+    let names = || (0..20_000).map(|number| format!("checkout-frankfurt-{number:05}"));
+    view.carried = names().map(|name| (name, Carried { open: 1, obeys: false })).collect();
+    view.members.insert("checkout".into(), names().collect());
+    let mut queries = balancer.load_queries();
+    let count = async {
+        let _query = queries.recv().await;
+        balancer.report_all(view);
+    };
+    let (fresh, ()) = tokio::join!(asking.everywhere(secs(5)), count);
+    for mut answers in [fresh?, asking.everywhere(secs(5)).await?] {
+        assert_eq!(answers.remove(&nodes[1].node_id()).unwrap()?["haproxy"].carried.len(), 20_000);
     }
     Ok(())
 }

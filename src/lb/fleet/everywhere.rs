@@ -8,13 +8,34 @@ use tokio::task::JoinSet;
 
 use super::{Fleet, Inner, recount::COUNTS_WITHIN};
 use crate::lb::{BalancerView, PoolMargin, PoolServer, live_nodes::has_tables, steering::Taken};
-use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus, Value, util::sync::lock};
+use crate::{
+    Cluster, DirectFault, Error, NodeId, NodeStatus, Value, util::sync::lock, wire::limits::DIRECT_LEN_MAX,
+};
 
 const LOAD: &str = "phalanx.backends";
 const MARGINS: &str = "phalanx.margins";
 const SERVERS: &str = "phalanx.servers";
 /// Extra time beyond the limit, for a loaded machine.
 const GRACE: Duration = Duration::from_secs(1);
+/// The deepest nesting of an answer, which bounds the recursion of its decoder.
+const DEPTH_MAX: usize = 32;
+
+/// Encodes the reports as one message, without the pools' members if it is too long. A [`Value`] would hold only a few
+/// thousand backends.
+fn encode_load(mut balancers: BTreeMap<String, BalancerView>) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    let whole = rmp_serde::to_vec_named(&balancers)?;
+    if whole.len() <= DIRECT_LEN_MAX {
+        return Ok(whole);
+    }
+    balancers.values_mut().for_each(|view| view.members.clear());
+    rmp_serde::to_vec_named(&balancers)
+}
+
+fn decode<A: DeserializeOwned>(answer: &[u8]) -> Result<A, Error> {
+    let mut decoder = rmp_serde::Deserializer::from_read_ref(answer);
+    decoder.set_max_depth(DEPTH_MAX);
+    A::deserialize(&mut decoder).map_err(|source| Error::Decode { source: source.into() })
+}
 
 fn out_of_reach(node: &NodeId, channel: &str, helper: &NodeId) -> Error {
     let fault = DirectFault::Unreachable { reason: format!("it is reached only through {helper}") };
@@ -31,7 +52,7 @@ impl Inner {
 
     fn answer_load(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
-        let subscription = cluster.on_value(LOAD, move |_, (): ()| {
+        let subscription = cluster.on_message(LOAD, move |_, _| {
             let counting =
                 fleet.upgrade().and_then(|fleet| fleet.steering.driver().zip(fleet.on_demand.ask()));
             let fleet = fleet.clone();
@@ -39,7 +60,7 @@ impl Inner {
                 if let Some((driver, counted)) = counting {
                     let _ = driver.within(COUNTS_WITHIN, counted).await; // a late balancer has its last report
                 }
-                Ok(fleet.upgrade().map(|fleet| Fleet(fleet).balancers()).unwrap_or_default())
+                Ok(encode_load(fleet.upgrade().map(|fleet| Fleet(fleet).balancers()).unwrap_or_default())?)
             }
         })?;
         lock(&self.subscriptions).push(subscription);
@@ -126,12 +147,23 @@ impl Fleet {
                         Some(helper) => Err(out_of_reach(&node, channel, &helper)),
                         None => driver.request(&node, channel, question, limit).await,
                     };
-                    (node, answer.and_then(|answer| Value::from_bytes(answer)?.decode()))
+                    (node, answer.and_then(|answer| decode(&answer)))
                 });
             }
             asking.join_all().await.into_iter().collect()
         };
         // Each request has its own limit; this one is a backstop.
         driver.within(limit + GRACE, asking).await?.ok_or(Error::NotRunning)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_deeply_nested_answer_is_refused() {
+        let nested = |depth| decode::<serde::de::IgnoredAny>(&[vec![0x91; depth], vec![0xc0]].concat());
+        assert!(nested(DEPTH_MAX - 1).is_ok() && nested(DEPTH_MAX + 1).is_err() && nested(500_000).is_err());
     }
 }
