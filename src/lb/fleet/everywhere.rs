@@ -27,7 +27,9 @@ fn encode_load(mut balancers: BTreeMap<String, BalancerView>) -> Result<Vec<u8>,
     if whole.len() <= DIRECT_LEN_MAX {
         return Ok(whole);
     }
-    balancers.values_mut().for_each(|view| view.members.clear());
+    for view in balancers.values_mut() {
+        view.members.clear();
+    }
     rmp_serde::to_vec_named(&balancers)
 }
 
