@@ -1,5 +1,5 @@
-//! Runs simulated clusters: long runs under drawn faults, and the experiments whose results are in
-//! `docs/experiments`. `cargo run --release --features sim --example simulate -- help` lists the commands.
+//! Runs simulated clusters under drawn faults, and checks their invariants.
+//! `cargo run --release --features sim --example simulate -- help` lists the commands.
 
 use std::process::ExitCode;
 

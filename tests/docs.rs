@@ -15,7 +15,7 @@ use std::{
 /// The most words of prose in one guide.
 const GUIDE_WORDS_MAX: usize = 1_800;
 /// Pages and folders under `docs` that are not guides: the generated pages, and the specification.
-const NOT_GUIDES: [&str; 4] = ["experiments", "metrics.md", "protocol", "protocol.md"];
+const NOT_GUIDES: [&str; 3] = ["metrics.md", "protocol", "protocol.md"];
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -207,8 +207,8 @@ pub struct Config {
     /// Whether to find silent members in about a second instead of about seven. Default: `false`.
     ///
     /// Sets `ping-interval-ms` to 200, `ping-timeout-ms` to 100 and `suspicion-mult` to 1, so leave those unset. It
-    /// costs five times the probes. Use it on all nodes or none, and only with round trips well below 100 ms;
-    /// docs/experiments/corroboration.md shows its behaviour under packet loss and with paused nodes.
+    /// costs five times the probes. Use it on all nodes or none, and only with round trips well below 100 ms. Packet
+    /// loss causes no false deaths with it, but a node that pauses for longer than a suspicion is declared dead.
     pub fast_detection: bool,
 
     /// Whether to probe the port of a silent member, which reveals a killed process within a second. Default: `true`.

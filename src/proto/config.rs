@@ -38,7 +38,7 @@ pub(crate) struct ProtocolConfig {
     pub(crate) suspicion_mult: u32,
     /// Whether a closed port speeds up the detection of a killed process.
     pub(crate) port_probes: bool,
-    /// Overrides the minimum suspicion timeout. For experiments only.
+    /// Overrides the minimum suspicion timeout. For simulations only.
     pub(crate) suspicion: Option<Duration>,
     /// The number of confirmations that shrink a suspicion to its minimum.
     pub(crate) confirmations: usize,
@@ -53,11 +53,11 @@ pub(crate) struct ProtocolConfig {
     /// Types whose records must be signed whatever the roles. Peers compare this setting.
     pub(crate) signed: Signed,
     pub(crate) roles: RoleRules,
-    /// Rules that an experiment switches off to measure their effect.
+    /// Rules that a simulation switches off to measure their effect.
     pub(crate) without: BTreeSet<Rule>,
 }
 
-/// An extension to SWIM that experiments can switch off.
+/// An extension to SWIM that a simulation can switch off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rule {
     /// A node that misses expected messages stretches its timeouts (Lifeguard).
@@ -122,7 +122,7 @@ impl ProtocolConfig {
         }
     }
 
-    /// Applies the `fast-detection` preset: about a second to detect a crash. From the experiment `corroboration`.
+    /// Applies the `fast-detection` preset: about a second to detect a crash.
     pub(crate) fn detecting_fast(self) -> Self {
         Self {
             ping_interval: Duration::from_millis(200),

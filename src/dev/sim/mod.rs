@@ -4,7 +4,7 @@
 //! - State: `World` holds that of `queue`, `process`, `clock`, `link`, `liar`, `authority` and `trace`.
 //! - Behaviour: `host` runs the cores, `admission`, `network`, `bandwidth` and `ports` connect them, `view` serves tests.
 //! - Faults: `faults`, scheduled by `mix`; `byzantine`. Invariants: `check`, `arrivals`.
-//! - Scenarios: `storm`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command, with long runs and experiments.
+//! - Scenarios: `storm`, `keys`, `roles`, `rollout`, `fleet`, `years`. `lab` is the `simulate` command.
 
 mod admission;
 mod arrivals;
@@ -16,8 +16,6 @@ mod clock;
 mod fault_kinds;
 mod faults;
 pub(crate) mod fleet;
-#[cfg(feature = "sim")]
-mod formed;
 mod host;
 mod keys;
 #[cfg(feature = "sim")]
@@ -76,7 +74,7 @@ pub(crate) struct World {
     pub(crate) now: u64,
     queue: StepQueue,
     secret: u64,
-    /// Whether everything is recorded and checked; experiments only count.
+    /// Whether everything is recorded and checked. Scenarios with checks of their own only count.
     checked: bool,
     /// Whether nodes have `lb` tables, which receive every change.
     pub(crate) has_tables: bool,
@@ -307,7 +305,7 @@ impl World {
         }
     }
 
-    /// A world for experiments: it has no trace, and skips the expensive checks.
+    /// Makes a world without a trace, which skips the expensive checks.
     pub(crate) fn for_counting(seed: u64) -> Self {
         let mut world = Self::new(seed);
         world.checked = false;

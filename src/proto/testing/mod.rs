@@ -13,7 +13,5 @@ mod invariants;
 pub(crate) mod lockstep;
 #[cfg(test)]
 pub(super) mod next_version;
-#[cfg(feature = "sim")]
-pub(crate) mod preformed;
 #[cfg(test)]
 pub(crate) mod support;

@@ -4,7 +4,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Debug,
     ops::Range,
-    path::PathBuf,
     str::FromStr,
     time::Duration,
 };
@@ -98,9 +97,5 @@ impl Args {
         let number: u64 =
             text[..text.len() - 1].parse().map_err(|_| format!("invalid value {text} for --{name}"))?;
         Ok(Duration::from_secs(number * unit))
-    }
-
-    pub(super) fn out(&self) -> PathBuf {
-        PathBuf::from(self.text("out"))
     }
 }

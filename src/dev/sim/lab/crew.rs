@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Failure, report::command_line};
+use super::Failure;
 use crate::{dev::sim::World, util::clock};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
@@ -85,6 +85,8 @@ pub(super) fn report_failures<'a, T: 'a>(
         println!("seed {seed}: {why}");
     }
     let Some((seed, _)) = failed.first() else { return Ok(()) };
-    let replay = command_line(command, &format!("--seeds {seed} --trace yes"));
+    let replay = format!(
+        "cargo run --release --features sim --example simulate -- {command} --seeds {seed} --trace yes"
+    );
     Err(format!("{} of {} seeds failed; replay the first: {replay}", failed.len(), seeds.len()).into())
 }

@@ -24,7 +24,6 @@ pub(super) const COMMAND: Command = Command {
         ("span", "10m", "virtual duration of the faults, such as 90s or 1h"),
         ("troubles", "drawn", "by each seed; or `all`, or a list such as Crashes,Twins"),
         ("threads", "2", "simulations run in parallel"),
-        ("csv", "", "a file for one line of numbers per seed"),
         ("trace", "no", "yes prints every step"),
     ],
     run,
@@ -67,9 +66,6 @@ fn run(args: &Args) -> Result<(), Failure> {
     });
     let taken = begun.elapsed();
     println!("{}", summary(&runs, taken));
-    if !args.text("csv").is_empty() {
-        series(&runs).write_csv(args.text("csv").as_ref())?;
-    }
     let command = format!("run {}", args.quote(&["nodes", "kept", "span", "troubles"]));
     crew::report_failures(&command, &seeds, runs.iter().map(|run| &run.outcome))
 }
@@ -139,40 +135,4 @@ fn summary(runs: &[Run], taken: Duration) -> String {
     );
     let drawn: Vec<_> = drawn.iter().map(|(trouble, count)| format!("{trouble:?} {count}")).collect();
     format!("{}\nworlds with each trouble: {}", table.markdown(), drawn.join(", "))
-}
-
-fn series(runs: &[Run]) -> Table {
-    let mut table = Table::new(&[
-        "seed",
-        "failed",
-        "virtual s",
-        "real s",
-        "steps",
-        "messages",
-        "bytes",
-        "faults",
-        "agreed after s",
-        "troubles",
-    ]);
-    for run in runs {
-        let (agreed, troubles) = match &run.outcome {
-            Ok(outcome) => {
-                (format!("{:.3}", outcome.agreed_after.as_secs_f64()), format!("{:?}", outcome.troubles))
-            }
-            Err(_) => (String::new(), String::new()),
-        };
-        table.row(vec![
-            run.seed.to_string(),
-            run.outcome.as_ref().err().cloned().unwrap_or_default(),
-            format!("{:.1}", run.lived.as_secs_f64()),
-            format!("{:.3}", run.taken.as_secs_f64()),
-            run.steps.to_string(),
-            run.messages.to_string(),
-            run.bytes.to_string(),
-            run.faults.to_string(),
-            agreed,
-            troubles,
-        ]);
-    }
-    table
 }

@@ -1,34 +1,18 @@
-//! The `simulate` command: long checked runs, and experiments that write their pages to `docs/experiments`.
+//! The `simulate` command: long checked runs over many sim seeds.
 //!
-//! Each subcommand has a file. `args`, `crew`, `cases`, `report`, `table` and `plot` are shared.
+//! Each subcommand has a file. `args`, `crew` and `table` are shared.
 
 mod args;
 mod byzantine;
-mod cases;
-mod connections;
-mod corroboration;
 mod crew;
-mod detection;
-mod dissemination;
 mod epochs;
 mod fleet;
 mod keys;
-mod kills;
-mod lifeguard;
-mod load;
 mod long_run;
-mod partition;
-mod plot;
-mod report;
-mod restart_storm;
 mod restarts;
 mod roles;
-mod rules;
-mod scale;
 mod table;
-mod ticks;
 mod years;
-mod zones;
 
 use std::{fmt::Write as _, process::ExitCode};
 
@@ -53,18 +37,6 @@ const COMMANDS: &[Command] = &[
     roles::COMMAND,
     years::COMMAND,
     epochs::COMMAND,
-    detection::COMMAND,
-    kills::COMMAND,
-    lifeguard::COMMAND,
-    corroboration::COMMAND,
-    dissemination::COMMAND,
-    connections::COMMAND,
-    load::COMMAND,
-    partition::COMMAND,
-    restart_storm::COMMAND,
-    rules::COMMAND,
-    scale::COMMAND,
-    zones::COMMAND,
 ];
 
 /// Runs the `simulate` example with these arguments.

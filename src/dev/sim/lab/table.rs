@@ -1,8 +1,6 @@
-//! Formats tables of results as Markdown and CSV.
+//! Formats tables of results as Markdown.
 
-use std::{fmt::Write as _, fs, path::Path};
-
-use super::Failure;
+use std::fmt::Write as _;
 
 pub(super) struct Table {
     head: Vec<String>,
@@ -38,27 +36,6 @@ impl Table {
         self.rows.iter().for_each(|row| line(row));
         text
     }
-
-    pub(super) fn write_csv(&self, path: &Path) -> Result<(), Failure> {
-        let mut text = String::new();
-        for row in [&self.head].into_iter().chain(&self.rows) {
-            let cells: Vec<_> = row.iter().map(|cell| quoted(cell)).collect();
-            text += &(cells.join(",") + "\n");
-        }
-        write(path, &text)
-    }
-}
-
-fn quoted(cell: &str) -> String {
-    if cell.contains([',', '"', '\n']) { format!("\"{}\"", cell.replace('"', "\"\"")) } else { cell.into() }
-}
-
-/// Writes a document, and makes its directory.
-pub(super) fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
-    }
-    fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()).into())
 }
 
 /// The given percentile of sorted values, or NaN if there are none.

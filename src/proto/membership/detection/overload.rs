@@ -1,8 +1,8 @@
 //! Detects that this node or its surroundings are overloaded. Accusations and retries then wait, or they would
 //! feed the overload until it sustains itself.
 //!
-//! On a congested network the rule more than halves the copies of an update (`docs/experiments/rules.md`). Its constants
-//! were tuned on starts of 128 nodes on two cores.
+//! When every link of 40 simulated nodes suddenly takes 150 ms, an update costs 2.2 copies for each node, and 5.0 without
+//! this rule. Its constants were tuned on starts of 128 nodes on two cores.
 
 use std::time::Duration;
 

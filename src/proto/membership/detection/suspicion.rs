@@ -1,4 +1,7 @@
 //! The suspicion timeout, which shrinks with confirmations (Lifeguard, LHA-Suspicion). `last_check` follows it.
+//!
+//! Of Lifeguard's rules this one prevents the most false deaths. In the paper's interval experiment, simulated with 128
+//! nodes, it leaves 5.7 % of SWIM's. All three rules leave 3.5 %, and none remain with void probes and the last check.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -164,11 +164,6 @@ impl Swim {
         }
     }
 
-    #[cfg(feature = "sim")]
-    pub(in crate::proto) fn assume_links(&mut self, links: usize, now: Now) {
-        self.dials.links = links;
-        self.isolation.note_heard(now.time);
-    }
 }
 
 impl Io {

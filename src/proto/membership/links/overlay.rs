@@ -3,6 +3,9 @@
 //! The overlay is a small world (Kleinberg 2000). A node keeps its nearest neighbours on its zone's ring, which probe it,
 //! and others with a chance inverse to their distance. So a relay has a connection into each side of its range, and
 //! ranges shrink geometrically. Two more connections lead into each other zone.
+//!
+//! The default degree is 16, since more connections cost memory and handshakes and save little but hops. An update reaches
+//! 1,000 simulated nodes in 4.6 ms with 8, in 2.6 ms with 16 and in 1.6 ms with 32. Under 1 % loss all take 8 to 12 ms.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -301,30 +301,6 @@ impl Members {
         Arc::make_mut(&mut self.chains).retain(|hash, _| used.contains(hash));
     }
 
-    /// Replaces the table with the rows of a whole cluster, including this node's.
-    #[cfg(feature = "sim")]
-    pub(crate) fn begin_with(
-        &mut self,
-        rows: impl Iterator<Item = (NodeId, Arc<Member>)>,
-        chains: &Arc<BTreeMap<u64, Bytes>>,
-        hash: Option<u64>,
-    ) {
-        self.table = rows.collect();
-        self.chains = Arc::clone(chains);
-        self.live = self.table.values().filter(|member| member.is_live()).count();
-        let rows = self.table.iter().map(|(id, member)| self.row_hash(id, member));
-        self.hash = hash.unwrap_or_else(|| rows.fold(0, u64::wrapping_add));
-        self.ring = None;
-    }
-
-    /// Replaces a row with a shared one that has the same hash and ring position.
-    #[cfg(feature = "sim")]
-    pub(crate) fn share(&mut self, id: &NodeId, row: &Arc<Member>) {
-        if let Some(member) = self.table.get_mut(id) {
-            *member = Arc::clone(row);
-        }
-    }
-
     pub(crate) fn forgotten(&self, id: &NodeId) -> Option<Forgotten> {
         self.forgotten.get(id).copied()
     }

@@ -1,5 +1,8 @@
 //! Treats nodes that have just started with patience. Their member tables still change, so they wait before they dial,
-//! and their first acks are slow, so peers forget those. `docs/experiments/rules.md` has the measurements.
+//! and their first acks are slow, so peers forget those.
+//!
+//! Among 40 simulated nodes, waiting cuts each node's messages in a mass start from 241 to 97. Forgetting cuts the time
+//! until all know of a kill just after a restart from 1.28 s to 0.57 s.
 
 use std::time::Duration;
 
