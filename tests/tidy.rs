@@ -383,7 +383,11 @@ fn faults_in_words(source: &Source) -> Vec<String> {
         refuse(&source.product, "fs::rename", "durable::rename syncs the directory, too");
     }
     // These wait for no condition: the soak and the comparison pace their writes, and a benchmark plays a slow device.
-    let pacing = ["examples/soak/rounds.rs", "benches/peers/src/works/life.rs", "benches/slow_key.rs"];
+    let pacing = [
+        "tools/src/bin/soak/rounds.rs",
+        "benches/peers/src/works/life.rs",
+        "tools/src/bin/bench/slow_key.rs",
+    ];
     if !pacing.contains(&source.path.as_str()) {
         refuse(&source.code, "thread::sleep", "wait for a condition");
     }

@@ -9,6 +9,9 @@ pub(crate) mod cases;
 #[doc(hidden)]
 pub mod fuzzing;
 #[cfg(any(test, feature = "sim"))]
-#[cfg_attr(not(all(test, feature = "sim")), allow(dead_code, reason = "the tests and `simulate` each use a part"))]
+#[cfg_attr(
+    not(all(test, feature = "sim")),
+    allow(dead_code, reason = "the tests and `simulate` each use a part")
+)]
 #[doc(hidden)]
 pub mod sim;

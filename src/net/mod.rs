@@ -349,7 +349,7 @@ impl Transport {
         });
     }
 
-    #[cfg(any(test, feature = "bench"))]
+    #[cfg(test)]
     pub(crate) async fn dial_seed(&self, address: SocketAddr) -> Result<NodeId, Error> {
         self.dial_seed_within(address, limits::HANDSHAKE).await
     }

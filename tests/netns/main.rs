@@ -32,9 +32,6 @@ mod rolling;
 #[path = "../common/skip.rs"]
 mod skip;
 mod slow_links;
-#[expect(dead_code, reason = "only the tests of the soak's checkers run here")]
-#[path = "../../examples/soak/checks/mod.rs"]
-mod soak;
 mod two_networks;
 mod worker;
 mod zones;

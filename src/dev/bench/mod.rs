@@ -1,12 +1,11 @@
-//! Exposes internals to `benches`: a store, encoded records, a protocol core (`Hub`) and a bare transport (`Port`).
+//! Exposes internals to the instruction counts in `tools`: a store, encoded records and a protocol core (`Hub`).
 //! Behind the feature `bench`; not stable API.
 
 mod hub;
-mod port;
 
 use bytes::Bytes;
 
-pub use self::{hub::Hub, port::Port};
+pub use self::hub::Hub;
 use crate::{
     NodeId, Options, StateType,
     proto::{
@@ -28,7 +27,6 @@ const ALL: usize = usize::MAX;
 pub struct Records {
     store: Store,
     of: StateType,
-    writer: NodeId,
     written: usize,
 }
 
@@ -45,7 +43,7 @@ impl Records {
     pub fn of(name: &str) -> Self {
         let writer = NodeId::new(name).expect("a benchmark names its nodes as nodes are named");
         let store = Store::new(StoreConfig {
-            me: writer.clone(),
+            me: writer,
             epoch: WALL_MS,
             begun_ms: WALL_MS,
             tombstone_ttl: std::time::Duration::from_secs(86_400),
@@ -55,7 +53,7 @@ impl Records {
             index_key: (3, 4),
             signed: Signed::None,
         });
-        Self { store, of: StateType::from("records"), writer, written: 0 }
+        Self { store, of: StateType::from("records"), written: 0 }
     }
 
     /// A store with `count` records of its own, none of them waiting to be sent.
@@ -81,12 +79,6 @@ impl Records {
         self.store.put(&self.of, &key, value, Options::default(), now(), &mut Vec::new());
     }
 
-    /// Whether `key` has a record.
-    #[must_use]
-    pub fn get(&self, key: &str) -> bool {
-        self.store.held(&self.of, key).is_some()
-    }
-
     /// The store's version vector.
     #[must_use]
     pub fn known(&self) -> Known {
@@ -103,30 +95,12 @@ impl Records {
     pub fn apply(&mut self, batch: &Batch) -> u64 {
         batch.0.iter().map(|batch| self.store.merge(batch, now(), &mut Vec::new()).accepted).sum()
     }
-
-    /// The node's name.
-    #[must_use]
-    pub fn name(&self) -> &NodeId {
-        &self.writer
-    }
 }
 
 /// A version vector.
 pub struct Known(Vector);
 
 impl Batch {
-    /// How many records there are.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.0.iter().map(|batch| batch.records.len()).sum()
-    }
-
-    /// Whether there are no records.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
     /// Splits the batch into batches of one record.
     #[must_use]
     pub fn one_by_one(self) -> Vec<Self> {

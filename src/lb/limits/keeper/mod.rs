@@ -13,7 +13,7 @@
 //! can be repeated. Only a refund or a reset lowers a copy, and says so.
 
 #![expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
-#![expect(clippy::inline_always, reason = "the path of a check, measured with `benches/limits.rs`")]
+#![expect(clippy::inline_always, reason = "the path of a check, measured with `bench limits`")]
 
 pub(super) mod bucket;
 pub(crate) mod call;

@@ -163,7 +163,6 @@ impl Swim {
             }
         }
     }
-
 }
 
 impl Io {

@@ -1,21 +1,19 @@
 //! Measures the worst latency of `HealthTable::is_usable` on one of two balancers while a third joins and leaves. An
-//! empty call shows the machine's own jitter. `cargo bench --bench usable [-- <backends>]`
-
-#![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
+//! empty call shows the machine's own jitter.
 
 use std::{
-    error::Error,
     hint::black_box,
-    net::Ipv4Addr,
     sync::atomic::{AtomicBool, Ordering::SeqCst},
     thread,
     time::{Duration, Instant},
 };
 
 use phalanx::{
-    Authority, Cluster, Config, NodeId,
+    Authority, Cluster, NodeId,
     lb::{Health, HealthTable},
 };
+
+use crate::{Fallible, config, until};
 
 /// How often a balancer joins and leaves.
 const ROUNDS: usize = 10;
@@ -23,11 +21,8 @@ const ROUNDS: usize = 10;
 const STAY: Duration = Duration::from_millis(200);
 /// How long a request rests before the next.
 const PAUSE: Duration = Duration::from_micros(50);
-/// How long any part may take.
-const LIMIT: Duration = Duration::from_secs(60);
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let backends = std::env::args().skip(1).find_map(|arg| arg.parse::<usize>().ok()).unwrap_or(10_000);
+pub(crate) fn run(backends: usize) -> Fallible<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let authority = Authority::generate("bench")?;
     let one = node(&authority, "lb-1", None)?;
@@ -39,7 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         tables.iter().try_for_each(|table| table.report(format!("web-{backend}"), Health::healthy()))?;
     }
     let last = format!("web-{}", backends.saturating_sub(1));
-    until(|| tables.iter().all(|table| table.status(&last).opinions.len() == 2))?;
+    until("both have both opinions", || tables.iter().all(|table| table.status(&last).opinions.len() == 2))?;
 
     let quiet = || {
         thread::park_timeout(2 * STAY);
@@ -49,10 +44,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         let guest = node(&authority, "lb-3", Some(&one))?;
         runtime.block_on(guest.start())?;
         let _table = HealthTable::attach(&guest)?;
-        until(|| one.cluster_size() == 3)?;
+        until("the third has joined", || one.cluster_size() == 3)?;
         thread::park_timeout(STAY);
         runtime.block_on(guest.stop())?;
-        until(|| one.cluster_size() == 2)?;
+        until("the third has left", || one.cluster_size() == 2)?;
         thread::park_timeout(STAY);
         Ok(())
     };
@@ -67,10 +62,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// The slowest request of each round, in order.
-fn watched(
-    request: &(impl Fn() -> bool + Sync),
-    act: &impl Fn() -> Result<(), Box<dyn Error>>,
-) -> Result<Vec<Duration>, Box<dyn Error>> {
+fn watched(request: &(impl Fn() -> bool + Sync), act: &impl Fn() -> Fallible<()>) -> Fallible<Vec<Duration>> {
     let mut slowest = Vec::new();
     for _ in 0..ROUNDS {
         let is_over = AtomicBool::new(false);
@@ -100,23 +92,6 @@ fn print(what: &str, slowest: &[Duration]) {
     println!("{what}: {:.1?}, {:.1?}", slowest[slowest.len() / 2], slowest[slowest.len() - 1]);
 }
 
-fn until(condition: impl Fn() -> bool) -> Result<(), Box<dyn Error>> {
-    let begun = Instant::now();
-    while !condition() {
-        if begun.elapsed() > LIMIT {
-            return Err(format!("not within {LIMIT:?}").into());
-        }
-        thread::park_timeout(Duration::from_millis(1));
-    }
-    Ok(())
-}
-
-fn node(authority: &Authority, name: &str, seed: Option<&Cluster>) -> Result<Cluster, Box<dyn Error>> {
-    let mut config = Config::default();
-    config.enabled = true;
-    config.bind_address = Ipv4Addr::LOCALHOST.into();
-    config.bind_port = 0;
-    config.seeds = seed.iter().map(|seed| seed.local_node().address.to_string()).collect();
-    config.identity = Some(authority.issue(&NodeId::new(name)?)?);
-    Ok(Cluster::new(config)?)
+fn node(authority: &Authority, name: &str, seed: Option<&Cluster>) -> Fallible<Cluster> {
+    Ok(Cluster::new(config(authority.issue(&NodeId::new(name)?)?, seed))?)
 }

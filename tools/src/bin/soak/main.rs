@@ -1,6 +1,6 @@
 //! Runs 16 node processes under faults for hours, and looks for lost writes, false deaths and leaks.
 //!
-//! `cargo run --release --example soak -- --hours 2`, on Linux and as root. Each round has writes, deletions and table
+//! `cargo run --release --package phalanx-tools --bin soak -- --hours 2`, on Linux and as root. Each round has writes, deletions and table
 //! updates during one fault of each kind, then a quiet minute, then the checks. The exit code is 0 if all checks pass, 1
 //! if one fails, and 2 if the soak cannot run. `--seed` repeats the faults of a run, though not their exact timing.
 //!

@@ -1,46 +1,30 @@
 //! Runs a cluster for a benchmark, each node as a child process of the benchmark's own binary. Nodes write
 //! continuously, take commands on standard input, and report their status as lines of numbers.
 
-#![allow(dead_code, reason = "not every benchmark uses all of it")]
-
 use std::{
     collections::BTreeMap,
-    error::Error,
     fs,
     io::{BufRead as _, BufReader, Write as _},
     net::Ipv4Addr,
     path::PathBuf,
     process::{Child, ChildStdin, Command, Stdio},
-    sync::{
-        Arc, Mutex,
-        mpsc::{Receiver, Sender, channel},
-    },
+    sync::{Arc, Mutex},
     time::{Duration, Instant, SystemTime},
 };
 
 use phalanx::{Cluster, ClusterEvent, Config, Identity};
 
-pub(crate) type Fallible<T> = Result<T, Box<dyn Error>>;
+use crate::Fallible;
 
 /// The state type that nodes write.
 pub(crate) const OF: &str = "routes";
 /// Interval between status reports.
 const TELLS_EVERY: Duration = Duration::from_millis(50);
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// Microseconds since 1970, comparable between the processes of one machine.
 pub(crate) fn wall_us() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// This process's resident memory, in bytes.
-pub(crate) fn resident() -> Fallible<u64> {
-    let status = fs::read_to_string("/proc/self/status")?;
-    let line =
-        status.lines().find(|line| line.starts_with("VmRSS:")).ok_or("no VmRSS in /proc/self/status")?;
-    let kilobytes: u64 = line.split_whitespace().nth(1).ok_or("an empty VmRSS")?.parse()?;
-    Ok(kilobytes * 1_024)
 }
 
 // ---- a node
@@ -62,14 +46,8 @@ pub(crate) struct Role {
 }
 
 impl Role {
-    pub(crate) fn of_this_process() -> Option<Self> {
-        let arguments: Vec<_> = std::env::args().skip(1).collect();
-        match &arguments[..] {
-            [role, dir, name, seed] if role == "node" => {
-                Some(Self { dir: dir.into(), name: name.clone(), seed: seed.clone() })
-            }
-            _ => None,
-        }
+    pub(crate) fn new(dir: &str, name: &str, seed: &str) -> Self {
+        Self { dir: dir.into(), name: name.into(), seed: seed.into() }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -159,15 +137,11 @@ pub(crate) struct Fleet {
     /// Declared before `dir`, so that they end before their files are removed.
     processes: BTreeMap<String, Process>,
     dir: tempfile::TempDir,
-    /// Signalled for each status report.
-    news: Receiver<()>,
-    tells: Sender<()>,
 }
 
 impl Fleet {
     pub(crate) fn new() -> Fallible<Self> {
-        let (tells, news) = channel();
-        Ok(Self { processes: BTreeMap::new(), dir: tempfile::tempdir()?, news, tells })
+        Ok(Self { processes: BTreeMap::new(), dir: tempfile::tempdir()? })
     }
 
     /// Starts a node with this seed (`-` for none), and returns its address.
@@ -176,7 +150,7 @@ impl Fleet {
         fs::create_dir(&dir)?;
         identity.write_to(&dir)?;
         let mut child = Command::new(std::env::current_exe()?)
-            .args(["node".as_ref(), dir.as_os_str(), name.as_ref(), seed.as_ref()])
+            .args(["flooded-node".as_ref(), dir.as_os_str(), name.as_ref(), seed.as_ref()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
@@ -186,20 +160,15 @@ impl Fleet {
         let address =
             first.strip_prefix("address ").ok_or_else(|| format!("not an address: {first}"))?.to_owned();
         let told = Arc::new(Mutex::new(Vec::new()));
-        let (heard, tells) = (Arc::clone(&told), self.tells.clone());
+        let heard = Arc::clone(&told);
         std::thread::spawn(move || {
             for line in lines.map_while(Result::ok) {
                 let numbers = line.split(' ').filter_map(|number| number.parse().ok()).collect();
                 heard.lock().map(|mut told| *told = numbers).unwrap_or_default();
-                let _ = tells.send(());
             }
         });
         self.processes.insert(name.into(), Process { child, orders, told });
         Ok(address)
-    }
-
-    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
-        self.processes.keys().map(String::as_str)
     }
 
     /// Where a node's files are.
@@ -218,15 +187,7 @@ impl Fleet {
 
     /// Waits for a condition, and returns the time taken.
     pub(crate) fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) -> Fallible<Duration> {
-        let begun = Instant::now();
-        while !holds(self) {
-            if begun.elapsed() > LIMIT {
-                let told: Vec<_> = self.names().map(|name| (name, self.told(name))).collect();
-                return Err(format!("not within {LIMIT:?}: {what}; {told:?}").into());
-            }
-            self.news.recv_timeout(LIMIT)?;
-        }
-        Ok(begun.elapsed())
+        crate::until(what, || holds(self))
     }
 
     pub(crate) fn order(&mut self, order: &str) -> Fallible<()> {

@@ -1,29 +1,19 @@
-//! Keeps one node busy for a profiler: `cargo bench --bench roles -- publisher|relay|joiner|idle [SECONDS]`. Its
-//! threads are named `role`, and those of the other nodes `rest`.
+//! Keeps one node busy for a profiler. Its threads are named `role`, and those of the other nodes `rest`.
 
-#![expect(clippy::disallowed_methods, reason = "it runs for some real seconds")]
+use std::time::{Duration, Instant};
 
-use std::{
-    error::Error,
-    net::Ipv4Addr,
-    time::{Duration, Instant},
-};
-
-use phalanx::{Authority, Cluster, Config, NodeId, SyncableState, Value};
+use phalanx::{Authority, Cluster, NodeId, SyncableState, Value};
 use tokio::runtime::Runtime;
 
-type Failure = Box<dyn Error>;
+use crate::{Fallible, LIMIT, config};
 
 const OF: &str = "records";
 const BATCH: usize = 1_000;
-const LIMIT: Duration = Duration::from_secs(60);
 
-fn main() -> Result<(), Failure> {
-    let args: Vec<_> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
-    let span = Duration::from_secs(args.get(1).map_or(Ok(10), |seconds| seconds.parse())?);
+pub(crate) fn run(name: &str, span: Duration) -> Fallible<()> {
     let authority = Authority::generate("roles")?;
     let (role, rest) = (runtime("role")?, runtime("rest")?);
-    let fleet = |count: usize, chosen: usize| -> Result<Vec<Cluster>, Failure> {
+    let fleet = |count: usize, chosen: usize| -> Fallible<Vec<Cluster>> {
         let mut nodes: Vec<Cluster> = Vec::new();
         for number in 0..count {
             let runtime = if number == chosen { &role } else { &rest };
@@ -32,11 +22,11 @@ fn main() -> Result<(), Failure> {
         rest.block_on(async { tokio::time::sleep(Duration::from_secs(8)).await }); // until all are connected to all
         Ok(nodes)
     };
-    match args.first().map(String::as_str) {
-        Some("publisher") => rest.block_on(publish(&fleet(9, 0)?[0], span, usize::MAX)),
+    match name {
+        "publisher" => rest.block_on(publish(&fleet(9, 0)?[0], span, usize::MAX)),
         // More nodes than the fanout, so that updates are relayed.
-        Some("relay") => rest.block_on(publish(&fleet(24, 12)?[0], span, 200)),
-        Some("joiner") => {
+        "relay" => rest.block_on(publish(&fleet(24, 12)?[0], span, 200)),
+        "joiner" => {
             let seed = start(&authority, &rest, 0, None)?;
             rest.block_on(fill(&seed, 1_000_000))?;
             let begun = Instant::now();
@@ -51,16 +41,16 @@ fn main() -> Result<(), Failure> {
             }
             Ok(())
         }
-        Some("idle") => {
+        "idle" => {
             let _nodes = fleet(64, 32)?;
             rest.block_on(async { tokio::time::sleep(span).await });
             Ok(())
         }
-        _ => Err("usage: roles publisher|relay|joiner|idle [SECONDS]".into()),
+        _ => Err(format!("there is no role {name}; use publisher, relay, joiner or idle").into()),
     }
 }
 
-fn runtime(name: &str) -> Result<Runtime, Failure> {
+fn runtime(name: &str) -> Fallible<Runtime> {
     Ok(tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name(name)
@@ -73,19 +63,14 @@ fn start(
     runtime: &Runtime,
     number: usize,
     seed: Option<&Cluster>,
-) -> Result<Cluster, Failure> {
-    let mut config = Config::default();
-    config.enabled = true;
-    config.bind_address = Ipv4Addr::LOCALHOST.into();
-    config.bind_port = 0;
-    config.seeds = seed.iter().map(|seed| seed.local_node().address.to_string()).collect();
-    config.identity = Some(authority.issue(&NodeId::new(format!("n{number:03}"))?)?);
-    let cluster = Cluster::new(config)?;
+) -> Fallible<Cluster> {
+    let identity = authority.issue(&NodeId::new(format!("n{number:03}"))?)?;
+    let cluster = Cluster::new(config(identity, seed))?;
     runtime.block_on(cluster.start())?;
     Ok(cluster)
 }
 
-fn batch(cluster: &Cluster, first: usize, count: usize) -> Result<Vec<SyncableState>, Failure> {
+fn batch(cluster: &Cluster, first: usize, count: usize) -> Fallible<Vec<SyncableState>> {
     let record = |number: usize| {
         let value = Value::encode(&format!("{number:031x}"))?;
         Ok(SyncableState::new(OF, format!("{number:016x}"), value, cluster.next_version(), cluster.node_id()))
@@ -93,7 +78,7 @@ fn batch(cluster: &Cluster, first: usize, count: usize) -> Result<Vec<SyncableSt
     (first..first + count).map(record).collect()
 }
 
-async fn fill(cluster: &Cluster, records: usize) -> Result<(), Failure> {
+async fn fill(cluster: &Cluster, records: usize) -> Fallible<()> {
     for first in (0..records).step_by(BATCH) {
         cluster.broadcast_many_flushed(batch(cluster, first, BATCH)?, LIMIT).await?;
     }
@@ -101,7 +86,7 @@ async fn fill(cluster: &Cluster, records: usize) -> Result<(), Failure> {
 }
 
 /// Writes `rate` updates a second, or as fast as back-pressure allows.
-async fn publish(cluster: &Cluster, span: Duration, rate: usize) -> Result<(), Failure> {
+async fn publish(cluster: &Cluster, span: Duration, rate: usize) -> Fallible<()> {
     let (begun, size) = (Instant::now(), BATCH.min(rate / 100));
     for number in 0.. {
         if begun.elapsed() > span {

@@ -1,27 +1,21 @@
 //! Measures a node whose key takes long to sign: how soon it is connected to all peers, whether they doubt it, and the
 //! latency of its unsigned updates while signed ones keep the key busy. The node has a single-threaded runtime.
-//! `cargo bench --bench slow_key [-- <peers> <milliseconds a signature>]`
-
-#![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
 use std::{
-    error::Error,
-    net::Ipv4Addr,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures_util::StreamExt;
-use phalanx::{Authority, Cluster, Config, Identity, NodeId, SignatureScheme, SigningKey};
+use phalanx::{Authority, Cluster, Identity, NodeId, SignatureScheme, SigningKey};
 use tokio::{
     runtime::Builder,
     time::{sleep, timeout},
 };
 
-const UPDATES: usize = 500;
-const LIMIT: Duration = Duration::from_secs(300);
+use crate::{Fallible, LIMIT, config};
 
-type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
+const UPDATES: usize = 500;
 
 struct SlowKey(rcgen::KeyPair, Duration);
 
@@ -36,9 +30,11 @@ impl SigningKey for SlowKey {
     }
 }
 
-fn main() -> Fallible<()> {
-    let mut numbers = std::env::args().skip(1).filter_map(|arg| arg.parse::<u64>().ok());
-    let (count, delay) = (numbers.next().unwrap_or(7).max(1), numbers.next().unwrap_or(500));
+/// Measures a node among `count` peers, whose key takes `delay` milliseconds for a signature.
+pub(crate) fn run(count: u64, delay: u64) -> Fallible<()> {
+    if count == 0 {
+        return Err("there must be at least one peer".into());
+    }
     for delay in [None, Some(Duration::from_millis(delay))] {
         let authority = Authority::generate("bench")?;
         let others = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
@@ -72,13 +68,8 @@ fn slowed(identity: &Identity, delay: Duration) -> Fallible<Identity> {
 }
 
 fn node(identity: Identity, seed: Option<&Cluster>) -> Fallible<Cluster> {
-    let mut config = Config::default();
-    config.enabled = true;
-    config.bind_address = Ipv4Addr::LOCALHOST.into();
-    config.bind_port = 0;
+    let mut config = config(identity, seed);
     config.sign_types = ["signed".into()].into();
-    config.seeds = seed.iter().map(|seed| seed.local_node().address.to_string()).collect();
-    config.identity = Some(identity);
     Ok(Cluster::new(config)?)
 }
 

@@ -1,21 +1,8 @@
 //! Floods one node of a writing cluster with handshakes: with a valid certificate from one address and from many, and
 //! from addresses that never answer. Measures CPU, memory, false deaths, update latency and the time to join.
-//! `cargo bench --bench floods [-- <nodes> <seconds a flood>]`; all traffic stays on loopback.
 
-#![expect(
-    clippy::disallowed_methods,
-    clippy::cast_precision_loss,
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "a benchmark measures real time, in round numbers"
-)]
+#![expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "figures are round numbers")]
 #![expect(clippy::unwrap_used, reason = "it may fail")]
-
-mod common;
-#[path = "../tests/common/flood.rs"]
-mod flood;
-#[path = "../tests/common/mint.rs"]
-mod mint;
 
 use std::{
     fs,
@@ -28,10 +15,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Fallible, Fleet, Role, Writes, wall_us};
-use mint::Mint;
 use phalanx::{ClusterEvent, EventData, EventKind};
 use tokio::runtime::Runtime;
+
+use crate::{
+    Fallible, flood,
+    mint::{self, Mint},
+    processes::{Fleet, Role, Writes, wall_us},
+};
 
 /// Handshakes that are tried in a second.
 const RATE: u64 = 2_000;
@@ -45,12 +36,7 @@ const WRITES: Writes = Writes { every: Duration::from_millis(100), keys: 100 };
 /// The flooded node, which is also the newcomers' seed.
 const ATTACKED: &str = "n00";
 
-fn main() -> Fallible<()> {
-    if let Some(role) = Role::of_this_process() {
-        return node(&role);
-    }
-    let mut numbers = std::env::args().skip(1).filter_map(|argument| argument.parse::<u64>().ok());
-    let (nodes, seconds) = (numbers.next().unwrap_or(16), numbers.next().unwrap_or(20));
+pub(crate) fn run(nodes: u64, seconds: u64) -> Fallible<()> {
     if nodes < 2 || seconds < 4 {
         return Err("there must be two nodes at least, and four seconds for each flood".into());
     }
@@ -74,7 +60,7 @@ struct Told {
     p99_us: u64,
 }
 
-fn node(role: &Role) -> Fallible<()> {
+pub(crate) fn node(role: &Role) -> Fallible<()> {
     let doubts = [(); 2].map(|()| Arc::new(AtomicU64::new(0)));
     let times = Arc::new(Mutex::new(Vec::<u64>::new()));
     let ([suspicions, deaths], heard, me) = (doubts.clone(), Arc::clone(&times), role.name().to_owned());

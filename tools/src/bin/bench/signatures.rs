@@ -1,29 +1,19 @@
 //! Measures the cost of signed records: signing and verifying on one core, and update latency among eight nodes and
 //! join time over loopback, with and without signatures. Also times a drain with roles off and enforced.
-//! `cargo bench --bench signatures [-- <records> <updates>]`; a record has a key of 16 bytes and a value of 32.
+//! A record has a key of 16 bytes and a value of 32.
 
-#![expect(clippy::disallowed_methods, clippy::cast_precision_loss, reason = "a benchmark measures real time")]
-
-use std::{
-    error::Error,
-    net::Ipv4Addr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use phalanx::lb::{Change, Drain, Drains};
-use phalanx::{Authority, Cluster, Config, Grants, NodeId, Roles, Sign, StateType, SyncableState, Value};
+use phalanx::{Authority, Cluster, Grants, NodeId, Roles, Sign, StateType, SyncableState, Value};
+
+use crate::{Fallible, LIMIT, config, until};
 
 const OF: &str = "records";
 const NODES: usize = 8;
 const BATCH: usize = 10_000;
-/// How long anything may take.
-const LIMIT: Duration = Duration::from_secs(600);
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let mut numbers = std::env::args().skip(1).filter_map(|arg| arg.parse::<usize>().ok());
-    let records = numbers.next().unwrap_or(100_000);
-    let updates = numbers.next().unwrap_or(500);
+pub(crate) fn run(records: usize, updates: usize) -> Fallible<()> {
     if records == 0 || updates == 0 {
         return Err("there must be at least one record and one update".into());
     }
@@ -37,8 +27,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Signs and verifies a record-sized message with the default curve and provider.
-fn primitives() -> Result<(), Box<dyn Error>> {
-    let provider = provider();
+fn primitives() -> Fallible<()> {
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
     let key = rcgen::KeyPair::generate()?;
     let der = rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der())?;
     let signing = provider.key_provider.load_private_key(der)?;
@@ -68,14 +58,6 @@ fn primitives() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    #[cfg(feature = "aws-lc-rs")]
-    let provider = rustls::crypto::aws_lc_rs::default_provider();
-    #[cfg(not(feature = "aws-lc-rs"))]
-    let provider = rustls::crypto::ring::default_provider();
-    Arc::new(provider)
-}
-
 type Node = (tokio::runtime::Runtime, Cluster);
 
 fn node(
@@ -83,40 +65,35 @@ fn node(
     name: &str,
     seed: Option<&Cluster>,
     (sign, roles): (Sign, Roles),
-) -> Result<Node, Box<dyn Error>> {
+) -> Fallible<Node> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let mut config = Config::default();
-    config.enabled = true;
-    config.bind_address = Ipv4Addr::LOCALHOST.into();
-    config.bind_port = 0;
+    let grants = if seed.is_none() { Grants::operator() } else { Grants::default() };
+    let mut config = config(authority.issue_granted(&NodeId::new(name)?, &grants)?, seed);
     config.sign = sign;
     config.roles = roles;
-    config.seeds = seed.iter().map(|seed| seed.local_node().address.to_string()).collect();
-    let grants = if seed.is_none() { Grants::operator() } else { Grants::default() };
-    config.identity = Some(authority.issue_granted(&NodeId::new(name)?, &grants)?);
     let cluster = Cluster::new(config)?;
     runtime.block_on(cluster.start())?;
     Ok((runtime, cluster))
 }
 
 /// Eight nodes in one process, all connected. The first is an operator.
-fn fleet(authority: &Authority, settings: (Sign, Roles)) -> Result<Vec<Node>, Box<dyn Error>> {
+fn fleet(authority: &Authority, settings: (Sign, Roles)) -> Fallible<Vec<Node>> {
     let mut fleet = vec![node(authority, "n0", None, settings)?];
     for number in 1..NODES {
         let seed = fleet[0].1.clone();
         fleet.push(node(authority, &format!("n{number}"), Some(&seed), settings)?);
     }
-    wait(|| fleet.iter().all(|(_, node)| node.cluster_size() == NODES))?;
+    until("all see all", || fleet.iter().all(|(_, node)| node.cluster_size() == NODES))?;
     let linked = |(_, node): &Node| {
         let peers = fleet.iter().map(|(_, peer)| peer.node_id()).filter(|peer| *peer != node.node_id());
         peers.into_iter().all(|peer| node.explain(&peer).is_some_and(|why| why.connection.is_some()))
     };
-    wait(|| fleet.iter().all(linked))?;
+    until("all are connected", || fleet.iter().all(linked))?;
     Ok(fleet)
 }
 
 /// How long a drain takes until every node has obeyed it and the operator knows that. The two clusters take turns.
-fn drain(drains: usize) -> Result<(), Box<dyn Error>> {
+fn drain(drains: usize) -> Fallible<()> {
     let mut clusters = Vec::new();
     for roles in [Roles::Off, Roles::Enforce] {
         let fleet = fleet(&Authority::generate("bench")?, (Sign::Claims, roles))?;
@@ -156,7 +133,7 @@ fn drain(drains: usize) -> Result<(), Box<dyn Error>> {
 }
 
 /// How long one small update takes to all nodes.
-fn spread(authority: &Authority, sign: Sign, updates: usize) -> Result<(), Box<dyn Error>> {
+fn spread(authority: &Authority, sign: Sign, updates: usize) -> Fallible<()> {
     let fleet = fleet(authority, (sign, Roles::Off))?;
     let of = StateType::from(OF);
     let bytes = || fleet.iter().map(|(_, node)| node.stats().gossip.counters.bytes_sent).sum::<u64>();
@@ -189,7 +166,7 @@ fn spread(authority: &Authority, sign: Sign, updates: usize) -> Result<(), Box<d
 }
 
 /// How long a joiner takes to take over that many records.
-fn join(authority: &Authority, sign: Sign, records: usize) -> Result<(), Box<dyn Error>> {
+fn join(authority: &Authority, sign: Sign, records: usize) -> Fallible<()> {
     let (runtime, seed) = node(authority, "seed", None, (sign, Roles::Off))?;
     let id = seed.node_id();
     for first in (0..records).step_by(BATCH) {
@@ -201,10 +178,10 @@ fn join(authority: &Authority, sign: Sign, records: usize) -> Result<(), Box<dyn
             (first..records.min(first + BATCH)).map(record).collect::<Result<Vec<_>, phalanx::Error>>()?;
         runtime.block_on(seed.broadcast_many_flushed(batch, LIMIT))?;
     }
-    wait(|| seed.stats().gossip.counters.records_spread >= records as u64)?;
+    until("the records are spread", || seed.stats().gossip.counters.records_spread >= records as u64)?;
     let begun = Instant::now();
     let (_kept, joiner) = node(authority, "joiner", Some(&seed), (sign, Roles::Off))?;
-    wait(|| joiner.stats().gossip.counters.records_held >= records as u64)?;
+    until("the joiner has the records", || joiner.stats().gossip.counters.records_held >= records as u64)?;
     let took = begun.elapsed();
     let bytes = seed.stats().gossip.counters.sync_bytes_sent;
     println!(
@@ -212,17 +189,5 @@ fn join(authority: &Authority, sign: Sign, records: usize) -> Result<(), Box<dyn
         records as f64 / took.as_secs_f64(),
         bytes as f64 / records as f64
     );
-    Ok(())
-}
-
-fn wait(mut done: impl FnMut() -> bool) -> Result<(), Box<dyn Error>> {
-    let clock = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let begun = Instant::now();
-    while !done() {
-        if begun.elapsed() > LIMIT {
-            return Err(format!("not within {LIMIT:?}").into());
-        }
-        clock.block_on(async { tokio::time::sleep(Duration::from_millis(2)).await });
-    }
     Ok(())
 }

@@ -1,9 +1,8 @@
 //! Counts the instructions of the hottest paths with valgrind, which is independent of the machine's load.
 //!
-//! `CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo bench --profile dev --features sim,fuzzing,bench --bench instructions` fails if
-//! a path exceeds `benches/instructions.csv` by over 5 %; `-- --accept` updates that file. With another compiler than
-//! the file names, the counts are only shown, and CI fails. This profile builds a minute faster than a release, and only
-//! the change matters. `-- flat <path>` prints a flat profile of one path.
+//! `.ci/release instructions` runs this, and fails if a path exceeds `tools/instructions.csv` by over 5 %. `--accept` updates
+//! that file. With another compiler than the file names, the counts are only shown, and the stage fails. `flat PATH` prints a
+//! flat profile of one path.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +18,7 @@ use phalanx::bench::{Batch, Hub, Records};
 
 /// The limit, in percent of the baseline.
 const MOST: u64 = 105;
-const KNOWN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions.csv");
+const KNOWN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.csv");
 
 /// A path's name, and a function that runs it a number of times.
 type Way = (&'static str, fn(usize));
@@ -72,7 +71,7 @@ const ROUNDS: usize = 200;
 const GAPS: usize = 8_000;
 
 fn main() -> ExitCode {
-    let args: Vec<_> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
+    let args: Vec<_> = std::env::args().skip(1).collect();
     let args: Vec<_> = args.iter().map(String::as_str).collect();
     let done = match args[..] {
         ["take", path, times] => return take(path, times),

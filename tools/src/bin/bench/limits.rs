@@ -1,11 +1,7 @@
 //! Measures `Limits` on eight nodes over loopback: the cost of a check, memory and traffic of cold keys, and how closely
-//! a limit is used and kept through faults. `cargo bench --bench limits [-- checks|faults]`
-
-#![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
-#![expect(clippy::cast_precision_loss, reason = "counts of requests")]
+//! a limit is used and kept through faults.
 
 use std::{
-    error::Error,
     hint::black_box,
     net::{Ipv4Addr, SocketAddr},
     num::NonZeroU32,
@@ -18,12 +14,12 @@ use std::{
 
 use governor::{Quota, RateLimiter};
 use phalanx::{
-    Authority, Cluster, Config, NodeId,
+    Authority, Cluster, NodeId,
     lb::{Counters, Limits, Rate},
 };
 use tokio::{net::UdpSocket, runtime::Runtime};
 
-type Fallible<T> = Result<T, Box<dyn Error>>;
+use crate::{Fallible, config};
 
 const NODES: usize = 8;
 /// The rounds of a comparison, of which the fastest counts.
@@ -33,16 +29,16 @@ const RATE: Rate = Rate::per_second(LIMIT).burst(100);
 /// Requests a second, of which nine in ten go to one node.
 const DEMAND: f64 = 2_000.0;
 
-fn main() -> Fallible<()> {
-    let only = std::env::args().nth(1).filter(|arg| !arg.starts_with('-'));
+/// Runs both parts, or `only` one of them: `checks` or `faults`.
+pub(crate) fn run(only: Option<&str>) -> Fallible<()> {
     let mut fleet = Fleet::start()?;
-    if only.as_deref() != Some("faults") {
+    if only != Some("faults") {
         checks(&fleet)?;
     }
-    if only.as_deref() != Some("checks") {
+    if only != Some("checks") {
         faults(&mut fleet)?;
     }
-    if only.as_deref() != Some("faults") {
+    if only != Some("faults") {
         let counters = Counters::attach(&fleet.nodes[0].cluster)?;
         time("Counters add + sum, 10000 keys", 10_000, |key| {
             black_box((counters.add(key, 1, Duration::from_secs(10)).is_ok(), counters.sum(key)));
@@ -248,11 +244,9 @@ impl Fleet {
         let (number, runtime) = (self.nodes.len(), runtime()?);
         let port = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
         self.relays[number].port.store(port, Relaxed);
-        let mut config = Config::default();
-        config.enabled = true;
-        (config.bind_address, config.bind_port) = (Ipv4Addr::LOCALHOST.into(), port);
+        let mut config = config(self.authority.issue(&NodeId::new(format!("lb-{number}"))?)?, None);
+        config.bind_port = port;
         config.advertise_address = Some(self.relays[number].socket.local_addr()?.to_string());
-        config.identity = Some(self.authority.issue(&NodeId::new(format!("lb-{number}"))?)?);
         if number > 0 {
             config.seeds = vec![self.relays[0].socket.local_addr()?.to_string()];
         }
