@@ -36,7 +36,7 @@ async fn serve(limits: Limits) -> Result<SocketAddr, Error> {
 }
 
 #[cfg(test)]
-#[path = "../tests/common/skip.rs"]
+#[path = "../tests/support/skip.rs"]
 mod skip;
 
 #[cfg(test)]

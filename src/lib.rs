@@ -89,11 +89,6 @@
 //! | `envoy-limits` | | the agent as Envoy's rate limit service |
 //! | `testing` | | `phalanx::testing`: whole clusters in one test, on paused time |
 
-#![cfg_attr(
-    all(test, not(feature = "slow-tests")),
-    allow(dead_code, unused_imports, reason = "slow tests use the rest")
-)]
-
 #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
 compile_error!("phalanx needs one of the features `aws-lc-rs` (the default) and `ring`");
 

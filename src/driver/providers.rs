@@ -649,7 +649,6 @@ mod tests {
         assert!(newest.values().all(|version| *version > 95_000));
     }
 
-    #[cfg(feature = "slow-tests")]
     mod slow {
         use super::*;
 

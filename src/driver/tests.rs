@@ -334,7 +334,6 @@ mod recorded {
         assert_eq!(isolated(), 0);
     }
 
-    #[cfg(feature = "slow-tests")]
     mod slow {
         use super::*;
 
@@ -372,7 +371,6 @@ mod recorded {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

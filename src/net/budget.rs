@@ -342,7 +342,6 @@ mod tests {
         assert!(gate.take(address, now + Duration::from_millis(110)));
     }
 
-    #[cfg(feature = "slow-tests")]
     mod slow {
         use super::*;
 

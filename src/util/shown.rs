@@ -296,7 +296,6 @@ mod tests {
         assert!(quoted(&"x".repeat(10_000)).len() < 200);
     }
 
-    #[cfg(feature = "slow-tests")]
     mod slow {
         use super::*;
 

@@ -461,7 +461,6 @@ mod tests {
         });
     }
 
-    #[cfg(feature = "slow-tests")]
     mod slow {
         use super::*;
 

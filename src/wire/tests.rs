@@ -360,7 +360,6 @@ fn a_packet_cut_within_a_part_is_refused_and_the_parts_of_a_damaged_one_are_with
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

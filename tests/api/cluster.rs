@@ -14,7 +14,10 @@ use phalanx::{
     lb::{CircuitBreakers, CircuitState, Drain, Health},
 };
 
-use crate::common::{Log, authority, fleet, id, node, started, still_serves, text, until};
+use crate::support::{
+    nodes::{Log, authority, fleet, id, node, started, still_serves, text},
+    wait::until,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 

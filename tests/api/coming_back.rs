@@ -8,7 +8,10 @@ use std::{
 
 use phalanx::{Authority, Cluster, Config, EventData, EventKind, SeedSource, StateType};
 
-use crate::common::{authority, id, node, started, text, until};
+use crate::support::{
+    nodes::{authority, id, node, started, text},
+    wait::until,
+};
 
 fn routes() -> StateType {
     StateType::shared("routes")

@@ -1,8 +1,6 @@
 //! The public API as programs may rely on it: every name with its signature, every type with its traits. It
 //! is enough that this compiles; what the functions do is tested elsewhere.
 
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     error::Error as StdError,
@@ -321,14 +319,14 @@ fn a_name_of_the_users_own_is_a_shared_type() {
 
 #[test]
 fn the_stable_counters_exist_and_alerts_use_no_others() {
-    let page = include_str!("../docs/metrics.md");
+    let page = include_str!("../../docs/metrics.md");
     let list = page.split_once("## Stability").unwrap().1.split("\n\n").nth(2).unwrap();
     let stable: Vec<_> =
         list.split('`').skip(1).step_by(2).map(|name| format!("phalanx_{name}_total")).collect();
     for name in &stable {
         assert!(page.contains(&format!("| `{name}")), "{name} is promised");
     }
-    let words = include_str!("../contrib/alerts.yml").split(|c: char| !c.is_alphanumeric() && c != '_');
+    let words = include_str!("../../contrib/alerts.yml").split(|c: char| !c.is_alphanumeric() && c != '_');
     for name in words.filter(|word| word.starts_with("phalanx_") && word.ends_with("_total")) {
         assert!(stable.contains(&name.into()), "an alert uses {name}: list it as stable in docs/metrics.md");
     }

@@ -13,7 +13,10 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all};
 use phalanx::{Cluster, DirectFault, Error, Value};
 
-use crate::common::{authority, fleet, id, node, started, still_serves, text, until};
+use crate::support::{
+    nodes::{authority, fleet, id, node, started, still_serves, text},
+    wait::until,
+};
 
 /// A generous limit for things that must happen.
 const SOON: Duration = Duration::from_secs(30);

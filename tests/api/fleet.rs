@@ -12,7 +12,10 @@ use phalanx::{
     lb::{Backend, BackendState, Balancer, Carried, Change, Drain, DrainState, Fleet, Health},
 };
 
-use crate::common::{authority, fleet, until};
+use crate::support::{
+    nodes::{authority, fleet},
+    wait::until,
+};
 
 fn attached(nodes: &[Cluster]) -> Vec<Fleet> {
     nodes.iter().map(|node| Fleet::attach(node).unwrap()).collect()

@@ -18,9 +18,10 @@ use phalanx::{
     },
 };
 
-use crate::common::{authority, fleet, id, node, started, until};
-
-const LIMIT: Duration = Duration::from_secs(30);
+use crate::support::{
+    nodes::{authority, fleet, id, node, started},
+    wait::{LIMIT, until},
+};
 
 /// A table at each node.
 fn attached<T>(fleet: &[Cluster], attach: impl Fn(&Cluster) -> Result<T, Error>) -> Vec<T> {

@@ -1,28 +1,30 @@
-//! Tests the library's public API with nodes on real sockets.
-//!
-//! The topics share one binary, so that it is linked once and their waits overlap. A test that changes the whole process,
-//! as `tests/metrics.rs` does with its recorder, needs a binary of its own.
+//! Tests the library's public API: with nodes on real sockets, and the tables with nodes in memory on paused time.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
 
-mod api;
 mod cluster;
 mod coming_back;
-#[path = "../common/mod.rs"]
-mod common;
+mod contract;
 mod direct;
 mod fleet;
+mod functions;
 mod lb;
-#[path = "../common/lines.rs"]
-mod lines;
-#[path = "../common/mint.rs"]
-mod mint;
+#[cfg(feature = "metrics")]
+mod metrics;
 mod misuse;
+mod names;
+#[cfg(unix)]
+mod processes;
 mod providers;
 mod reload;
+mod restarts;
 mod security;
 mod signatures;
 mod strangers;
+#[path = "../support/mod.rs"]
+mod support;
+#[cfg(feature = "testing")]
+mod tables;
 mod tracing;
 mod update;
 mod waiting;

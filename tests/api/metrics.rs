@@ -1,13 +1,18 @@
 //! What a recorder of the `metrics` facade hears of two nodes on real sockets. That it hears of everything, the library's
 //! own tests see to.
 
-mod common;
-
 use std::sync::Arc;
 
-use common::{authority, node, started, until};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use phalanx::{Applied, Authority, StateProvider, StateType, SyncableState};
+
+use crate::support::{
+    nodes::{authority, node, started},
+    process::{alone, outcome},
+    wait::until,
+};
+
+const IS_ALONE: &str = "METRICS_TEST_IS_ALONE";
 
 /// The sum of the series of that name that have these labels.
 fn look(told: &PrometheusHandle, name: &str, labels: &[&str]) -> f64 {
@@ -35,6 +40,12 @@ impl StateProvider for Weights {
 
 #[tokio::test]
 async fn a_recorder_hears_what_nodes_do() {
+    // A recorder hears every node of its process, so the test repeats itself in a process of its own.
+    if std::env::var_os(IS_ALONE).is_none() {
+        let ran =
+            outcome(&alone("metrics::a_recorder_hears_what_nodes_do").env(IS_ALONE, "1").output().unwrap());
+        return assert!(ran.out.contains("1 passed"), "{}{}", ran.out, ran.err);
+    }
     let told = PrometheusBuilder::new().install_recorder().unwrap();
     let look = |name: &str, labels: &[&str]| look(&told, name, labels);
     let authority = authority();

@@ -2,7 +2,6 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},
-    process::Command,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -17,9 +16,11 @@ use phalanx::{
     Subscription, SyncableState, Validity, Value,
 };
 
-use crate::{
-    common::{Log, authority, config, fleet, id, node, started, still_serves, text, until},
+use crate::support::{
     lines::Lines,
+    nodes::{Log, authority, config, fleet, id, node, started, still_serves, text},
+    process::alone,
+    wait::until,
 };
 
 const SOON: Duration = Duration::from_secs(30);
@@ -470,8 +471,7 @@ fn a_file_with_the_environment_over_it_makes_a_node() {
                 tls = { ca = \"ca.pem\", cert = \"cert.pem\", key = \"key.pem\" }\n";
     std::fs::write(&path, toml).unwrap();
     let with = |variable: &str, value: &str| {
-        let output = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "misuse::a_file_with_the_environment_over_it_makes_a_node", "--nocapture"])
+        let output = alone("misuse::a_file_with_the_environment_over_it_makes_a_node")
             .env(FILE, &path)
             .env(variable, value)
             .output()

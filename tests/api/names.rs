@@ -4,9 +4,10 @@ use std::fs;
 
 use phalanx::{Cluster, Config, Identity, TlsOptions};
 
-use crate::{
-    common::{config, id, started, until},
+use crate::support::{
+    nodes::{config, id, started},
     openssl::{AUTHORITY, OpenSsl},
+    wait::until,
 };
 
 /// A root, an intermediate, and a certificate for each host with these alternative names.
@@ -28,7 +29,7 @@ fn company(hosts: &[(&str, &str)]) -> Option<OpenSsl> {
 
 fn settings(ssl: &OpenSsl, host: &str, rule: &str, seeds: &[&Cluster]) -> Config {
     let [chain, key] = ["chain", "key"].map(|end| format!("{host}.{end}"));
-    let mut config = config(crate::common::authority().issue(&id("unused")).unwrap(), seeds);
+    let mut config = config(crate::support::nodes::authority().issue(&id("unused")).unwrap(), seeds);
     config.identity = None;
     config.set_tls(
         TlsOptions::from_files(ssl.path("root.pem"), ssl.path(&chain), ssl.path(&key)).with_names(rule),

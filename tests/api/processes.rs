@@ -21,7 +21,11 @@ use phalanx::{
 
 use tokio::runtime::Builder;
 
-use crate::common::{authority, fleet, id, node, until};
+use crate::support::{
+    nodes::{authority, fleet, id, node},
+    process::alone,
+    wait::until,
+};
 
 /// The variable with a child's role and directory. Not `PHALANX_…`, or it would be a setting.
 const ROLE: &str = "IN_USE_ROLE";
@@ -29,8 +33,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// This test binary once more, in a role.
 fn process(role: &str, dir: &Path) -> Command {
-    let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "processes::harness_a_process_in_its_role", "--nocapture"]);
+    let mut command = alone("processes::harness_a_process_in_its_role");
     command.current_dir(dir).env(ROLE, role);
     command
 }

@@ -14,7 +14,10 @@ use phalanx::{
     Applied, EventKind, NodeId, Options, StateKey, StateProvider, StateType, SyncableState, Value,
 };
 
-use crate::common::{Log, authority, fleet, id, node, started, until};
+use crate::support::{
+    nodes::{Log, authority, fleet, id, node, started},
+    wait::until,
+};
 
 /// A provider with configurable faults.
 struct Unruly {

@@ -15,9 +15,10 @@ use std::{
 use phalanx::{Authority, Cluster, Config, EventKind, Identity, SignatureScheme, SigningKey, Validity};
 use rcgen::{KeyPair, SigningKey as _};
 
-use crate::{
-    common::{Log, authority, config, fleet, fleet_of, id, node, started, still_serves, text, until},
+use crate::support::{
     mint::Mint,
+    nodes::{Log, authority, config, fleet, fleet_of, id, node, started, still_serves, text},
+    wait::until,
 };
 
 /// A configuration that does not mistake a busy machine for a dead peer.

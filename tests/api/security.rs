@@ -4,7 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use phalanx::{Authority, Cluster, Error, EventKind, Validity};
 
-use crate::common::{Log, authority, config, fleet, id, node, started, still_serves, text, until};
+use crate::support::{
+    nodes::{Log, authority, config, fleet, id, node, started, still_serves, text},
+    wait::until,
+};
 
 /// Checks that the cluster refuses the stranger, and that both sides count it under that name.
 async fn is_refused(stranger: &Cluster, member: &Cluster, name: &str) {

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use phalanx::{Cluster, Config, EventKind, Identity, Options, Shown, Sign, StateType};
 
-use crate::common::{Log, authority, config, fleet_of, id, node, started, text, until};
+use crate::support::{
+    nodes::{Log, authority, config, fleet_of, id, node, started, text},
+    wait::until,
+};
 
 fn routes() -> StateType {
     StateType::shared("routes")

@@ -4,10 +4,11 @@
 use phalanx::{Cluster, Config, Error, Identity};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Eku, date_time_ymd};
 
-use crate::{
-    common::{config, started, text, until},
+use crate::support::{
     lines::Lines,
     mint::{Certificate, Mint, knock, listen, uri},
+    nodes::{config, started, text},
+    wait::until,
 };
 
 const NODE: &str = "spiffe://test/node/mallory";

@@ -12,9 +12,10 @@ use tracing_subscriber::{
     layer::{Context, Layer, SubscriberExt as _},
 };
 
-use crate::{
-    common::{authority, fleet_of, id, node, started, until},
+use crate::support::{
     lines::Lines,
+    nodes::{authority, fleet_of, id, node, started},
+    wait::until,
 };
 
 #[tokio::test]

@@ -11,7 +11,10 @@ use phalanx::{
     Applied, Cluster, Config, Error, EventKind, StateProvider, StateType, SyncableState, Updated, Value,
 };
 
-use crate::common::{Log, authority, fleet, id, node, started, still_serves, until};
+use crate::support::{
+    nodes::{Log, authority, fleet, id, node, started, still_serves},
+    wait::until,
+};
 
 fn keys(updated: &Updated) -> Vec<&str> {
     updated.changes.iter().map(|change| change.key.as_str()).collect()

@@ -8,7 +8,10 @@ use phalanx::{
     lb::{Drain, Drains},
 };
 
-use crate::common::{authority, fleet, id, node, started, until};
+use crate::support::{
+    nodes::{authority, fleet, id, node, started},
+    wait::until,
+};
 
 /// Nobody waits that long.
 const HOURS: Duration = Duration::from_secs(100_000);

@@ -11,15 +11,18 @@ use std::{
             net::{UnixDatagram, UnixStream},
         },
     },
-    path::{Path, PathBuf},
+    path::Path,
     process::{Command, Stdio},
 };
 
 use serde_json::json;
 
-use crate::{
-    agents::{Agent, Desk, LIMIT, Outcome, outcome},
-    common::{id, skip::skip, until},
+use crate::support::{
+    agents::Desk,
+    nodes::id,
+    process::{Outcome, Process, outcome},
+    skip::skip,
+    wait::{LIMIT, until},
 };
 
 #[tokio::test]
@@ -179,12 +182,7 @@ async fn an_agent_that_cannot_start_says_why_and_harms_nobody() {
     fs::write(desk.path("lb-2.ready"), "lb-2 127.0.0.1:1\n").unwrap();
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
     desk.configure("lb-2", &format!("bind-port = 0\nseeds = [\"{}\"]", silent.local_addr().unwrap()), "");
-    let mut seeks = Agent {
-        name: "lb-2".into(),
-        child: desk.spawn("lb-2"),
-        address: String::new(),
-        socket: desk.path("lb-2.sock"),
-    };
+    let mut seeks = desk.spawn("lb-2");
     until("a killed agent's is gone before the node serves", || !desk.path("lb-2.ready").exists()).await;
     seeks.signal("TERM");
     seeks.ended().await;
@@ -373,10 +371,8 @@ async fn a_log_that_nobody_reads_does_not_hold_up_the_node() {
     desk.configure("lb-1", "bind-port = 0", "");
     let (mut log, mut full) = std::io::pipe().unwrap();
     let mut command = desk.command(&["agent", "--config", "lb-1.toml"]);
-    let child = command.stderr(full.try_clone().unwrap()).spawn().unwrap();
+    let mut agent = desk.agent("lb-1", Process::spawn(command.stderr(full.try_clone().unwrap())));
     drop(command); // it holds an end of the pipe
-    let socket = desk.path("lb-1.sock");
-    let mut agent = Agent { name: "lb-1".into(), child, address: String::new(), socket };
     // More than fits, so that there is no room until somebody reads.
     let filler = std::thread::spawn(move || full.write_all(&vec![b'\n'; 4 << 20]));
     until("the node serves", || desk.path("lb-1.ready").exists()).await;
@@ -401,8 +397,7 @@ async fn an_agent_that_fails_ends_also_where_nobody_reads_why() {
     while full.write(b"\n").is_ok() {}
     full.set_nonblocking(false).unwrap();
     let mut command = desk.command(&["agent", "--config", "lb-1.toml"]);
-    let child = command.stderr(OwnedFd::from(full)).spawn().unwrap();
-    let mut agent = Agent { name: "lb-1".into(), child, address: String::new(), socket: PathBuf::new() };
+    let mut agent = Process::spawn(command.stderr(OwnedFd::from(full)));
     assert_eq!(agent.ended().await, Some(3));
 }
 

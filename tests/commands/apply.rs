@@ -4,9 +4,9 @@ use std::{fmt::Write as _, fs};
 
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     agents::{Agent, Desk},
-    common::until,
+    wait::until,
 };
 
 async fn alone(desk: &Desk, settings: &str) -> Agent {
@@ -180,7 +180,6 @@ async fn a_file_needs_the_grants_for_all_that_it_changes() {
     assert!(run(&desk, &agent, "apply -", &file([1], ""), 0).contains("+ web-1"));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

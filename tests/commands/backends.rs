@@ -12,9 +12,11 @@ use phalanx::{
 };
 use serde_json::{Value, json};
 
-use crate::{
-    agents::{Desk, Outcome, outcome},
-    common::{authority, node, started, until},
+use crate::support::{
+    agents::Desk,
+    nodes::{authority, node, started},
+    process::{Outcome, outcome},
+    wait::until,
 };
 
 fn run(desk: &Desk, socket: &str, arguments: &[&str]) -> Outcome {

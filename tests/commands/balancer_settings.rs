@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::agents::{Desk, outcome};
+use crate::support::{agents::Desk, process::outcome};
 
 #[test]
 fn tables_that_name_no_balancer_are_refused_with_their_line() {

@@ -13,10 +13,13 @@ use rcgen::{
 };
 use serde_json::Value;
 
-use crate::{
-    agents::{Desk, outcome},
-    common::{Log, config, fleet_of, id, node, skip::skip, started, text, until},
+use crate::support::{
+    agents::Desk,
+    nodes::{Log, config, fleet_of, id, node, started, text},
     openssl::{AUTHORITY, OpenSsl},
+    process::outcome,
+    skip::skip,
+    wait::until,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);

@@ -18,9 +18,12 @@ use tokio::{
     task::JoinHandle,
 };
 
-use crate::{
-    agents::{Agent, Desk, outcome, reserved_port},
-    common::{config, id, started, until},
+use crate::support::{
+    agents::{Agent, Desk},
+    nodes::{config, id, started},
+    ports::reserved_port,
+    process::outcome,
+    wait::until,
 };
 
 /// A backend that answers with that status until it is killed, and how often it was asked.

@@ -2,10 +2,11 @@
 
 use std::{fs, path::Path};
 
-use crate::{
+use crate::support::{
     agents::{Agent, Desk},
-    common::{skip::skip, until},
-    issuers::issuer_address,
+    ports::reserved_udp_port,
+    skip::skip,
+    wait::until,
 };
 
 #[tokio::test]
@@ -19,7 +20,7 @@ async fn the_sample_enrols_and_keeps_a_drain_over_a_restart_of_all_nodes() {
         fs::create_dir(desk.path(name)).unwrap();
         fs::write(desk.path(name).join("agent.toml"), &sample).unwrap();
         desk.line(&format!("token {name} --out {name}/token"), 0);
-        agents.push(desk.start_in(name, &[], &issuer_address()).await);
+        agents.push(desk.start_in(name, &[], &reserved_udp_port().to_string()).await);
     }
     desk.ok(&agents[0], &["drain", "web-1", "--force", "--why", "kernel update"]);
     let has_drain =
@@ -55,7 +56,7 @@ async fn an_issuers_agent_can_be_an_operator_that_passes_no_grant_on() {
     let desk = Desk::new();
     desk.line("ca init edge", 0);
     desk.line(
-        &format!("issuer create one --address {} --zone fra --operator --out one", issuer_address()),
+        &format!("issuer create one --address {} --zone fra --operator --out one", reserved_udp_port()),
         0,
     );
     let agent = desk.start_in("one", &[], "127.0.0.1:0").await;

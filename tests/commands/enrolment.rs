@@ -9,10 +9,12 @@ use std::{
 
 use phalanx::{Cluster, Config, Identity};
 
-use crate::{
-    agents::{Agent, Desk, outcome},
-    common::{skip::require, until},
-    issuers::issuer_address,
+use crate::support::{
+    agents::{Agent, Desk},
+    ports::reserved_udp_port,
+    process::outcome,
+    skip::require,
+    wait::until,
 };
 
 async fn office(settings: &str) -> (Desk, Agent) {
@@ -141,7 +143,6 @@ async fn a_program_enrols_and_renews_by_the_same_setting() {
     assert_eq!(Cluster::new(Config::load(desk.path("lb.toml")).unwrap()).unwrap().node_id(), node.node_id());
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 
@@ -241,7 +242,7 @@ mod slow {
 
     #[tokio::test]
     async fn without_an_issuer_the_command_names_its_address_and_leaves_nothing() {
-        let (desk, address) = (Desk::new(), issuer_address());
+        let (desk, address) = (Desk::new(), reserved_udp_port().to_string());
         for line in [
             "ca init edge",
             &format!("issuer create fra --address {address} --out fra"),

@@ -14,9 +14,11 @@ use phalanx::{Authority, Cluster, Config, Diagnosis};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{
-    agents::{Desk, LIMIT, outcome},
-    common::{id, started, until},
+use crate::support::{
+    agents::Desk,
+    nodes::{id, started},
+    process::outcome,
+    wait::{LIMIT, until},
 };
 
 /// Two authorities of one cluster, one node of each, and their files as they should be: `ca.pem`, `new.pem`,
@@ -141,7 +143,7 @@ async fn a_revoked_node_stays_out_however_the_lists_were_joined() {
 /// Diagnoses a file, without the warning that CI's own variable is not a setting.
 fn diagnose(path: &Path) -> Diagnosis {
     let mut found = Diagnosis::of_file(path);
-    found.warnings.retain(|warning| !warning.starts_with(crate::common::skip::REQUIRE_ALL));
+    found.warnings.retain(|warning| !warning.starts_with(crate::support::skip::REQUIRE_ALL));
     found
 }
 

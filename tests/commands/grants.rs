@@ -5,7 +5,7 @@ use std::fs;
 use phalanx::Identity;
 use serde_json::{Value, json};
 
-use crate::{agents::Desk, issuers::issuer_address, openssl::OpenSsl};
+use crate::support::{agents::Desk, openssl::OpenSsl, ports::reserved_udp_port};
 
 const ADOPTION: &str = "another operator's agent should be running";
 const THREE: &str = "--grant writes:a --grant writes:b --grant writes:c";
@@ -100,7 +100,7 @@ fn revoking_an_operator_names_those_that_can_adopt_its_orders() {
 
 #[tokio::test]
 async fn a_host_enrols_with_several_grants_and_openssl_accepts_its_chain_and_lists() {
-    let (desk, create) = (with_authority(), format!("issuer create fra --address {}", issuer_address()));
+    let (desk, create) = (with_authority(), format!("issuer create fra --address {}", reserved_udp_port()));
     desk.line(&format!("{create} {THREE} --out fra"), 0);
     let _issuer = desk.start_in("fra", &[], "127.0.0.1:0").await;
     desk.line("token job --grant writes:a --grant writes:c --out token", 0);

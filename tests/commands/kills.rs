@@ -1,8 +1,7 @@
 //! Agents that are killed or suspended, which the system's answer to a port probe tells apart.
 
-use crate::{agents::Desk, common::until};
+use crate::support::{agents::Desk, wait::until};
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 
-use super::request::{Request, allowed};
-use crate::{
-    agents::{Agent, Desk, reserved_port},
+use crate::support::{
+    agents::{Agent, Desk},
+    balancers::request::{Request, allowed},
+    ports::reserved_port,
     wait::until,
 };
 

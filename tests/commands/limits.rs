@@ -8,9 +8,11 @@ use std::{
 
 use serde_json::json;
 
-use super::request::{Request, allowed};
-use crate::{
-    agents::{Desk, outcome, reserved_port},
+use crate::support::{
+    agents::Desk,
+    balancers::request::{Request, allowed},
+    ports::reserved_port,
+    process::outcome,
     wait::until,
 };
 

@@ -1,16 +1,33 @@
-//! Tests the `phalanx` program as a process: its certificate commands, the agent, its checks and its HTTP server.
+//! Tests the `phalanx` program as a process, without balancers: its commands, the agent, and files as people save them.
 
+#![cfg(unix)]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
 
-#[cfg(all(unix, feature = "agent"))]
 mod agent;
-#[cfg(all(unix, feature = "agent"))]
-#[path = "../common/agents.rs"]
-mod agents;
-#[cfg(all(unix, feature = "agent"))]
+mod apply;
+mod backends;
+mod balancer_settings;
+mod certificates;
 mod checking;
 mod cli;
-#[path = "../common/mod.rs"]
-mod common;
-#[cfg(all(unix, feature = "ui"))]
+mod defaults;
+mod enrolment;
+mod files;
+mod grants;
+mod kills;
+#[cfg(target_os = "linux")]
+mod limit_rules;
+#[cfg(target_os = "linux")]
+mod limits;
+mod mistakes;
+mod network;
+mod orders;
+mod readers;
+mod roles;
+mod rolling;
+#[path = "../support/mod.rs"]
+mod support;
+mod trust;
+mod unusual;
+#[cfg(feature = "ui")]
 mod web;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::agents::{Desk, outcome, reserved_port};
+use crate::support::{agents::Desk, ports::reserved_port, process::outcome};
 
 /// The exit code and output of `doctor` for an agent with these tables.
 fn doctor(desk: &Desk, tables: &str) -> (Option<i32>, String) {

@@ -1,9 +1,6 @@
 //! Diagnostics for unreachable addresses. Cases that need their own networks are in `tests/netns`.
 
-use crate::{
-    agents::{Desk, outcome},
-    common::until,
-};
+use crate::support::{agents::Desk, process::outcome, wait::until};
 
 #[test]
 fn doctor_names_a_seed_of_a_family_that_the_node_does_not_speak() {

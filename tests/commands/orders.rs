@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     agents::{Agent, Desk},
-    common::until,
+    wait::until,
 };
 
 #[track_caller]
@@ -109,7 +109,6 @@ async fn each_order_and_its_end_is_one_line_at_every_agent() {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -9,9 +9,12 @@ use std::{
 
 use phalanx::control::Control;
 
-use crate::{
-    agents::{Agent, Desk, outcome},
-    common::{node, skip::skip, started, until},
+use crate::support::{
+    agents::{Agent, Desk},
+    nodes::{node, started},
+    process::{Process, outcome},
+    skip::skip,
+    wait::until,
 };
 
 const SERVICE_ID: u32 = 61_001;
@@ -21,9 +24,9 @@ const READER: &str = "--reuid=61002 --regid=61002 --groups=61100";
 const STRANGER: &str = "--reuid=61003 --regid=61003 --clear-groups";
 
 /// A directory that all users can enter, with the program and a service's directory `run`.
-struct Host(Desk);
+struct SharedDesk(Desk);
 
-impl Host {
+impl SharedDesk {
     fn new() -> Option<Self> {
         if !Command::new("setpriv")
             .args(READER.split(' '))
@@ -73,8 +76,9 @@ impl Host {
     async fn start(&self, socket: &str) -> Agent {
         let ready = format!("run/{}.ready", socket.replace('/', "-"));
         let line = format!("agent --config lb-1.toml --socket {socket} --ready-file {ready} --log error");
-        let child = self.command(SERVICE, &line).spawn().unwrap();
-        let agent = Agent { name: "lb-1".into(), child, address: String::new(), socket: self.0.path(socket) };
+        let process = Process::spawn(&mut self.command(SERVICE, &line));
+        let agent =
+            Agent { name: "lb-1".into(), process, address: String::new(), socket: self.0.path(socket) };
         until("the agent serves", || self.0.path(&ready).exists()).await;
         agent
     }
@@ -82,7 +86,7 @@ impl Host {
 
 #[tokio::test]
 async fn a_reader_can_read_everything_and_change_nothing() {
-    let Some(host) = Host::new() else { return };
+    let Some(host) = SharedDesk::new() else { return };
     let _agent = host.start("run/agent.sock").await;
     host.run(SERVICE, "backends add web-1 10.0.0.1:80", 0);
     host.run(SERVICE, "limits set all api/* 5/s", 0);
@@ -105,7 +109,7 @@ async fn a_reader_can_read_everything_and_change_nothing() {
 
 #[tokio::test]
 async fn readers_cannot_use_up_the_connections_of_the_owner() {
-    let Some(host) = Host::new() else { return };
+    let Some(host) = SharedDesk::new() else { return };
     let agent = host.start("run/agent.sock").await;
     host.run(SERVICE, "set notes k v", 0);
     let watch =
@@ -125,7 +129,7 @@ async fn readers_cannot_use_up_the_connections_of_the_owner() {
 
 #[tokio::test]
 async fn a_command_refuses_another_users_socket_at_a_path_that_anybody_could_take() {
-    let Some(host) = Host::new() else { return };
+    let Some(host) = SharedDesk::new() else { return };
     fs::create_dir(host.0.path("tmp")).unwrap();
     host.set_mode("tmp", 0o1777);
     let _agents = [
@@ -150,7 +154,7 @@ async fn a_command_refuses_another_users_socket_at_a_path_that_anybody_could_tak
 
 #[test]
 fn a_group_that_cannot_be_admitted_is_reported() {
-    let Some(host) = Host::new() else { return };
+    let Some(host) = SharedDesk::new() else { return };
     for (group, fault) in [
         ("no-such-group", "there is no such group"),
         ("root", "cannot be opened to group 0"),

@@ -7,9 +7,12 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{
-    agents::{Agent, Desk, outcome},
-    common::{id, skip::require, until},
+use crate::support::{
+    agents::{Agent, Desk},
+    nodes::id,
+    process::outcome,
+    skip::require,
+    wait::until,
 };
 
 /// Starts an agent. A name that begins with `ops` is an operator's, and one that ends in `disk` persists its state.
@@ -229,7 +232,6 @@ async fn roles_lists_obstacles_and_adopted_orders_and_a_reload_does_not_change_t
     assert!(["roles", "guard-types", "socket-readers"].iter().all(|key| waiting.contains(key)), "{waiting}");
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -8,11 +8,13 @@ use std::{
 use phalanx::{Cluster, Identity, Sign};
 use rcgen::{CertificateParams, CustomExtension, date_time_ymd};
 
-use crate::{
-    agents::{Desk, outcome},
-    common::{config, id, started, text, until},
+use crate::support::{
+    agents::Desk,
     mint::{Certificate, Mint, knock},
+    nodes::{config, id, started, text},
     openssl::{AUTHORITY, OpenSsl},
+    process::outcome,
+    wait::until,
 };
 
 const ALPN: &str = "phalanx/1";

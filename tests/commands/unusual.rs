@@ -9,9 +9,9 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     agents::{Agent, Desk},
-    common::until,
+    wait::until,
 };
 
 /// Suspends an agent until dropped.
@@ -174,7 +174,6 @@ async fn a_reload_prints_changes_in_toml_syntax() {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 
@@ -191,7 +190,7 @@ mod slow {
                 output.contains("has not answered within 5 s") && output.contains("kill -CONT"),
                 "{output}"
             );
-            assert!(output.contains(&format!("process {}", one.child.id())), "{output}");
+            assert!(output.contains(&format!("process {}", one.process.id())), "{output}");
         }
         drop(stopped);
         desk.ok(&one, &["members"]);

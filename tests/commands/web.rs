@@ -7,83 +7,34 @@ use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{SocketAddr, TcpListener, TcpStream},
     path::Path,
-    process::{Child, Command, Stdio},
-    sync::{Arc, Mutex},
-    time::Duration,
 };
 
-use tempfile::TempDir;
-
-use crate::{
-    agents::reserved_port,
-    common::{authority, id, skip::skip, until},
+use crate::support::{
+    agents::{Agent, Desk},
+    ports::reserved_port,
+    skip::skip,
+    wait::{LIMIT, until},
 };
 
-/// Timeout for the agent's own timers, which take seconds.
-const LIMIT: Duration = Duration::from_secs(60);
-
-/// An agent without peers, and its log. Killed on drop.
-struct Agent {
-    dir: TempDir,
-    child: Child,
-    log: Arc<Mutex<Vec<String>>>,
+/// Starts the agent `a`, without peers.
+async fn start(desk: &Desk, options: &[&str]) -> Agent {
+    desk.configure("a", "bind-port = 0", "");
+    let mut command = desk.command(&[&["agent", "--config", "a.toml"], options].concat());
+    desk.serving("a", || desk.agent("a", desk.logged("a", &mut command))).await
 }
 
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// The rest of the log line that contains `mark`.
+fn logged(desk: &Desk, mark: &str) -> Option<String> {
+    let log = desk.log("a");
+    let (whole_lines, _) = log.rsplit_once('\n')?;
+    whole_lines.lines().find_map(|line| Some(line.split_once(mark)?.1.to_owned()))
 }
 
-impl Agent {
-    async fn start(options: &[&str]) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        authority().issue(&id("a")).unwrap().write_to(dir.path()).unwrap();
-        let config = "[cluster]\nenabled = true\nbind-address = \"127.0.0.1\"\nbind-port = 0\n\
-                      tls = { ca = \"ca.pem\", cert = \"cert.pem\", key = \"key.pem\" }\n";
-        fs::write(dir.path().join("node.toml"), config).unwrap();
-        let mut child = Command::new(env!("CARGO_BIN_EXE_phalanx"))
-            .current_dir(dir.path())
-            .args(["--socket", "socket", "agent", "--config", "node.toml", "--ready-file", "ready"])
-            .args(options)
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let (log, lines) =
-            (Arc::<Mutex<Vec<String>>>::default(), BufReader::new(child.stderr.take().unwrap()));
-        let noted = Arc::clone(&log);
-        std::thread::spawn(move || {
-            lines.lines().map_while(Result::ok).for_each(|line| noted.lock().unwrap().push(line));
-        });
-        let agent = Self { dir, child, log };
-        until("the node serves", || agent.dir.path().join("ready").exists()).await;
-        agent
-    }
-
-    /// The rest of the log line that contains `mark`.
-    fn logged(&self, mark: &str) -> Option<String> {
-        let log = self.log.lock().unwrap();
-        log.iter().find_map(|line| Some(line.split_once(mark)?.1.to_owned()))
-    }
-
-    /// Waits for the address at which `what` is served.
-    async fn site(&self, what: &str) -> SocketAddr {
-        let mark = format!("{what} at http://");
-        until("it says where it serves", || self.logged(&mark).is_some()).await;
-        self.logged(&mark).unwrap().split('/').next().unwrap().parse().unwrap()
-    }
-
-    fn run(&self, arguments: &[&str]) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
-        let output = command
-            .current_dir(self.dir.path())
-            .args(["--socket", "socket"])
-            .args(arguments)
-            .output()
-            .unwrap();
-        assert!(output.status.success(), "{output:?}");
-    }
+/// Waits for the address at which `what` is served.
+async fn address_of(desk: &Desk, what: &str) -> SocketAddr {
+    let mark = format!("{what} at http://");
+    until("it says where it serves", || logged(desk, &mark).is_some()).await;
+    logged(desk, &mark).unwrap().split('/').next().unwrap().parse().unwrap()
 }
 
 /// Sends bytes and reads what comes until the other side closes.
@@ -112,8 +63,9 @@ fn names(text: &str) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn dashboard_and_alerts_name_only_what_an_agent_serves() {
-    let agent = Agent::start(&["--metrics", "127.0.0.1:0"]).await;
-    let site = agent.site("metrics").await;
+    let desk = Desk::new();
+    let _agent = start(&desk, &["--metrics", "127.0.0.1:0"]).await;
+    let site = address_of(&desk, "metrics").await;
     let page = get(site, "/metrics");
     assert_eq!(status(&page), "200");
     assert!(page.contains("\r\ncontent-type: text/plain; version=0.0.4"), "{page}");
@@ -142,15 +94,16 @@ async fn dashboard_and_alerts_name_only_what_an_agent_serves() {
 
 #[tokio::test]
 async fn the_series_of_a_pool_and_a_drain_leave_the_page_with_them() {
-    let agent = Agent::start(&["--metrics", "127.0.0.1:0"]).await;
-    let site = agent.site("metrics").await;
+    let desk = Desk::new();
+    let agent = start(&desk, &["--metrics", "127.0.0.1:0"]).await;
+    let site = address_of(&desk, "metrics").await;
     let has = |series: &str| get(site, "/metrics").contains(&format!("\nphalanx_{series}"));
     assert!(has(&format!(r#"build_info{{node_id="a",version="{}"}} 1"#, env!("CARGO_PKG_VERSION"))));
     for name in ["web-1", "web-2"] {
-        agent.run(&["backends", "add", name, &reserved_port().to_string(), "--pool", "web"]);
+        desk.ok(&agent, &["backends", "add", name, &reserved_port().to_string(), "--pool", "web"]);
     }
-    agent.run(&["drain", "web-1"]);
-    agent.run(&["limits", "set", "all", "*", "1/s"]);
+    desk.ok(&agent, &["drain", "web-1"]);
+    desk.ok(&agent, &["limits", "set", "all", "*", "1/s"]);
     for series in [
         r#"pool_backends{node_id="a",pool="web"} 2"#,
         r#"pool_backends_ready{node_id="a",pool="web"} 1"#,
@@ -160,9 +113,9 @@ async fn the_series_of_a_pool_and_a_drain_leave_the_page_with_them() {
     ] {
         until(series, || has(series)).await;
     }
-    agent.run(&["undrain", "web-1"]);
+    desk.ok(&agent, &["undrain", "web-1"]);
     for name in ["web-1", "web-2"] {
-        agent.run(&["backends", "remove", name, "--below-floor"]);
+        desk.ok(&agent, &["backends", "remove", name, "--below-floor"]);
     }
     for series in ["pool_backends{", "pool_backends_ready{", "drain_oldest_timestamp_seconds{"] {
         until(&format!("{series} is gone"), || !has(series)).await;
@@ -171,8 +124,9 @@ async fn the_series_of_a_pool_and_a_drain_leave_the_page_with_them() {
 
 #[tokio::test]
 async fn a_page_is_served_with_a_policy_that_forbids_what_it_does_not_need() {
-    let agent = Agent::start(&["--ui", "127.0.0.1:0"]).await;
-    let site = agent.site("live view").await;
+    let desk = Desk::new();
+    let agent = start(&desk, &["--ui", "127.0.0.1:0"]).await;
+    let site = address_of(&desk, "live view").await;
     for (path, kind) in [("/", "text/html"), ("/app.js", "text/javascript"), ("/style.css", "text/css")] {
         let answer = get(site, path);
         assert_eq!(status(&answer), "200", "{path}");
@@ -188,7 +142,7 @@ async fn a_page_is_served_with_a_policy_that_forbids_what_it_does_not_need() {
     {
         assert_eq!(status(&get(site, path)), expected, "{path}");
     }
-    agent.run(&["set", "orders", "a b", "<b>"]);
+    desk.ok(&agent, &["set", "orders", "a b", "<b>"]);
     let table = get(site, "/state?type=orders&filter=a+b");
     assert!(table.contains(r#""key":"a b""#) && table.contains(r#""value":"<b>""#), "{table}");
     let post = format!("POST /state HTTP/1.1\r\nHost: {site}\r\nContent-Length: 0\r\n\r\n");
@@ -197,8 +151,10 @@ async fn a_page_is_served_with_a_policy_that_forbids_what_it_does_not_need() {
 
 #[tokio::test]
 async fn host_names_are_refused_to_prevent_dns_rebinding() {
-    let agent = Agent::start(&["--ui", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]).await;
-    for (site, path) in [(agent.site("live view").await, "/live"), (agent.site(" metrics").await, "/metrics")]
+    let desk = Desk::new();
+    let _agent = start(&desk, &["--ui", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]).await;
+    for (site, path) in
+        [(address_of(&desk, "live view").await, "/live"), (address_of(&desk, " metrics").await, "/metrics")]
     {
         let ask = |host: &str| send(site, format!("GET {path} HTTP/1.1\r\n{host}\r\n\r\n").as_bytes());
         assert_eq!(status(&ask(&format!("Host: evil.example:{}", site.port()))), "421");
@@ -209,15 +165,16 @@ async fn host_names_are_refused_to_prevent_dns_rebinding() {
 
 #[tokio::test]
 async fn events_come_as_they_happen() {
-    let agent = Agent::start(&["--ui", "127.0.0.1:0"]).await;
-    let site = agent.site("live view").await;
+    let desk = Desk::new();
+    let agent = start(&desk, &["--ui", "127.0.0.1:0"]).await;
+    let site = address_of(&desk, "live view").await;
     let mut stream = TcpStream::connect(site).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     stream.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
     let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
     assert!(lines.any(|line| line == "event: view"));
     assert!(lines.next().unwrap().contains(r#""node_id":"a""#));
-    agent.run(&["set", "orders", "web-1", "draining"]);
+    desk.ok(&agent, &["set", "orders", "web-1", "draining"]);
     assert!(lines.any(|line| line == "event: event"));
     let event = lines.next().unwrap();
     assert!(event.contains(r#""kind":"state-changed""#) && event.contains("web-1"), "{event}");
@@ -225,8 +182,9 @@ async fn events_come_as_they_happen() {
 
 #[tokio::test]
 async fn bad_clients_are_let_go_and_others_are_served() {
-    let agent = Agent::start(&["--metrics", "127.0.0.1:0"]).await;
-    let site = agent.site("metrics").await;
+    let desk = Desk::new();
+    let _agent = start(&desk, &["--metrics", "127.0.0.1:0"]).await;
+    let site = address_of(&desk, "metrics").await;
     let huge = format!("GET /metrics HTTP/1.1\r\nHost: {site}\r\nX: {}\r\n\r\n", "x".repeat(1 << 20));
     let answer = send(site, huge.as_bytes());
     assert!(answer.is_empty() || status(&answer) == "431", "{answer}");
@@ -235,8 +193,9 @@ async fn bad_clients_are_let_go_and_others_are_served() {
 
 #[tokio::test]
 async fn one_host_cannot_keep_another_from_the_numbers() {
-    let agent = Agent::start(&["--metrics", "127.0.0.1:0"]).await;
-    let site = agent.site("metrics").await;
+    let desk = Desk::new();
+    let _agent = start(&desk, &["--metrics", "127.0.0.1:0"]).await;
+    let site = address_of(&desk, "metrics").await;
     // More connections than the limit, none with a complete request.
     let slow = |_| {
         let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)?;
@@ -258,8 +217,9 @@ async fn one_host_cannot_keep_another_from_the_numbers() {
 
 #[tokio::test]
 async fn a_stalled_stream_is_disconnected() {
-    let agent = Agent::start(&["--ui", "127.0.0.1:0"]).await;
-    let site = agent.site("live view").await;
+    let desk = Desk::new();
+    let agent = start(&desk, &["--ui", "127.0.0.1:0"]).await;
+    let site = address_of(&desk, "live view").await;
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
     socket.set_recv_buffer_size(4_096).unwrap();
     socket.connect(&site.into()).unwrap();
@@ -278,8 +238,10 @@ async fn a_stalled_stream_is_disconnected() {
     }
     until("it is connected", || ports() == 1).await;
     let key = "\u{1}".repeat(500); // long once it is written down
-    let output =
-        (0..5_000).take_while(|_| ports() == 1).inspect(|_| agent.run(&["set", "orders", &key, "x"])).count();
+    let output = (0..5_000)
+        .take_while(|_| ports() == 1)
+        .inspect(|_| _ = desk.ok(&agent, &["set", "orders", &key, "x"]))
+        .count();
     assert!((50..5_000).contains(&output), "let go after {output} changes");
     assert_eq!(status(&get(site, "/")), "200");
 }
@@ -288,18 +250,20 @@ async fn a_stalled_stream_is_disconnected() {
 async fn a_port_that_is_taken_keeps_no_node_from_serving_and_is_waited_for() {
     let other = TcpListener::bind(reserved_port()).unwrap();
     let port = other.local_addr().unwrap().port().to_string();
-    let agent = Agent::start(&["--metrics", &port]).await;
-    until("it says so", || agent.logged("no metrics").is_some_and(|said| said.contains(&port))).await;
-    agent.run(&["members"]);
+    let desk = Desk::new();
+    let agent = start(&desk, &["--metrics", &port]).await;
+    until("it says so", || logged(&desk, "no metrics").is_some_and(|said| said.contains(&port))).await;
+    desk.ok(&agent, &["members"]);
     drop(other);
-    let site = agent.site("metrics").await;
+    let site = address_of(&desk, "metrics").await;
     assert_eq!(status(&get(site, "/metrics")), "200");
 }
 
 #[tokio::test]
 async fn a_scrape_during_the_end_of_the_agent_is_whole_or_not_begun() {
-    let mut agent = Agent::start(&["--metrics", "127.0.0.1:0"]).await;
-    let site = agent.site("metrics").await;
+    let desk = Desk::new();
+    let mut agent = start(&desk, &["--metrics", "127.0.0.1:0"]).await;
+    let site = address_of(&desk, "metrics").await;
     let request = format!("GET /metrics HTTP/1.1\r\nHost: {site}\r\nConnection: close\r\n\r\n");
     // Whether there was an answer; it has to be whole.
     let scrape = |mut stream: TcpStream| {
@@ -314,9 +278,9 @@ async fn a_scrape_during_the_end_of_the_agent_is_whole_or_not_begun() {
         true
     };
     assert!(scrape(TcpStream::connect(site).unwrap()));
-    Command::new("kill").arg(agent.child.id().to_string()).status().unwrap();
+    agent.signal("TERM");
     while let Ok(stream) = TcpStream::connect(site) {
         scrape(stream);
     }
-    assert!(agent.child.wait().unwrap().success());
+    assert_eq!(agent.ended().await, Some(0));
 }

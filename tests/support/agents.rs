@@ -1,28 +1,28 @@
 //! Runs real agents with real certificates in a temporary directory, and the commands and sockets that control them.
 
-#![allow(dead_code, reason = "not every test binary uses all of it")]
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
 use std::{
+    ffi::OsStr,
     fs,
     io::{BufRead, BufReader, Write},
-    net::SocketAddr,
     os::unix::net::UnixStream,
-    path::PathBuf,
-    process::{Child, Command, Stdio},
-    time::Duration,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
 };
 
 use phalanx::Authority;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::{id, skip::REQUIRE_ALL, until};
+use crate::support::{
+    nodes::id,
+    process::{Outcome, Process, outcome, without_settings},
+    wait::{LIMIT, until},
+};
 
-/// The time limit of blocking calls.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
+/// The program under test.
+pub(crate) const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 
-/// A directory with an authority's nodes, and the agents that live in it.
+/// A directory with an authority's nodes, and the agents that live in it. A test that fails prints the logs in it.
 pub(crate) struct Desk {
     pub(crate) dir: TempDir,
     pub(crate) authority: Authority,
@@ -31,22 +31,34 @@ pub(crate) struct Desk {
 /// A running agent, killed when dropped.
 pub(crate) struct Agent {
     pub(crate) name: String,
-    pub(crate) child: Child,
+    pub(crate) process: Process,
     /// The node's cluster address.
     pub(crate) address: String,
     pub(crate) socket: PathBuf,
 }
 
-pub(crate) struct Outcome {
-    pub(crate) code: Option<i32>,
-    pub(crate) out: String,
-    pub(crate) err: String,
+impl Drop for Desk {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            print_logs(self.dir.path());
+        }
+    }
 }
 
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+/// Prints the end of each log in and below a directory.
+fn print_logs(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            print_logs(&path);
+        } else if path.extension().is_some_and(|extension| extension == "log") {
+            let log = fs::read_to_string(&path).unwrap_or_default();
+            let lines: Vec<_> = log.lines().collect();
+            println!("--- {}", path.display());
+            for line in &lines[lines.len().saturating_sub(25)..] {
+                println!("{line:.400}");
+            }
+        }
     }
 }
 
@@ -59,11 +71,25 @@ impl Desk {
         self.dir.path().join(name)
     }
 
-    /// Certificates and a configuration for a node; `cluster` is added to its settings, `agent` to the agent's.
-    pub(crate) fn configure(&self, name: &str, cluster: &str, agent: &str) {
+    #[track_caller]
+    pub(crate) fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+    }
+
+    pub(crate) fn write(&self, name: &str, text: impl AsRef<[u8]>) {
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    /// Issues a node's certificate into the directory of its name, unless that exists.
+    pub(crate) fn certify(&self, name: &str) {
         if !self.path(name).exists() {
             self.authority.issue(&id(name)).unwrap().write_to(self.path(name)).unwrap();
         }
+    }
+
+    /// Certificates and a configuration for a node; `cluster` is added to its settings, `agent` to the agent's.
+    pub(crate) fn configure(&self, name: &str, cluster: &str, agent: &str) {
+        self.certify(name);
         let text = format!(
             "[cluster]\nenabled = true\nbind-address = \"127.0.0.1\"\nping-interval-ms = 200\nping-timeout-ms = 100\n\
              tls.ca = \"{name}/ca.pem\"\ntls.cert = \"{name}/cert.pem\"\ntls.key = \"{name}/key.pem\"\n{cluster}\n\
@@ -79,24 +105,61 @@ impl Desk {
     }
 
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
+        self.command_of(PHALANX, arguments)
+    }
+
+    /// The command of any program in this directory, without the variables that an agent would obey.
+    pub(crate) fn command_of(&self, program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program);
+        without_settings(&mut command).env_remove("NOTIFY_SOCKET").env_remove("XDG_RUNTIME_DIR");
         command.args(arguments).current_dir(self.dir.path());
-        for variable in ["PHALANX_SOCKET", "NOTIFY_SOCKET", "XDG_RUNTIME_DIR", REQUIRE_ALL] {
-            command.env_remove(variable);
-        }
         command
     }
 
+    /// Runs a command that needs no agent. Spaces separate its arguments.
+    pub(crate) fn run_line(&self, line: &str) -> Outcome {
+        outcome(&self.command(&line.split_whitespace().collect::<Vec<_>>()).output().unwrap())
+    }
+
+    /// Starts a process whose standard error goes to a new log of that name.
+    pub(crate) fn logged(&self, name: &str, command: &mut Command) -> Process {
+        Process::spawn(command.stderr(fs::File::create(self.path(&format!("{name}.log"))).unwrap()))
+    }
+
+    /// Makes a process the agent of a node, whose socket has the node's name.
+    pub(crate) fn agent(&self, name: &str, process: Process) -> Agent {
+        Agent {
+            name: name.into(),
+            process,
+            address: String::new(),
+            socket: self.path(&format!("{name}.sock")),
+        }
+    }
+
     /// Starts the agent of a configured node, without waiting for it.
-    pub(crate) fn spawn(&self, name: &str) -> Child {
-        let log = fs::File::create(self.path(&format!("{name}.log"))).unwrap();
+    pub(crate) fn spawn(&self, name: &str) -> Agent {
         let mut command = self.command(&["agent", "--config", &format!("{name}.toml")]);
         command.env("PHALANX_SOCKET", "other.sock"); // must not override the configured socket
-        command.env("NOTIFY_SOCKET", self.path("notify")).stderr(log).spawn().unwrap()
+        command.env("NOTIFY_SOCKET", self.path("notify"));
+        self.agent(name, self.logged(name, &mut command))
+    }
+
+    /// Starts an agent with `spawn`, and waits until it serves.
+    pub(crate) async fn serving(&self, name: &str, spawn: impl FnOnce() -> Agent) -> Agent {
+        let ready = format!("{name}.ready");
+        let _ = fs::remove_file(self.path(&ready)); // a killed agent leaves it
+        let mut agent = spawn();
+        until(&format!("{name} serves"), || {
+            assert!(!agent.process.has_ended(), "{name} has ended");
+            self.path(&ready).exists()
+        })
+        .await;
+        agent.address = self.read(&ready).split_whitespace().nth(1).unwrap().into();
+        agent
     }
 
     pub(crate) fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.path(&format!("{name}.log"))).unwrap()
+        self.read(&format!("{name}.log"))
     }
 
     /// Starts an agent that joins `seeds`, and waits until it serves.
@@ -107,23 +170,15 @@ impl Desk {
     }
 
     pub(crate) async fn start_configured(&self, name: &str) -> Agent {
-        let ready = self.path(&format!("{name}.ready"));
-        let _ = fs::remove_file(&ready);
-        let mut child = self.spawn(name);
-        until(&format!("{name} serves"), || {
-            assert!(child.try_wait().unwrap().is_none(), "it ended:\n{}", self.log(name));
-            ready.exists()
-        })
-        .await;
-        let reply = fs::read_to_string(&ready).unwrap();
-        let (node, address) = reply.trim().split_once(' ').unwrap();
-        assert_eq!(node, name);
-        Agent {
-            name: name.into(),
-            child,
-            address: address.into(),
-            socket: self.path(&format!("{name}.sock")),
-        }
+        let agent = self.serving(name, || self.spawn(name)).await;
+        assert_eq!(self.read(&format!("{name}.ready")).trim(), format!("{name} {}", agent.address));
+        agent
+    }
+
+    /// Kills an agent if it still runs, and starts it again.
+    pub(crate) async fn restart(&self, agent: &mut Agent) {
+        agent.kill();
+        *agent = self.start_configured(&agent.name).await;
     }
 
     /// Starts three agents that see one another.
@@ -182,40 +237,18 @@ impl Desk {
     }
 }
 
-/// A TCP port that refuses connections until a server binds it with `SO_REUSEADDR`.
-///
-/// On Linux a socket stays bound to it without listening, so the kernel gives the port to no other process.
-pub(crate) fn reserved_port() -> SocketAddr {
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let address = socket.local_addr().unwrap();
-    if cfg!(target_os = "linux") {
-        std::mem::forget(socket);
-    }
-    address
-}
-
-pub(crate) fn outcome(output: &std::process::Output) -> Outcome {
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    Outcome { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
-}
-
 impl Agent {
     pub(crate) fn signal(&self, name: &str) {
-        let pid = self.child.id().to_string();
-        assert!(Command::new("kill").args([&format!("-{name}"), &pid]).status().unwrap().success());
+        self.process.signal(name);
+    }
+
+    pub(crate) fn kill(&mut self) {
+        self.process.kill();
     }
 
     /// Waits for the exit code.
     pub(crate) async fn ended(&mut self) -> Option<i32> {
-        let mut status = None;
-        until(&format!("{} ends", self.name), || {
-            status = self.child.try_wait().unwrap();
-            status.is_some()
-        })
-        .await;
-        status.unwrap().code()
+        self.process.ended().await
     }
 
     /// Connects to the control socket.

@@ -1,8 +1,5 @@
 //! First packets of handshakes that are never gone on with, from any address of this machine's own loop.
 
-#![allow(dead_code, reason = "not every binary uses all of it")]
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail")]
-
 use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},
     sync::Arc,

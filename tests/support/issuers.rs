@@ -1,25 +1,18 @@
 //! Runs issuers and enrolled agents as the manual does: by the commands, with the configurations that those write.
 
-#![allow(dead_code, reason = "not every test binary uses all of it")]
+use std::{fs, io::Write as _, process::Command};
 
-use std::{fs, io::Write as _, net::UdpSocket, process::Command};
-
-use crate::{
-    agents::{Agent, Desk, outcome},
-    common::until,
+use crate::support::{
+    agents::{Agent, Desk},
+    ports::reserved_udp_port,
+    process::Process,
 };
-
-/// A free UDP port below those that the system hands out, so that it stays free while its issuer is down.
-pub(crate) fn issuer_address() -> String {
-    let candidates = std::iter::repeat_with(|| format!("127.0.0.1:{}", fastrand::u16(12_000..30_000)));
-    candidates.take(100).find(|address| UdpSocket::bind(address).is_ok()).unwrap()
-}
 
 impl Desk {
     /// Runs a command that needs no agent, asserts its exit code, and returns all output.
     #[track_caller]
     pub(crate) fn line(&self, line: &str, code: i32) -> String {
-        let ran = outcome(&self.command(&line.split(' ').collect::<Vec<_>>()).output().unwrap());
+        let ran = self.run_line(line);
         assert_eq!(ran.code, Some(code), "{line}\n{}{}", ran.out, ran.err);
         assert!(!ran.err.contains("phalanx-token-1."), "{line} shows a token");
         ran.out + &ran.err
@@ -33,11 +26,11 @@ impl Desk {
     pub(crate) async fn issuer(&self, name: &str, seeds: &[&Agent], settings: &str) -> Agent {
         let seeds: Vec<_> = seeds.iter().map(|seed| format!(" --seed {}", seed.address)).collect();
         self.line(
-            &format!("issuer create {name} --address {} --out {name}{}", issuer_address(), seeds.concat()),
+            &format!("issuer create {name} --address {} --out {name}{}", reserved_udp_port(), seeds.concat()),
             0,
         );
         self.append(&format!("{name}/agent.toml"), settings);
-        self.start_in(name, &[], &issuer_address()).await
+        self.start_in(name, &[], &reserved_udp_port().to_string()).await
     }
 
     /// The command of the agent in the directory `name`.
@@ -53,25 +46,14 @@ impl Desk {
         let _ = fs::remove_file(self.path(&format!("{name}.ready")));
         let log =
             fs::File::options().append(true).create(true).open(self.path(&format!("{name}.log"))).unwrap();
-        let child = self.agent_in(name, more, address).stderr(log).spawn().unwrap();
-        Agent {
-            name: name.into(),
-            child,
-            address: address.into(),
-            socket: self.path(&format!("{name}.sock")),
-        }
+        let mut agent = self.agent(name, Process::spawn(self.agent_in(name, more, address).stderr(log)));
+        agent.address = address.into();
+        agent
     }
 
     /// Starts the agent in the directory `name`, and waits until it serves.
     pub(crate) async fn start_in(&self, name: &str, more: &[&str], address: &str) -> Agent {
-        let (mut agent, ready) = (self.spawn_in(name, more, address), self.path(&format!("{name}.ready")));
-        until(&format!("{name} serves"), || {
-            assert!(agent.child.try_wait().unwrap().is_none(), "it ended:\n{}", self.log(name));
-            ready.exists()
-        })
-        .await;
-        agent.address = fs::read_to_string(ready).unwrap().split_whitespace().nth(1).unwrap().into();
-        agent
+        self.serving(name, || self.spawn_in(name, more, address)).await
     }
 
     /// Makes a token for a node, and starts the node's agent with nothing else.
@@ -90,12 +72,5 @@ impl Desk {
         agent.connect().ask(&serde_json::json!({ "command": "stats" }))["stats"][part][name]
             .as_u64()
             .unwrap_or_else(|| panic!("{part}.{name}:\n{}", self.log(&agent.name)))
-    }
-}
-
-impl Agent {
-    pub(crate) fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
     }
 }

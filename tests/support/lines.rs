@@ -1,8 +1,5 @@
 //! A log that a test can read.
 
-#![allow(dead_code, reason = "not every test binary uses all of it")]
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
 use std::{
     io::Write,
     sync::{Arc, Mutex, OnceLock},

@@ -1,9 +1,6 @@
 //! Certificates that `Authority` would never issue, and bare QUIC peers that show them: what the door must
 //! refuse.
 
-#![allow(dead_code, reason = "not every test binary uses all of it")]
-#![allow(clippy::unwrap_used, reason = "a test may fail")]
-
 use std::{
     net::{Ipv4Addr, SocketAddr},
     sync::Arc,

@@ -8,7 +8,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
 };
 
-use crate::skip::{require, skip};
+use crate::support::skip::{require, skip};
 
 /// The prefix of namespace names, followed by the process id.
 const NAME: &str = "phalanx-test-";

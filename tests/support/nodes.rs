@@ -1,21 +1,14 @@
-//! What the tests on real sockets share: nodes of one authority, and waiting for a condition instead of for
-//! luck.
-
-#![allow(dead_code, reason = "not every test binary uses all of it")]
-#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test may fail, and waits on real time")]
-
-pub(crate) mod skip;
+//! Nodes of the library on real sockets, and a record of their events.
 
 use std::{
     net::Ipv4Addr,
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use phalanx::{Authority, Cluster, ClusterEvent, Config, EventData, EventKind, Identity, NodeId, StateType};
 
-/// How long a condition may take to come to pass.
-const LIMIT: Duration = Duration::from_secs(30);
+use crate::support::wait::until;
 
 pub(crate) fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -63,15 +56,6 @@ pub(crate) async fn fleet_of(authority: &Authority, size: usize, set: fn(Config)
     }
     until("all see all", || fleet.iter().all(|node| node.cluster_size() == size)).await;
     fleet
-}
-
-/// Waits until the condition holds; says what did not come to pass if that takes too long.
-pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < LIMIT, "not within {LIMIT:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 /// A record's value as text.

@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf, process::Command};
 use phalanx::Identity;
 use tempfile::TempDir;
 
-use crate::common::skip::require;
+use crate::support::skip::require;
 
 /// The extensions of a CA certificate.
 pub(crate) const AUTHORITY: &str =

@@ -1,15 +1,16 @@
 //! Decides what happens to a test that this machine cannot run. Every test that gives up early goes through `skip`.
 
-#![allow(dead_code, reason = "not every test binary uses all of it")]
+#![allow(dead_code, reason = "the unit tests and an example include this file too, and use a part")]
 
 use std::{
-    env,
+    env, fs,
     io::{self, Write as _},
+    path::PathBuf,
     process::Command,
     thread,
 };
 
-/// Set by `.ci/run`. Tests remove it from an agent's environment, where any `PHALANX_` variable counts as a setting.
+/// Set by `.ci/run` and `.ci/release`.
 pub(crate) const REQUIRE_ALL: &str = "PHALANX_REQUIRE_ALL";
 
 /// Tells the user that the current test, or a part of it, does not run. Fails the test if `REQUIRE_ALL` is set.
@@ -29,4 +30,17 @@ pub(crate) fn require(program: &str, argument: &str) -> bool {
         skip(&format!("{program} is not installed"));
     }
     is_installed
+}
+
+/// Finds a program by the variable of its name, such as `HAPROXY`, or on the `PATH`. Skips the test if it is missing.
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
+    let variable = program.to_uppercase().replace('-', "_");
+    let given = env::var_os(&variable).map(|path| fs::canonicalize(path).expect(&variable));
+    let path = env::var_os("PATH").unwrap_or_default();
+    let dirs = env::split_paths(&path).chain(["/usr/sbin".into(), "/usr/local/sbin".into()]);
+    let found = given.or_else(|| dirs.map(|dir| dir.join(program)).find(|path| path.is_file()));
+    if found.is_none() {
+        skip(&format!("{program} is not installed; or set {variable} to its binary"));
+    }
+    found
 }

@@ -1,13 +1,51 @@
-//! Waiting for conditions that involve a dozen processes, on a machine that may be busy.
+//! Waits for conditions in real time. A wait that passes its limit fails the test.
 
 use std::time::{Duration, Instant};
 
+/// The time limit of every wait. It is generous, because a dozen processes may share a busy processor.
 pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 
+/// Waits until the condition holds.
 pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
+    let wait = Wait::begin();
     while !condition() {
-        assert!(begun.elapsed() < LIMIT, "not within {LIMIT:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        wait.pause(what).await;
+    }
+}
+
+/// The clock of a loop that `until` cannot express, because it awaits something or has more to say when it fails.
+pub(crate) struct Wait {
+    begun: Instant,
+    limit: Duration,
+}
+
+impl Wait {
+    pub(crate) fn begin() -> Self {
+        Self::within(LIMIT)
+    }
+
+    pub(crate) fn within(limit: Duration) -> Self {
+        Self { begun: Instant::now(), limit }
+    }
+
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.begun.elapsed()
+    }
+
+    /// Fails if the limit has passed, and otherwise pauses until the next look.
+    pub(crate) async fn pause(&self, what: &str) {
+        tokio::time::sleep(self.next_pause(what)).await;
+    }
+
+    /// Like `pause`, on a thread without a runtime.
+    pub(crate) fn block(&self, what: &str) {
+        std::thread::park_timeout(self.next_pause(what));
+    }
+
+    /// Pauses grow with the wait. Many looks start a process, and would otherwise starve what they wait for.
+    fn next_pause(&self, what: &str) -> Duration {
+        let elapsed = self.elapsed();
+        assert!(elapsed < self.limit, "not within {:?}: {what}", self.limit);
+        (elapsed / 20).clamp(Duration::from_millis(2), Duration::from_millis(50))
     }
 }

@@ -5,31 +5,20 @@ use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
     net::TcpListener,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    process::{Command, Stdio},
 };
 
-use crate::{
-    agents::{Agent, Desk, LIMIT, outcome, reserved_port},
-    common::{
-        skip::{require, skip},
-        until,
-    },
+use crate::support::{
+    agents::{Agent, Desk},
+    ports::reserved_port,
+    process::{Process, outcome},
+    skip::{find, require, skip},
+    wait::{Wait, until},
 };
 
 const HEALTHY: &str = "\"healthy\"";
 const TRUST: &str = "tls.ca = 'ca.pem'\ntls.server-name = 'shop.test'";
 const CLIENT: &str = "tls.cert = 'client.pem'\ntls.key = 'client.key'";
-
-/// A process that is killed when dropped.
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
-}
 
 /// A desk with the self-signed `ca` and `own`, and with `server`, `client` and `expired` from `ca`.
 fn certified() -> Option<Desk> {
@@ -75,8 +64,7 @@ async fn check_all(desk: &Desk, cases: &[Case]) -> Agent {
         .current_dir(desk.path("lb-1"))
         .env("SSL_CERT_FILE", desk.path("own.pem"))
         .env_remove("SSL_CERT_DIR");
-    let child = command.stderr(fs::File::create(desk.path("lb-1.log")).unwrap()).spawn().unwrap();
-    let agent = Agent { name: "lb-1".into(), child, address: String::new(), socket: desk.path("lb-1.sock") };
+    let agent = desk.agent("lb-1", desk.logged("lb-1", &mut command));
     for (name, _, _, report) in cases {
         reported(desk, &agent, name, report).await;
     }
@@ -84,23 +72,19 @@ async fn check_all(desk: &Desk, cases: &[Case]) -> Agent {
 }
 
 async fn reported(desk: &Desk, agent: &Agent, name: &str, report: &str) {
-    let begun = Instant::now();
+    let wait = Wait::begin();
     loop {
         let shown = desk.run(agent, &["backends", "show", name, "--json"], "").out;
         assert!(!shown.contains("sesame"), "{shown}");
         if shown.contains(report) {
             return assert!(report == HEALTHY || !shown.contains(HEALTHY), "{shown}");
         }
-        assert!(begun.elapsed() < LIMIT, "{name} lacks {report}: {shown}\n{}", desk.log("lb-1"));
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        wait.pause(&format!("{name} has {report}: {shown}")).await;
     }
 }
 
 /// Starts nginx with a server for each port, certificate and further directives.
-fn nginx(desk: &Desk, servers: &[(u16, &str, &str)]) -> Option<Server> {
-    let installed =
-        ["/usr/sbin/nginx"].into_iter().find(|path| fs::metadata(path).is_ok()).unwrap_or("nginx");
-    let program = std::env::var("NGINX").unwrap_or_else(|_| installed.into());
+fn nginx(desk: &Desk, servers: &[(u16, &str, &str)]) -> Option<Process> {
     let mut text =
         "daemon off; master_process off; pid nginx.pid; events {} http { access_log off;".to_owned();
     for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
@@ -114,10 +98,8 @@ fn nginx(desk: &Desk, servers: &[(u16, &str, &str)]) -> Option<Server> {
         );
     }
     fs::write(desk.path("nginx.conf"), text + "}").unwrap();
-    let mut command = require(&program, "-v").then(|| Command::new(program))?;
-    Some(Server(
-        command.arg("-p").arg(desk.dir.path()).args(["-c", "nginx.conf", "-e", "nginx.log"]).spawn().unwrap(),
-    ))
+    let mut command = desk.command_of(find("nginx")?, &["-c", "nginx.conf", "-e", "nginx.log", "-p"]);
+    Some(Process::spawn(command.arg(desk.dir.path())))
 }
 
 #[tokio::test]
@@ -188,7 +170,7 @@ async fn a_grpc_backend_is_healthy_only_while_it_serves() {
     python
         .args(["-c", include_str!("grpc_backend.py")])
         .args(["server.key", "server.pem", "ca.pem"].map(|it| desk.path(it)));
-    let mut server = Server(python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut server = Process::spawn(python.stdin(Stdio::piped()).stdout(Stdio::piped()));
     let ports = BufReader::new(server.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let [plain, secure] = <[_; 2]>::from(ports.split_once(' ').unwrap()).map(|port| port.parse().unwrap());
     let cases = [

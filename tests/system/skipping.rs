@@ -1,14 +1,15 @@
 //! A test that lacks a program says so, and fails where every test is required.
 
-use std::{env, process::Command};
-
-use crate::{agents::outcome, common::skip::REQUIRE_ALL};
+use crate::support::{
+    process::{alone, outcome},
+    skip::REQUIRE_ALL,
+};
 
 #[test]
 fn a_skipped_test_is_shown_and_fails_where_all_are_required() {
-    let test = "released::both_versions_take_turns_at_one_authority";
-    let mut harness = Command::new(env::current_exe().unwrap());
-    harness.args(["--ignored", "--exact", test]).env_remove("RELEASED_PHALANX");
+    let test = "releases::live::both_versions_take_turns_at_one_authority";
+    let mut harness = alone(test);
+    harness.env_remove("RELEASED_PHALANX");
 
     let tolerant = outcome(&harness.env_remove(REQUIRE_ALL).output().unwrap());
     assert_eq!(tolerant.code, Some(0), "{}", tolerant.out);

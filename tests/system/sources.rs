@@ -3,33 +3,24 @@
 use std::{
     collections::BTreeMap,
     fs,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use phalanx::{Cluster, lb::Fleet};
 use serde_json::{Value, json};
 
-use crate::{
-    agents::{Agent, Desk, outcome, reserved_port},
-    common::{node, skip::require, until},
+use crate::support::{
+    agents::{Agent, Desk},
+    nodes::node,
+    ports::reserved_port,
+    process::{Process, outcome},
+    skip::require,
+    wait::until,
 };
 
-/// A program that a test has started, and that ends with it.
-struct Server(Child);
-
-impl Server {
-    fn start(desk: &Desk, program: &str, arguments: &str) -> Self {
-        let mut command = Command::new(program);
-        command.args(arguments.split_whitespace()).current_dir(desk.dir.path());
-        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn server(desk: &Desk, program: &str, arguments: &str) -> Process {
+    let mut command = desk.command_of(program, &arguments.split_whitespace().collect::<Vec<_>>());
+    desk.logged(program, command.stdout(Stdio::null()))
 }
 
 fn source(pool: &str, settings: &str) -> String {
@@ -140,7 +131,7 @@ async fn pools_follow_all_records_of_dnsmasq() {
     let (desk, at) = (Desk::new(), reserved_port());
     let dnsmasq = |records: &str| {
         let own = "-k -C /dev/null --pid-file= --no-resolv --no-hosts --bind-interfaces -a 127.0.0.1";
-        Server::start(&desk, "dnsmasq", &format!("{own} -p {} {records}", at.port()))
+        server(&desk, "dnsmasq", &format!("{own} -p {} {records}", at.port()))
     };
     // 60 addresses do not fit a datagram. Without `--local`, dnsmasq refuses the question for AAAA.
     let many: Vec<_> = (1..=60).map(|n| format!("--host-record=many.test,127.0.1.{n}")).collect();
@@ -200,149 +191,141 @@ fn a_wrong_source_is_refused_with_the_remedy() {
     }
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gone_backend_is_drained_first_even_across_a_restart() {
+    let desk = Desk::new();
+    let program = Cluster::new(node(&desk.authority, "proxy", &[])).unwrap();
+    let fleet = Fleet::attach(&program).unwrap();
+    program.start().await.unwrap();
+    let seeds = format!("seeds = ['{}']", program.local_node().address);
+    let all = "a 127.0.0.1:1\nb 127.0.0.1:2\nc 127.0.0.1:3\nd 127.0.0.1:4\ne 127.0.0.1:5";
+    put(&desk, "list", all);
+    let agent = start(&desk, "lb-1", &seeds, &source("web", "command = 'cat list'")).await;
+    until_listed(&agent, "web", "a b c d e").await;
+    let [_b, _c, _d, request] = ["b", "c", "d", "e"].map(|name| fleet.opened(name));
+    desk.ok(&agent, &["drain", "b"]);
+    put(&desk, "list", "a 127.0.0.1:1");
+    until_listed(&agent, "web", "a b:draining c:draining d:draining e:draining").await;
+    desk.ok(&agent, &["drain", "c"]);
+    let is_taken_over = || fleet.drains().status("c").orders.iter().any(|order| order.drain.why.is_empty());
+    until("the program has the operator's order", is_taken_over).await;
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_gone_backend_is_drained_first_even_across_a_restart() {
-        let desk = Desk::new();
-        let program = Cluster::new(node(&desk.authority, "proxy", &[])).unwrap();
-        let fleet = Fleet::attach(&program).unwrap();
-        program.start().await.unwrap();
-        let seeds = format!("seeds = ['{}']", program.local_node().address);
-        let all = "a 127.0.0.1:1\nb 127.0.0.1:2\nc 127.0.0.1:3\nd 127.0.0.1:4\ne 127.0.0.1:5";
-        put(&desk, "list", all);
-        let agent = start(&desk, "lb-1", &seeds, &source("web", "command = 'cat list'")).await;
-        until_listed(&agent, "web", "a b c d e").await;
-        let [_b, _c, _d, request] = ["b", "c", "d", "e"].map(|name| fleet.opened(name));
-        desk.ok(&agent, &["drain", "b"]);
-        put(&desk, "list", "a 127.0.0.1:1");
-        until_listed(&agent, "web", "a b:draining c:draining d:draining e:draining").await;
-        desk.ok(&agent, &["drain", "c"]);
-        let is_taken_over =
-            || fleet.drains().status("c").orders.iter().any(|order| order.drain.why.is_empty());
-        until("the program has the operator's order", is_taken_over).await;
+    drop(agent);
+    put(&desk, "list", all.rsplit_once('\n').unwrap().0);
+    let agent = desk.start_configured("lb-1").await;
+    until_listed(&agent, "web", "a b:draining c:draining d e:draining").await;
+    drop(request);
+    until("e is removed, and its drain too", || !fleet.drains().all().contains_key("e")).await;
+    assert_eq!(listed(&agent, "web"), "a b:draining c:draining d");
 
-        drop(agent);
-        put(&desk, "list", all.rsplit_once('\n').unwrap().0);
-        let agent = desk.start_configured("lb-1").await;
-        until_listed(&agent, "web", "a b:draining c:draining d e:draining").await;
-        drop(request);
-        until("e is removed, and its drain too", || !fleet.drains().all().contains_key("e")).await;
-        assert_eq!(listed(&agent, "web"), "a b:draining c:draining d");
+    drop(agent);
+    put(&desk, "list", "a 127.0.0.1:1");
+    let agent =
+        start(&desk, "lb-1", &seeds, &source("web", "command = 'cat list'\ndrain-timeout = 0.1")).await;
+    until_listed(&agent, "web", "a").await;
+    until("the timeout is logged", || desk.log("lb-1").contains("within drain-timeout")).await;
+    program.stop().await.unwrap();
+}
 
-        drop(agent);
-        put(&desk, "list", "a 127.0.0.1:1");
-        let agent =
-            start(&desk, "lb-1", &seeds, &source("web", "command = 'cat list'\ndrain-timeout = 0.1")).await;
-        until_listed(&agent, "web", "a").await;
-        until("the timeout is logged", || desk.log("lb-1").contains("within drain-timeout")).await;
-        program.stop().await.unwrap();
-    }
-
-    #[tokio::test]
-    async fn one_able_agent_writes_and_another_takes_over() {
-        let (desk, mut agents) = (Desk::new(), Vec::<Agent>::new());
-        for (name, state) in [("lb-1", "unable"), ("ops-2", "writing"), ("ops-1", "standby")] {
-            if state != "unable" {
-                desk.grant(name, "operator");
-            }
-            put(&desk, &format!("{name}.list"), &format!("by-{name} 127.0.0.1:80"));
-            let seeds: Vec<_> = agents.iter().map(|agent| &agent.address).collect();
-            let settings = source("web", &format!("command = 'cat {name}.list'"));
-            let agent = start(&desk, name, &format!("roles = 'enforce'\nseeds = {seeds:?}"), &settings).await;
-            until(state, || {
-                rows(&agent, "sources").iter().any(|row| row["node_id"] == name && row["state"] == state)
-            })
-            .await;
-            agents.push(agent);
+#[tokio::test]
+async fn one_able_agent_writes_and_another_takes_over() {
+    let (desk, mut agents) = (Desk::new(), Vec::<Agent>::new());
+    for (name, state) in [("lb-1", "unable"), ("ops-2", "writing"), ("ops-1", "standby")] {
+        if state != "unable" {
+            desk.grant(name, "operator");
         }
-        until_listed(&agents[0], "web", "by-ops-2").await;
-        assert!(!desk.log("ops-1").contains("now writes"));
-        put(&desk, "ops-2.list", "");
-        until_listed(&agents[0], "web", "by-ops-1").await;
-        put(&desk, "ops-2.list", "again 127.0.0.1:80");
-        agents[0].signal("TERM");
-        agents[0].ended().await;
-        agents.pop();
-        until_listed(&agents[1], "web", "again").await;
+        put(&desk, &format!("{name}.list"), &format!("by-{name} 127.0.0.1:80"));
+        let seeds: Vec<_> = agents.iter().map(|agent| &agent.address).collect();
+        let settings = source("web", &format!("command = 'cat {name}.list'"));
+        let agent = start(&desk, name, &format!("roles = 'enforce'\nseeds = {seeds:?}"), &settings).await;
+        until(state, || {
+            rows(&agent, "sources").iter().any(|row| row["node_id"] == name && row["state"] == state)
+        })
+        .await;
+        agents.push(agent);
     }
+    until_listed(&agents[0], "web", "by-ops-2").await;
+    assert!(!desk.log("ops-1").contains("now writes"));
+    put(&desk, "ops-2.list", "");
+    until_listed(&agents[0], "web", "by-ops-1").await;
+    put(&desk, "ops-2.list", "again 127.0.0.1:80");
+    agents[0].signal("TERM");
+    agents[0].ended().await;
+    agents.pop();
+    until_listed(&agents[1], "web", "again").await;
+}
 
-    /// Starts etcd and an API server, and writes a `kubeconfig` for them.
-    fn kubernetes(desk: &Desk) -> [Server; 2] {
-        let [store, peer, api] = [(); 3].map(|()| reserved_port());
-        let made = Command::new("openssl").args(["genrsa", "-out"]).arg(desk.path("accounts.key")).output();
-        assert!(made.unwrap().status.success());
-        put(desk, "users.csv", "test,test,1,system:masters\n");
-        let config = json!({
-            "current-context": "it",
-            "clusters": [{ "name": "it", "cluster": { "server": format!("https://{api}"), "certificate-authority": "api/apiserver.crt" } }],
-            "users": [{ "name": "it", "user": { "token": "test" } }],
-            "contexts": [{ "name": "it", "context": { "cluster": "it", "user": "it" } }],
+/// Starts etcd and an API server, and writes a `kubeconfig` for them.
+fn kubernetes(desk: &Desk) -> [Process; 2] {
+    let [store, peer, api] = [(); 3].map(|()| reserved_port());
+    let made = Command::new("openssl").args(["genrsa", "-out"]).arg(desk.path("accounts.key")).output();
+    assert!(made.unwrap().status.success());
+    put(desk, "users.csv", "test,test,1,system:masters\n");
+    let config = json!({
+        "current-context": "it",
+        "clusters": [{ "name": "it", "cluster": { "server": format!("https://{api}"), "certificate-authority": "api/apiserver.crt" } }],
+        "users": [{ "name": "it", "user": { "token": "test" } }],
+        "contexts": [{ "name": "it", "context": { "cluster": "it", "user": "it" } }],
+    });
+    put(desk, "kubeconfig", &config.to_string());
+    let etcd = format!(
+        "--listen-client-urls http://{store} --advertise-client-urls http://{store} --listen-peer-urls http://{peer} \
+         --initial-advertise-peer-urls http://{peer} --initial-cluster default=http://{peer}"
+    );
+    let api_server = format!(
+        "--etcd-servers http://{store} --bind-address 127.0.0.1 --advertise-address 127.0.0.1 --secure-port {} \
+         --endpoint-reconciler-type none --cert-dir api --token-auth-file users.csv --service-account-issuer test \
+         --service-account-key-file accounts.key --service-account-signing-key-file accounts.key",
+        api.port()
+    );
+    [server(desk, "etcd", &etcd), server(desk, "kube-apiserver", &api_server)]
+}
+
+#[tokio::test]
+#[ignore = "needs Kubernetes; `.ci/release services` runs it"]
+async fn the_manuals_recipe_follows_endpoint_slices() {
+    let programs =
+        [("etcd", "--version"), ("kube-apiserver", "--version"), ("kubectl", "help"), ("openssl", "version")];
+    if !programs.iter().all(|(program, argument)| require(program, argument)) {
+        return;
+    }
+    let desk = Desk::new();
+    let servers = kubernetes(&desk);
+    let slice = |name: &str, endpoints: Value| {
+        let slice = json!({
+            "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "endpoints": endpoints,
+            "addressType": if name == "six" { "IPv6" } else { "IPv4" },
+            "metadata": { "name": name, "labels": { "kubernetes.io/service-name": "web" } },
+            "ports": [{ "name": "metrics", "port": 9100 }, { "name": "http", "port": 8080 }],
         });
-        put(desk, "kubeconfig", &config.to_string());
-        let etcd = format!(
-            "--listen-client-urls http://{store} --advertise-client-urls http://{store} --listen-peer-urls http://{peer} \
-             --initial-advertise-peer-urls http://{peer} --initial-cluster default=http://{peer}"
-        );
-        let server = format!(
-            "--etcd-servers http://{store} --bind-address 127.0.0.1 --advertise-address 127.0.0.1 --secure-port {} \
-             --endpoint-reconciler-type none --cert-dir api --token-auth-file users.csv --service-account-issuer test \
-             --service-account-key-file accounts.key --service-account-signing-key-file accounts.key",
-            api.port()
-        );
-        [Server::start(desk, "etcd", &etcd), Server::start(desk, "kube-apiserver", &server)]
-    }
+        put(&desk, "slice.json", &slice.to_string());
+        let arguments =
+            "--kubeconfig kubeconfig --cache-dir cache apply --server-side --validate=false -f slice.json";
+        server(&desk, "kubectl", arguments).0.wait().unwrap().success()
+    };
+    // The API refuses loopback addresses. Nothing connects to these.
+    let endpoints = |is_ready: bool| {
+        json!([
+            { "addresses": ["192.0.2.1"], "conditions": { "ready": is_ready }, "zone": "fra", "targetRef": { "name": "web-x" } },
+            { "addresses": ["192.0.2.2"] },
+            { "addresses": ["192.0.2.3"], "conditions": { "ready": false, "serving": true, "terminating": true } },
+        ])
+    };
+    until("the API server answers", || slice("empty", Value::Null)).await;
+    assert!(slice("four", endpoints(true)) && slice("six", json!([{ "addresses": ["2001:db8::1"] }])));
 
-    #[tokio::test]
-    async fn the_manuals_recipe_follows_endpoint_slices() {
-        let programs = [
-            ("etcd", "--version"),
-            ("kube-apiserver", "--version"),
-            ("kubectl", "help"),
-            ("openssl", "version"),
-        ];
-        if !programs.iter().all(|(program, argument)| require(program, argument)) {
-            return;
-        }
-        let desk = Desk::new();
-        let servers = kubernetes(&desk);
-        let slice = |name: &str, endpoints: Value| {
-            let slice = json!({
-                "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "endpoints": endpoints,
-                "addressType": if name == "six" { "IPv6" } else { "IPv4" },
-                "metadata": { "name": name, "labels": { "kubernetes.io/service-name": "web" } },
-                "ports": [{ "name": "metrics", "port": 9100 }, { "name": "http", "port": 8080 }],
-            });
-            put(&desk, "slice.json", &slice.to_string());
-            let arguments = "--kubeconfig kubeconfig --cache-dir cache apply --server-side --validate=false -f slice.json";
-            Server::start(&desk, "kubectl", arguments).0.wait().unwrap().success()
-        };
-        // The API refuses loopback addresses. Nothing connects to these.
-        let endpoints = |is_ready: bool| {
-            json!([
-                { "addresses": ["192.0.2.1"], "conditions": { "ready": is_ready }, "zone": "fra", "targetRef": { "name": "web-x" } },
-                { "addresses": ["192.0.2.2"] },
-                { "addresses": ["192.0.2.3"], "conditions": { "ready": false, "serving": true, "terminating": true } },
-            ])
-        };
-        until("the API server answers", || slice("empty", Value::Null)).await;
-        assert!(slice("four", endpoints(true)) && slice("six", json!([{ "addresses": ["2001:db8::1"] }])));
-
-        let recipe = include_str!("../../docs/sources.md").split_once("## Kubernetes").unwrap().1;
-        let block = |head: &str| recipe.split_once(head).unwrap().1.split_once("```").unwrap().0;
-        put(&desk, "endpoints.tmpl", block("```text\n"));
-        let settings = block("```toml\n").replace("/var/lib/phalanx/", "") + "interval = '500ms'";
-        let agent = start(&desk, "lb-1", "", &settings).await;
-        let others = "web-192.0.2.2-8080 web-2001-db8--1-8080";
-        until_listed(&agent, "web", &format!("web-192.0.2.1-8080 {others}")).await;
-        let entry = &pool(&agent, "web")["web-192.0.2.1-8080"]["entry"];
-        assert_eq!((&entry["zone"], &entry["labels"]["pod"]), (&json!("fra"), &json!("web-x")));
-        assert!(slice("four", endpoints(false)));
-        until_listed(&agent, "web", others).await;
-        drop(servers);
-        until_says(&agent, "web", "the command failed").await;
-        assert_eq!(listed(&agent, "web"), others);
-    }
+    let recipe = include_str!("../../docs/sources.md").split_once("## Kubernetes").unwrap().1;
+    let block = |head: &str| recipe.split_once(head).unwrap().1.split_once("```").unwrap().0;
+    put(&desk, "endpoints.tmpl", block("```text\n"));
+    let settings = block("```toml\n").replace("/var/lib/phalanx/", "") + "interval = '500ms'";
+    let agent = start(&desk, "lb-1", "", &settings).await;
+    let others = "web-192.0.2.2-8080 web-2001-db8--1-8080";
+    until_listed(&agent, "web", &format!("web-192.0.2.1-8080 {others}")).await;
+    let entry = &pool(&agent, "web")["web-192.0.2.1-8080"]["entry"];
+    assert_eq!((&entry["zone"], &entry["labels"]["pod"]), (&json!("fra"), &json!("web-x")));
+    assert!(slice("four", endpoints(false)));
+    until_listed(&agent, "web", others).await;
+    drop(servers);
+    until_says(&agent, "web", "the command failed").await;
+    assert_eq!(listed(&agent, "web"), others);
 }

@@ -1,16 +1,13 @@
 //! Tests the manual: its links, its table of contents, each guide's length, and the wire notation of the specification.
 
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
-
-#[path = "common/skip.rs"]
-mod skip;
-
 use std::{
     collections::BTreeSet,
     fs,
     path::{Component, Path, PathBuf},
     process::Command,
 };
+
+use crate::skip;
 
 /// The most words of prose in one guide.
 const GUIDE_WORDS_MAX: usize = 1_800;

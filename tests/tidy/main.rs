@@ -4,9 +4,10 @@
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
 
-#[path = "tidy/structure.rs"]
+mod docs;
+#[path = "../support/skip.rs"]
+mod skip;
 mod structure;
-#[path = "tidy/surface.rs"]
 mod surface;
 
 use std::{
@@ -65,7 +66,7 @@ const LINES_MAX: usize = 800;
 const FLOORS: [(&str, [u64; 3]); 3] =
     [("quinn-proto", [0, 11, 19]), ("rustls", [0, 23, 46]), ("rustls-webpki", [0, 103, 16])];
 
-/// Each function of the original API, and ours. `tests/library/api.rs` has a test for each, under `// original:
+/// Each function of the original API, and ours. `tests/api/functions.rs` has a test for each, under `// original:
 /// name`.
 const ORIGINALS: [(&str, &str); 24] = [
     ("start!", "start"),
@@ -394,11 +395,7 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     refuse(&source.code, "unbounded_channel", "a queue has a bound and says what it does when full");
     refuse(&source.code, "todo!", "finish it");
     refuse(&source.code, "unimplemented!", "finish it");
-    refuse(
-        &source.code,
-        "#[ignore]",
-        "say what it needs; a test that only takes long goes into a module named slow",
-    );
+    refuse(&source.code, "#[ignore]", "say what it needs, and which stage of .ci/release runs it");
     refuse(&source.raw, concat!("FIX", "ME"), "mend it");
     faults
 }
@@ -490,10 +487,10 @@ fn faults_in_api_tests(api: &str) -> Vec<String> {
             names.split(',').any(|name| name.trim() == original)
         });
         if !marked {
-            faults.push(format!("tests/library/api.rs: no test is marked `// original: {original}`"));
+            faults.push(format!("tests/api/functions.rs: no test is marked `// original: {original}`"));
         }
         if !api.contains(ours) {
-            faults.push(format!("tests/library/api.rs: {ours} ({original}) is not used"));
+            faults.push(format!("tests/api/functions.rs: {ours} ({original}) is not used"));
         }
     }
     faults
@@ -575,7 +572,7 @@ fn no_private_key_is_in_the_repository() {
 
 #[test]
 fn every_function_of_the_original_has_a_test() {
-    let path = root().join("tests/library/api.rs");
+    let path = root().join("tests/api/functions.rs");
     none(&faults_in_api_tests(&fs::read_to_string(&path).unwrap_or_default()));
 }
 
@@ -739,7 +736,7 @@ mod each_check_fires {
         let without = all.replace("// original: stop!\n", "");
         assert_eq!(
             faults_in_api_tests(&without),
-            ["tests/library/api.rs: no test is marked `// original: stop!`"]
+            ["tests/api/functions.rs: no test is marked `// original: stop!`"]
         );
         let grouped =
             all.replace("// original: node-id\n", "").replace(": get-node-id", ": node-id, get-node-id");

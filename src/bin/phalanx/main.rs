@@ -12,7 +12,7 @@ mod manual;
 mod options;
 mod report;
 #[cfg(test)]
-#[path = "../../../tests/common/skip.rs"]
+#[path = "../../../tests/support/skip.rs"]
 mod skip;
 
 use std::{env, process::ExitCode};

@@ -57,7 +57,6 @@ fn every_target_has_inputs_and_they_stay_small() {
     assert!(bytes < CORPUS_MAX, "{bytes} bytes are kept: minimise them as fuzz/README.md says");
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

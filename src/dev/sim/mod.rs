@@ -351,7 +351,7 @@ fn report(world: &World) {
     let at = Duration::from_micros(world.now);
     eprintln!(
         "sim seed {} failed at {at:?} of virtual time; the last lines:\n{}\nfaults: {:?}\n\
-         replay: PHALANX_SIM_SEED={}{} cargo test --features slow-tests --lib {name}",
+         replay: PHALANX_SIM_SEED={}{} cargo test --lib {name}",
         world.seed,
         world.trace.tail(),
         world.faults,

@@ -265,7 +265,6 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
     first.stop().await.unwrap();
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

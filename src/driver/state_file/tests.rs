@@ -199,7 +199,6 @@ async fn a_revocation_list_from_a_peer_is_in_force_after_a_restart_without_peers
     );
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -51,7 +51,6 @@ async fn a_wait_that_a_stop_interrupts_is_dropped_before_the_caller_hears_of_it(
     assert!(matches!(wait.now_or_never(), Some(Err(Error::NotRunning))) && sender.is_closed());
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -176,7 +176,6 @@ async fn a_start_awaits_its_first_claim_and_fails_with_the_key() {
     assert!(start(Gate::Open).await.unwrap().is_some());
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

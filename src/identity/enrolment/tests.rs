@@ -328,7 +328,6 @@ fn issuers_and_tokens_are_stored_and_a_rotation_waits_for_the_old_roots_issuers(
     authority.finish_rotation(&Shown::default()).unwrap();
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use std::process::{Command, Stdio};
 

@@ -123,7 +123,6 @@ fn a_wrong_signature_of_a_device_is_never_sent() {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -33,7 +33,6 @@ fn read(dir: &Path) -> Identity {
     identity.with_crl_file(dir.join("crl.pem")).unwrap()
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -14,7 +14,7 @@ mod paths;
 mod requests;
 mod revocation;
 mod rotation;
-#[path = "../../../tests/common/skip.rs"]
+#[path = "../../../tests/support/skip.rs"]
 mod skip;
 
 use std::{

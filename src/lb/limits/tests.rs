@@ -116,7 +116,6 @@ async fn any_member_sets_rules_and_sees_the_keys_that_are_limited() {
     assert_eq!((Limits::limited(&fleet[2]).len(), rules.matching("ip/7").len()), (0, 1));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

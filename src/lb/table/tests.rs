@@ -138,7 +138,6 @@ async fn a_log_that_nobody_reads_keeps_nobody_from_asking_a_table() {
     assert!(lines.lock().unwrap().iter().all(|could_ask| *could_ask));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

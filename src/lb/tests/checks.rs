@@ -165,7 +165,6 @@ fn without_per_zone_two_nodes_of_the_whole_cluster_check_a_backend() {
     assert_eq!(checks_of_fleet(3, false), (24, 24));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -292,7 +292,6 @@ fn flow() -> Flow {
     flow
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

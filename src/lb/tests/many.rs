@@ -122,7 +122,6 @@ fn own_claims_are_rewritten_page_by_page() {
     assert_eq!(written.len(), usize::from(FLOWS));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

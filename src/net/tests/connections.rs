@@ -314,7 +314,6 @@ async fn a_peer_on_its_way_out_is_called_until_the_next_process_serves() {
     until(|| caller.host.said("dial-failed z") == 1).await;
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -315,7 +315,6 @@ async fn messages_that_wait_when_their_connection_ends_are_counted_as_dropped() 
     assert_eq!(a.transport.counters().messages_dropped, waiting + 1);
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -78,7 +78,6 @@ async fn a_crash_is_known_as_soon_as_the_next_process_has_the_port() {
     assert_eq!(a.host.said("reset by peer"), 1, "not for its silence: {:?}", lock(&a.host.log));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -261,7 +261,6 @@ mod tests {
         assert_eq!(Ranges::from_wire(&[(1, 2), (3, 4)]).unwrap().to_wire(), [(1, 4)]);
     }
 
-    #[cfg(feature = "slow-tests")]
     mod slow {
         use super::*;
 

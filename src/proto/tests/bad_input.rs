@@ -236,7 +236,6 @@ fn an_exchange_that_had_to_wait_to_ask_asks_before_its_stream_ends() {
     assert_eq!(said, [Some(kind::OPEN), Some(kind::DONE), Some(kind::WANTS), None]);
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

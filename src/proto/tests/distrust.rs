@@ -413,7 +413,6 @@ fn a_duplicate_id_is_reported_to_all_and_at_most_once_a_minute() {
     assert_eq!(lives(&b.nodes()), lives(&before), "and nothing changes");
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -750,7 +750,6 @@ fn a_peer_that_dials_from_an_unadvertised_address_is_informed() {
     assert_eq!(a.seen_elsewhere(), None);
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

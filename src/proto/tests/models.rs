@@ -53,7 +53,6 @@ fn hearer(claims: &[Said]) -> Protocol {
     a
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -221,7 +221,6 @@ fn bytes_in_either_direction_keep_an_exchange_from_stalling() {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

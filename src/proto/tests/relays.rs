@@ -147,7 +147,6 @@ fn a_copy_that_comes_again_is_neither_delivered_nor_handed_on() {
     assert_eq!((a.counters().handoffs, a.counters().duplicates), (handoffs + 1, 1));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -462,7 +462,6 @@ fn refused_records_stay_unknown_despite_coverage() {
     assert_eq!((a.counters().records_refused, a.counters().malformed), (1, 0));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

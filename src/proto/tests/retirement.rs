@@ -269,7 +269,6 @@ fn follows_the_model(per_node: bool, steps: Vec<(usize, Step)>) {
     cluster.assert_keys(&of, &model.keys().map(String::as_str).collect::<Vec<_>>());
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

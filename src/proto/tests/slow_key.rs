@@ -174,7 +174,6 @@ fn a_new_key_signs_its_claim_then_new_records_then_the_old_ones_again() {
     assert_eq!(pair.sign_records(99), 1);
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

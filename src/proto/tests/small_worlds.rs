@@ -421,7 +421,6 @@ fn restart(world: &mut World) {
     world.ranks.retain(|(node, _), _| *node != B);
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -255,7 +255,6 @@ fn foreign_records_under_this_nodes_id_raise_its_epoch() {
     assert!((used + 1..=used + 1_024).contains(&a.local_node().epoch));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -98,7 +98,6 @@ async fn the_end_of_an_isolation_is_an_event_and_every_change_of_who_counts_reac
     Ok(())
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

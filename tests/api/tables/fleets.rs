@@ -124,7 +124,6 @@ async fn an_order_ends_wherever_and_however_it_was_given() -> Result<(), Error> 
     Ok(())
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

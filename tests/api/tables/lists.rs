@@ -52,7 +52,6 @@ async fn failed_checks_in_one_zone_do_not_affect_another() -> Result<(), Error> 
     Ok(())
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -87,7 +87,6 @@ async fn a_balancer_that_restarts_in_place_is_waited_for_with_the_connections_th
     Ok(())
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

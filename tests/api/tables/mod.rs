@@ -3,12 +3,6 @@
 //! `restarts`, `absence`, differing `lists`, `mixed` faults, `stale` reports, the `floor`, `fleets` that report their own
 //! drains, and the `evidence` that a success needs.
 
-#![cfg_attr(
-    not(feature = "slow-tests"),
-    allow(dead_code, unused_imports, reason = "slow tests use the rest")
-)]
-#![expect(clippy::unwrap_used, reason = "helpers of tests, outside test functions")]
-
 mod absence;
 mod evidence;
 mod fleets;

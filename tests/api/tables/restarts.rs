@@ -134,7 +134,6 @@ async fn a_drain_ordered_through_a_balancer_that_has_just_started_waits_for_all(
     Ok(())
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

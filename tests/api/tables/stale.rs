@@ -90,7 +90,6 @@ async fn a_fleets_subscriber_misses_none_of_2000_simultaneous_changes() -> Resul
     Ok(())
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -1,9 +1,6 @@
 //! One balancer under traffic, with its agent and three backends, and the assertions on a drain's answer.
 
-use std::{
-    fs, io,
-    time::{Duration, Instant},
-};
+use std::{fs, io, time::Duration};
 
 use tokio::{
     io::{AsyncWriteExt as _, BufReader},
@@ -12,49 +9,50 @@ use tokio::{
     task::JoinHandle,
 };
 
-use crate::{
+use crate::support::{
     agents::{Agent, Desk},
-    http::{Backend, Client, Load, message},
-    programs::Program,
-    wait::until,
+    balancers::{
+        Program,
+        http::{Backend, Client, Load, message},
+    },
+    wait::{Wait, until},
 };
 
 /// The pause between a client's requests. It is long, because many of these tests share the machine.
-pub(super) const REST: Duration = Duration::from_millis(20);
+pub(crate) const REST: Duration = Duration::from_millis(20);
 /// The time limit of a drain that must succeed. It is below the 90 s for which Traefik keeps idle connections by default.
 const SUCCEEDS_WITHIN: Duration = Duration::from_secs(45);
 
-pub(super) struct Host {
-    pub(super) load: Option<Load>,
+pub(crate) struct Host {
+    pub(crate) load: Option<Load>,
     /// The agent at which commands run.
-    pub(super) agent: Option<Agent>,
-    pub(super) program: Program,
+    pub(crate) agent: Option<Agent>,
+    pub(crate) program: Program,
     /// web-1, web-2 and web-3. The last is another machine: 127.0.0.2.
-    pub(super) backends: [Backend; 3],
-    pub(super) desk: Desk,
+    pub(crate) backends: [Backend; 3],
+    pub(crate) desk: Desk,
 }
 
 /// The backends of a drain that has succeeded, each with the number of its requests at that moment.
-pub(super) struct Drained(Vec<(Backend, u64)>);
+pub(crate) struct Drained(Vec<(Backend, u64)>);
 
 /// A request that a backend has received and does not answer yet.
-pub(super) struct OpenRequest {
+pub(crate) struct OpenRequest {
     gate: OwnedMutexGuard<()>,
     answer: JoinHandle<io::Result<String>>,
 }
 
 impl Host {
     /// Starts only the backends, so that a test can still edit the files. `None` if the program is not installed.
-    pub(super) async fn new(program: impl FnOnce(&Desk, &[Backend]) -> Option<Program>) -> Option<Self> {
+    pub(crate) async fn new(program: impl FnOnce(&Desk, &[Backend]) -> Option<Program>) -> Option<Self> {
         let (desk, far) = (Desk::new(), Backend::start_at("web-3", "127.0.0.2").await);
         let backends = [Backend::start("web-1").await, Backend::start("web-2").await, far];
         Some(Self { load: None, agent: None, program: program(&desk, &backends)?, backends, desk })
     }
 
     /// Starts the agent lb-1, adds the first `listed` backends to pool web, and starts the program and the traffic.
-    pub(super) async fn start(&mut self, listed: usize) {
-        self.desk.configure("lb-1", "bind-port = 0", &self.program.table);
-        self.agent = Some(self.desk.start_configured("lb-1").await);
+    pub(crate) async fn start(&mut self, listed: usize) {
+        self.start_agent("").await;
         for backend in &self.backends[..listed] {
             self.run(&["backends", "add", backend.name, &backend.address.to_string(), "--pool", "web"]);
         }
@@ -65,13 +63,19 @@ impl Host {
         }
     }
 
+    /// Starts the agent lb-1 alone. `settings` continue its table `[agent]`.
+    pub(crate) async fn start_agent(&mut self, settings: &str) {
+        self.desk.configure("lb-1", "bind-port = 0", &format!("{settings}\n{}", self.program.table));
+        self.agent = Some(self.desk.start_configured("lb-1").await);
+    }
+
     /// Waits until the agent has reached the balancer, and that follows the fleet.
-    pub(super) async fn settle(&self) {
+    pub(crate) async fn settle(&self) {
         until("the balancer is up to date", || self.run(&["balancers"]).contains("all answer, obey")).await;
     }
 
     /// Writes a file in which `@FRONT` is the balancer's address, and `@0` to `@2` are the backends'.
-    pub(super) fn write(&self, file: &str, text: &str) {
+    pub(crate) fn write(&self, file: &str, text: &str) {
         let mut text = text.replace("@FRONT", &self.program.front.to_string());
         for (index, backend) in self.backends.iter().enumerate() {
             text = text.replace(&format!("@{index}"), &backend.address.to_string());
@@ -79,35 +83,35 @@ impl Host {
         fs::write(self.desk.path(file), text).unwrap();
     }
 
-    pub(super) fn read(&self, file: &str) -> String {
+    pub(crate) fn read(&self, file: &str) -> String {
         fs::read_to_string(self.desk.path(file)).unwrap_or_default()
     }
 
     /// Replaces a text in a file, and returns the previous contents.
-    pub(super) fn edit(&self, file: &str, from: &str, to: &str) -> String {
+    pub(crate) fn edit(&self, file: &str, from: &str, to: &str) -> String {
         let before = self.read(file);
         assert!(before.contains(from), "{file} lacks {from:?}");
         self.write(file, &before.replace(from, to));
         before
     }
 
-    pub(super) fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         Client::new(self.program.name, self.program.front)
     }
 
     #[track_caller]
-    pub(super) fn run(&self, arguments: &[&str]) -> String {
+    pub(crate) fn run(&self, arguments: &[&str]) -> String {
         self.desk.ok(self.agent.as_ref().unwrap(), arguments)
     }
 
     /// Asserts exit code 1, and returns the output.
     #[track_caller]
-    pub(super) fn fails(&self, arguments: &[&str]) -> String {
+    pub(crate) fn fails(&self, arguments: &[&str]) -> String {
         self.desk.fails(self.agent.as_ref().unwrap(), arguments, 1)
     }
 
     /// Asserts that `drain --wait` succeeds, and that the following traffic does not reach these backends.
-    pub(super) async fn drain(&self, words: &[&str], backends: &[usize]) -> Drained {
+    pub(crate) async fn drain(&self, words: &[&str], backends: &[usize]) -> Drained {
         self.run(&[&["drain"], words, &["--wait", &SUCCEEDS_WITHIN.as_secs().to_string()]].concat());
         let count = |index: &usize| (self.backends[*index].clone(), self.backends[*index].requests());
         let drained = Drained(backends.iter().map(count).collect());
@@ -116,7 +120,7 @@ impl Host {
     }
 
     /// Asserts, after 30 more requests, that none has reached the backends since their drain succeeded.
-    pub(super) async fn spares(&self, Drained(backends): &Drained) {
+    pub(crate) async fn spares(&self, Drained(backends): &Drained) {
         let load = self.load.as_ref().unwrap();
         load.faults();
         let (before, mut failed) = (load.answered(), 0);
@@ -132,38 +136,39 @@ impl Host {
 
     /// Asserts that `drain --wait` fails, and repeats it until the line of this host's balancer has all of `texts`.
     #[track_caller]
-    pub(super) fn waits(&self, word: &str, texts: &[&str]) {
+    pub(crate) fn waits(&self, word: &str, texts: &[&str]) {
         // A template's driver confirms nothing for a second after a reload, so a shorter wait would fail in any case.
         let seconds = if self.program.table.contains("[[template]]") { "3" } else { "1" };
-        let (begun, balancer) = (Instant::now(), format!("lb-1/{}: ", self.program.name));
+        let wait = Wait::within(SUCCEEDS_WITHIN);
+        let balancer = format!("lb-1/{}: ", self.program.name);
         loop {
             let said = self.fails(&["drain", word, "--wait", seconds]);
             let mut answers = said.lines().filter_map(|line| line.trim_start().strip_prefix(&balancer));
             if answers.any(|answer| texts.iter().all(|text| answer.contains(text))) {
                 return;
             }
-            assert!(begun.elapsed() < SUCCEEDS_WITHIN, "no line has {balancer:?} and {texts:?}:\n{said}");
+            wait.block(&format!("a line has {balancer:?} and {texts:?}:\n{said}"));
         }
     }
 
     #[track_caller]
-    pub(super) fn is_unknown(&self, word: &str, cause: &str) {
+    pub(crate) fn is_unknown(&self, word: &str, cause: &str) {
         self.waits(word, &["unknown, because", cause]);
     }
 
     /// Waits until a new request reaches the backend.
-    pub(super) async fn uses(&self, backend: usize) {
+    pub(crate) async fn uses(&self, backend: usize) {
         let (backend, before) = (&self.backends[backend], self.backends[backend].requests());
         until(&format!("{} gets requests", backend.name), || backend.requests() > before).await;
     }
 
-    pub(super) async fn undrain(&self, word: &str, backend: usize) {
+    pub(crate) async fn undrain(&self, word: &str, backend: usize) {
         self.run(&["undrain", word]);
         self.uses(backend).await;
     }
 
     /// Sends requests for `/slow` until one reaches the backend.
-    pub(super) async fn open_request(&self, backend: usize) -> OpenRequest {
+    pub(crate) async fn open_request(&self, backend: usize) -> OpenRequest {
         let backend = &self.backends[backend];
         let (gate, before) = (backend.gate.clone().lock_owned().await, backend.slow_requests());
         for _ in 0..200 {
@@ -178,7 +183,7 @@ impl Host {
     }
 
     /// Returns a connection that the balancer has accepted, on which `sent` is the beginning of a request.
-    pub(super) async fn begin_request(&self, sent: &str) -> BufReader<TcpStream> {
+    pub(crate) async fn begin_request(&self, sent: &str) -> BufReader<TcpStream> {
         let mut stream = TcpStream::connect(self.program.front).await.unwrap();
         stream.write_all(sent.as_bytes()).await.unwrap();
         self.client().get("/").await.unwrap(); // connections are accepted in order
@@ -187,32 +192,21 @@ impl Host {
 }
 
 /// Sends the rest of a request, and closes the connection. Returns the backend's name, if one has answered.
-pub(super) async fn end_request(mut stream: BufReader<TcpStream>, rest: &str) -> Option<String> {
+pub(crate) async fn end_request(mut stream: BufReader<TcpStream>, rest: &str) -> Option<String> {
     stream.write_all(rest.as_bytes()).await.ok()?;
     message(&mut stream).await.ok()?.map(|(_, body)| body)
 }
 
 impl OpenRequest {
     /// Lets the backend answer, and asserts that the answer reaches the client.
-    pub(super) async fn finish(self) {
+    pub(crate) async fn finish(self) {
         drop(self.gate);
         self.answer.await.unwrap().unwrap();
     }
 
     /// Asserts that the request ends without the backend's answer.
-    pub(super) async fn ends_unanswered(self) {
+    pub(crate) async fn ends_unanswered(self) {
         until("the request ends", || self.answer.is_finished()).await;
         self.answer.await.unwrap().unwrap_err();
-    }
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for (name, log) in [("lb-1", self.read("lb-1.log")), (self.program.name, self.program.log())] {
-                let lines: Vec<_> = log.lines().collect();
-                println!("--- {name}\n{}", lines[lines.len().saturating_sub(25)..].join("\n"));
-            }
-        }
     }
 }

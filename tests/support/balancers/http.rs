@@ -17,7 +17,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-use crate::wait::LIMIT;
+use crate::support::wait::LIMIT;
 
 /// The pause between a client's requests.
 const REST: Duration = Duration::from_millis(4);

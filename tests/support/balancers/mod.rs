@@ -1,4 +1,13 @@
 //! Configures, starts and stops the real balancers.
+//!
+//! `host` has one balancer with its agent, `pair` two of a kind, and `site` a fleet of all kinds in three zones.
+
+pub(crate) mod host;
+pub(crate) mod http;
+pub(crate) mod pair;
+pub(crate) mod relays;
+pub(crate) mod request;
+pub(crate) mod site;
 
 use std::{
     fs,
@@ -6,16 +15,19 @@ use std::{
     net::{SocketAddr, TcpStream},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
-use crate::{
-    agents::{Desk, reserved_port},
-    common::skip::skip,
-    http::Backend,
-    wait::until,
+use crate::support::{
+    agents::Desk, balancers::http::Backend, ports::reserved_port, process::Process, skip::find, wait::until,
 };
+
+/// HAProxy's configuration, with placeholders.
+pub(crate) const HAPROXY_CFG: &str = include_str!("haproxy.cfg");
+pub(crate) const NGINX_CONF: &str = include_str!("nginx.conf");
+/// The manual's template for nginx.
+pub(crate) const UPSTREAM_TEMPLATE: &str = include_str!("upstream.conf.tmpl");
 
 /// A balancer, killed when dropped.
 pub(crate) struct Program {
@@ -29,25 +41,13 @@ pub(crate) struct Program {
     pub(crate) arguments: String,
     binary: PathBuf,
     dir: PathBuf,
-    child: Option<Child>,
-}
-
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
-    let variable = program.to_uppercase().replace('-', "_");
-    let given = std::env::var_os(&variable).map(|path| fs::canonicalize(path).expect(&variable));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/usr/local/sbin".into()]);
-    let found = given.or_else(|| dirs.map(|dir| dir.join(program)).find(|path| path.is_file()));
-    if found.is_none() {
-        skip(&format!("{program} is not installed; or set {variable} to its binary"));
-    }
-    found
+    process: Option<Process>,
 }
 
 impl Program {
     pub(crate) fn new(name: &'static str, kind: &str, dir: &Path) -> Option<Self> {
         let (binary, front, table, arguments) = (find(kind)?, reserved_port(), String::new(), String::new());
-        Some(Self { name, front, table, generated: None, binary, arguments, dir: dir.into(), child: None })
+        Some(Self { name, front, table, generated: None, binary, arguments, dir: dir.into(), process: None })
     }
 
     fn write(&self, file: &str, text: &str) {
@@ -56,7 +56,7 @@ impl Program {
 
     pub(crate) fn haproxy(desk: &Desk, name: &'static str, backends: &[Backend]) -> Option<Self> {
         let mut program = Self::new(name, "haproxy", desk.dir.path())?;
-        let text = include_str!("haproxy.cfg")
+        let text = HAPROXY_CFG
             .replace("@NAME", name)
             .replace("@WEB1", &backends[0].address.to_string())
             .replace("@WEB2", &backends[1].address.to_string());
@@ -87,8 +87,8 @@ impl Program {
 
     pub(crate) fn nginx(desk: &Desk) -> Option<Self> {
         let mut program = Self::new("nginx", "nginx", desk.dir.path())?;
-        program.write("nginx.conf", include_str!("nginx.conf"));
-        program.write("upstream.conf.tmpl", include_str!("upstream.conf.tmpl"));
+        program.write("nginx.conf", NGINX_CONF);
+        program.write("upstream.conf.tmpl", UPSTREAM_TEMPLATE);
         program.arguments = "-p . -c nginx.conf -e nginx.log".into();
         let nginx = format!("{} {}", program.binary.display(), program.arguments);
         // The reload fails, and is repeated, until nginx runs: it may be starting with the previous file.
@@ -159,10 +159,9 @@ impl Program {
             .envs(["XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, &self.dir))) // Caddy writes there
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        self.child = Some(command.stderr(log.unwrap()).spawn().unwrap());
+        let process = self.process.insert(Process::spawn(command.stderr(log.unwrap())));
         until(&format!("{} listens", self.name), || {
-            let ended = self.child.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none(), "{} ended:\n{}", self.name, self.log());
+            assert!(!process.has_ended(), "{} has ended", self.name);
             TcpStream::connect(self.front).is_ok()
         })
         .await;
@@ -200,7 +199,7 @@ impl Program {
         until("a new worker answers", || {
             // A master that is still finishing a reload misses the signal.
             if signalled.is_none_or(|at| at.elapsed() > Duration::from_secs(3)) {
-                self.signal("-USR2");
+                self.signal("USR2");
                 signalled = Some(Instant::now());
             }
             pid().is_some_and(|new| Some(new) != old)
@@ -209,25 +208,19 @@ impl Program {
     }
 
     pub(crate) fn signal(&self, name: &str) {
-        signal(self.child.as_ref().unwrap(), name);
+        self.process.as_ref().unwrap().signal(name);
     }
 
     fn kill(&mut self) {
-        let Some(mut child) = self.child.take() else { return };
+        let Some(mut process) = self.process.take() else { return };
+        if matches!(self.name, "envoy" | "pingora" | "traefik" | "caddy" | "redis") {
+            return process.kill();
+        }
         // SIGKILL would orphan a master's workers. SIGTERM is repeated because a reloading master may miss it.
-        let name = if matches!(self.name, "envoy" | "pingora" | "traefik" | "caddy" | "redis") {
-            "-KILL"
-        } else {
-            "-TERM"
-        };
-        while matches!(child.try_wait(), Ok(None)) {
-            signal(&child, name);
+        while !process.has_ended() {
+            process.signal("TERM");
         }
     }
-}
-
-fn signal(child: &Child, name: &str) {
-    Command::new("kill").args([name, &child.id().to_string()]).status().unwrap();
 }
 
 impl Drop for Program {

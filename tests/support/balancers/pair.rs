@@ -4,14 +4,9 @@ use std::net::SocketAddr;
 
 use serde_json::json;
 
-use super::{
-    manual::{self, Kind},
-    request::Request,
-};
-use crate::{
-    agents::{Agent, Desk, reserved_port},
-    http::Backend,
-    programs::Program,
+use crate::support::{
+    agents::{Agent, Desk},
+    balancers::{Program, http::Backend},
     wait::until,
 };
 
@@ -25,29 +20,19 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// Starts the balancers as documented, without rules. `None` if the program is not installed.
-    pub(crate) async fn start(kind: Kind) -> Option<Self> {
-        Self::start_with(kind, |configuration| configuration).await
-    }
-
-    pub(crate) async fn start_with(kind: Kind, edit: impl Fn(String) -> String) -> Option<Self> {
+    /// Starts two agents that see each other, and the balancer that `program` makes for each node. `None` if it makes none.
+    pub(crate) async fn start(program: impl Fn(&Desk, &str, &Backend) -> Option<Program>) -> Option<Self> {
         let backend = Backend::start("web-1").await;
         let mut pair = Self { programs: Vec::new(), agents: Vec::new(), backend, desk: Desk::new() };
-        let setting = if kind == Kind::Envoy { "limits-envoy" } else { "limits-http" };
         for name in NODES {
-            let (port, dir) = (reserved_port(), pair.desk.path(&format!("{name}-balancer")));
-            pair.programs.push(manual::program(kind, &dir, port, pair.backend.address, &edit)?);
+            let program = program(&pair.desk, name, &pair.backend)?;
             let seeds: Vec<_> = pair.agents.iter().map(|agent| &agent.address).collect();
-            pair.desk.configure(
-                name,
-                &format!("bind-port = 0\nseeds = {seeds:?}"),
-                &format!("{setting} = '{port}'\nlimits-trusted-proxies = ['127.0.0.7']"),
-            );
+            pair.desk.configure(name, &format!("bind-port = 0\nseeds = {seeds:?}"), &program.table);
             pair.agents.push(pair.desk.start_configured(name).await);
+            pair.programs.push(program);
         }
         for (program, agent) in pair.programs.iter_mut().zip(&pair.agents) {
             program.start().await;
-            Request::get("/").until(program.front, 200).await;
             until("the agents see each other", || pair.desk.status(agent, &NODES) == ["alive"; 2]).await;
         }
         Some(pair)
@@ -71,23 +56,7 @@ impl Pair {
         until("both agents have the rule", || rules(0) == rules(1)).await;
     }
 
-    pub(crate) fn kill_agent(&mut self, index: usize) {
-        let _ = self.agents[index].child.kill();
-        let _ = self.agents[index].child.wait();
-    }
-
     pub(crate) async fn restart_agent(&mut self, index: usize) {
-        self.kill_agent(index);
-        self.agents[index] = self.desk.start_configured(NODES[index]).await;
-    }
-}
-
-impl Drop for Pair {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for (agent, program) in self.agents.iter().zip(&self.programs) {
-                println!("--- {}\n{:.4000}\n{:.4000}", agent.name, self.desk.log(&agent.name), program.log());
-            }
-        }
+        self.desk.restart(&mut self.agents[index]).await;
     }
 }

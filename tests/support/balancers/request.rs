@@ -11,12 +11,15 @@ use tokio::{
     time::{interval, timeout},
 };
 
-use crate::{http::message, wait::LIMIT};
+use crate::support::{
+    balancers::http::message,
+    wait::{LIMIT, Wait},
+};
 
 const POLL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug)]
-pub(super) struct Request {
+pub(crate) struct Request {
     client: u8,
     head: Vec<u8>,
     body: &'static str,
@@ -24,33 +27,33 @@ pub(super) struct Request {
 
 /// A response. Its status is 0 if the server has closed the connection instead.
 #[derive(Debug)]
-pub(super) struct Reply {
-    pub(super) status: u16,
-    pub(super) body: String,
+pub(crate) struct Reply {
+    pub(crate) status: u16,
+    pub(crate) body: String,
     head: Vec<String>,
 }
 
 impl Request {
-    pub(super) fn get(path: &str) -> Self {
+    pub(crate) fn get(path: &str) -> Self {
         Self { client: 1, head: format!("GET {path} HTTP/1.1\r\n").into(), body: "" }
     }
 
-    pub(super) fn post(path: &str, body: &'static str) -> Self {
+    pub(crate) fn post(path: &str, body: &'static str) -> Self {
         Self { client: 1, head: format!("POST {path} HTTP/1.1\r\n").into(), body }
             .header("Content-Length", body.len().to_string())
     }
 
     /// Sends from `127.0.0.{client}`.
-    pub(super) fn client(self, client: u8) -> Self {
+    pub(crate) fn client(self, client: u8) -> Self {
         Self { client, ..self }
     }
 
-    pub(super) fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
+    pub(crate) fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
         self.head.extend([name.as_bytes(), b": ", value.as_ref(), b"\r\n"].concat());
         self
     }
 
-    pub(super) async fn send(&self, to: SocketAddr) -> Reply {
+    pub(crate) async fn send(&self, to: SocketAddr) -> Reply {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, self.client], 0).into()).unwrap();
         let mut stream = BufReader::new(socket.connect(to).await.unwrap());
@@ -63,21 +66,20 @@ impl Request {
     }
 
     /// Repeats the request until it gets `status`.
-    pub(super) async fn until(&self, to: SocketAddr, status: u16) -> Reply {
-        let (begun, mut ticks) = (Instant::now(), interval(POLL));
+    pub(crate) async fn until(&self, to: SocketAddr, status: u16) -> Reply {
+        let wait = Wait::begin();
         loop {
-            ticks.tick().await;
             let reply = self.send(to).await;
             if reply.status == status {
                 return reply;
             }
-            assert!(begun.elapsed() < LIMIT, "not {status}: {reply:?}");
+            wait.pause(&format!("the status is {status}: {reply:?}")).await;
         }
     }
 }
 
 impl Reply {
-    pub(super) fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head
             .iter()
             .find_map(|line| line.split_once(": ").filter(|(it, _)| it.eq_ignore_ascii_case(name)))
@@ -87,7 +89,7 @@ impl Reply {
 
 /// Sends to the fronts in turn, and counts the allowed requests until 20 in a row are denied. Denials before
 /// `expected` is reached do not end the count, because tokens may be on their way from the other agent.
-pub(super) async fn allowed(request: &Request, fronts: &[SocketAddr], expected: u32) -> u32 {
+pub(crate) async fn allowed(request: &Request, fronts: &[SocketAddr], expected: u32) -> u32 {
     let (begun, mut ticks) = (Instant::now(), interval(POLL));
     let (mut allowed, mut denied) = (0, 0);
     for front in fronts.iter().cycle() {

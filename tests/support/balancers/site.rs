@@ -11,12 +11,14 @@ use phalanx::Roles;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
 
-use crate::{
+use crate::support::{
     agents::{Agent, Desk},
-    http::{Backend, Client, Load},
-    network::{HIDDEN, Network},
-    programs::Program,
-    wait::{LIMIT, until},
+    balancers::{
+        Program,
+        http::{Backend, Client, Load},
+        relays::{HIDDEN, Network},
+    },
+    wait::{LIMIT, Wait, until},
 };
 
 /// Indices into [`Site::agents`].
@@ -25,12 +27,20 @@ pub(crate) const LON: usize = 1;
 pub(crate) const OPERATOR: usize = 2;
 const NODES: [(&str, &str); 4] = [("lb-1", "fra"), ("lb-2", "lon"), ("operator", "ams"), ("pingora", "fra")];
 
-pub(crate) const ALL: [&str; 5] = ["haproxy-1", "haproxy-2", "envoy", "nginx", "pingora"];
 /// The warning of an agent that has restarted into an empty cluster.
 pub(crate) const STATE_LOST: &str = "the balancer stays as it is";
 
 /// One fleet at a time: several would distort each other's figures.
 pub(crate) static TURN: Mutex<()> = Mutex::const_new(());
+
+/// The names of all balancers. Pingora is among them if `PINGORA` names a build of `examples/pingora`, as in `.ci/release`.
+pub(crate) fn all_balancers() -> Vec<&'static str> {
+    let mut all = vec!["haproxy-1", "haproxy-2", "envoy", "nginx"];
+    if std::env::var_os("PINGORA").is_some() {
+        all.push("pingora");
+    }
+    all
+}
 
 pub(crate) struct Site {
     pub(crate) load: Vec<Load>,
@@ -99,7 +109,7 @@ impl Site {
         for backend in &site.backends {
             site.all_use(backend).await;
         }
-        if site.programs.iter().any(|(program, _)| program.name == "pingora") {
+        if site.has("pingora") {
             let status = || site.desk.status(&site.agents[OPERATOR], &["pingora"]);
             until("drains wait for Pingora", || status() == ["alive"]).await;
         }
@@ -113,7 +123,7 @@ impl Site {
         for node in [LON, FRA, OPERATOR, NODES.len() - 1] {
             let (name, zone) = NODES[node];
             let port = self.network.add(zone).await;
-            self.desk.configure(name, "", ""); // issues the certificate
+            self.desk.certify(name);
             let mut text = format!(
                 "[cluster]\nenabled = true\nroles = '{roles}'\nzone = {zone:?}\nseeds = {seeds:?}\nping-interval-ms = 400\n\
                  ping-timeout-ms = 200\nbind-address = {HIDDEN:?}\nbind-port = {port}\n\
@@ -131,6 +141,10 @@ impl Site {
             text.extend(own.map(|(program, _)| program.table.as_str()));
             fs::write(self.desk.path(&format!("{name}.toml")), text).unwrap();
         }
+    }
+
+    pub(crate) fn has(&self, balancer: &str) -> bool {
+        self.programs.iter().any(|(program, _)| program.name == balancer)
     }
 
     /// Runs `phalanx` at the operator's agent.
@@ -191,7 +205,7 @@ impl Site {
 
     /// Waits until no balancer has used the backend during a whole round of [`Self::serves`].
     pub(crate) async fn none_uses(&self, backend: &Backend) {
-        let begun = Instant::now();
+        let wait = Wait::begin();
         loop {
             let since = Instant::now();
             self.serves().await;
@@ -199,7 +213,7 @@ impl Site {
             if users.is_empty() {
                 return;
             }
-            assert!(begun.elapsed() < LIMIT, "{users:?} still use {}", backend.name);
+            wait.pause(&format!("{users:?} stop using {}", backend.name)).await;
         }
     }
 
@@ -226,7 +240,8 @@ impl Site {
     /// Waits until each balancer sends the backend a percentage of 100 requests that is in `share`.
     pub(crate) async fn gets_share(&self, backend: &Backend, share: std::ops::RangeInclusive<u32>) {
         for (program, _) in &self.programs {
-            let (mut client, begun) = (Client::new(program.name, program.front), Instant::now());
+            let mut client = Client::new(program.name, program.front);
+            let wait = Wait::begin();
             loop {
                 let mut count = 0;
                 for _ in 0..100 {
@@ -235,38 +250,19 @@ impl Site {
                 if share.contains(&count) {
                     break;
                 }
-                assert!(begun.elapsed() < LIMIT, "{} sends {} {count} %", program.name, backend.name);
+                wait.pause(&format!("{} sends {} {share:?} %, not {count} %", program.name, backend.name))
+                    .await;
             }
         }
     }
 
-    pub(crate) fn kill_agent(&mut self, agent: usize) {
-        let _ = self.agents[agent].child.kill();
-        let _ = self.agents[agent].child.wait();
-    }
-
     pub(crate) async fn restart_agent(&mut self, agent: usize) {
-        self.kill_agent(agent);
-        self.agents[agent] = self.desk.start_configured(NODES[agent].0).await;
+        self.desk.restart(&mut self.agents[agent]).await;
     }
 
     /// Waits until the agent has logged `text` once for each of its balancers.
     pub(crate) async fn logs_for_each(&self, agent: usize, text: &str) {
         let balancers = self.programs.iter().filter(|(_, of)| *of == Some(agent)).count();
         until(text, || self.desk.log(NODES[agent].0).matches(text).count() >= balancers).await;
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            let agents = self.agents.iter().map(|agent| (agent.name.as_str(), self.desk.log(&agent.name)));
-            for (name, log) in
-                agents.chain(self.programs.iter().map(|(program, _)| (program.name, program.log())))
-            {
-                let lines: Vec<_> = log.lines().collect();
-                println!("--- {name}\n{}", lines[lines.len().saturating_sub(25)..].join("\n"));
-            }
-        }
     }
 }

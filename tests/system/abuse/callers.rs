@@ -18,9 +18,11 @@ use phalanx::{
 };
 
 use crate::{
-    common::{Log, authority, fleet, id, node, started, still_serves, until},
-    process::Victim,
-    world::World,
+    abuse::{process::Victim, world::World},
+    support::{
+        nodes::{Log, authority, fleet, id, node, started, still_serves},
+        wait::until,
+    },
 };
 
 /// Polls the future a number of times, then drops it.
@@ -175,33 +177,28 @@ fn has(node: &Cluster, key: &str) -> bool {
     node.get(&"many".into(), key).is_some()
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    // Scale: 200 000 records for a million.
-    #[tokio::test]
-    async fn a13_a_batch_of_any_length_is_taken_and_holds_nobody_up() {
-        const COUNT: usize = 200_000;
-        let world = World::new().await;
-        let writer = world.victim().clone();
-        let record = |number: usize| {
-            let value = Value::encode(&number).unwrap();
-            SyncableState::new("many", number.to_string(), value, writer.next_version(), id("n0"))
-        };
-        let records: Vec<_> = (0..COUNT).map(record).collect();
-        let writing = std::thread::spawn(move || writer.broadcast_many(records));
-        let mut calls = 0;
-        while !writing.is_finished() {
-            assert_eq!(world.victim().cluster_size(), 2);
-            calls += 1;
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        assert_eq!(writing.join().unwrap().unwrap(), COUNT);
-        // A caller blocked for the whole batch would have run only before and after it.
-        assert!(calls > 10, "{calls} calls were answered meanwhile");
-        let last = (COUNT - 1).to_string();
-        until("it arrives", || has(&world.nodes[1], &last)).await;
-        world.is_unharmed().await;
+// Scale: 200 000 records for a million.
+#[tokio::test]
+async fn a13_a_batch_of_any_length_is_taken_and_holds_nobody_up() {
+    const COUNT: usize = 200_000;
+    let world = World::new().await;
+    let writer = world.victim().clone();
+    let record = |number: usize| {
+        let value = Value::encode(&number).unwrap();
+        SyncableState::new("many", number.to_string(), value, writer.next_version(), id("n0"))
+    };
+    let records: Vec<_> = (0..COUNT).map(record).collect();
+    let writing = std::thread::spawn(move || writer.broadcast_many(records));
+    let mut calls = 0;
+    while !writing.is_finished() {
+        assert_eq!(world.victim().cluster_size(), 2);
+        calls += 1;
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
+    assert_eq!(writing.join().unwrap().unwrap(), COUNT);
+    // A caller blocked for the whole batch would have run only before and after it.
+    assert!(calls > 10, "{calls} calls were answered meanwhile");
+    let last = (COUNT - 1).to_string();
+    until("it arrives", || has(&world.nodes[1], &last)).await;
+    world.is_unharmed().await;
 }

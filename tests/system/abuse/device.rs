@@ -10,8 +10,11 @@ use phalanx::{Cluster, EventKind, Identity, SignatureScheme, SigningKey};
 use rcgen::{KeyPair, SigningKey as _};
 
 use crate::{
-    common::{id, started, text, until},
-    world::{World, name, patient},
+    abuse::world::{World, name, patient},
+    support::{
+        nodes::{id, started, text},
+        wait::until,
+    },
 };
 
 /// The device's behaviour.
@@ -122,12 +125,7 @@ async fn b22_a_key_that_signs_by_another_scheme_costs_handshakes_and_nothing_els
     fails_alone(Mood::Errs).await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn b22_a_key_that_takes_five_seconds_costs_handshakes_and_nothing_else() {
-        fails_alone(Mood::TakesFiveSeconds).await;
-    }
+#[tokio::test]
+async fn b22_a_key_that_takes_five_seconds_costs_handshakes_and_nothing_else() {
+    fails_alone(Mood::TakesFiveSeconds).await;
 }

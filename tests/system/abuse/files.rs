@@ -9,15 +9,18 @@ use std::{
 
 use phalanx::{Authority, Cluster, Config, Error, Identity};
 
-use crate::common::{authority, id};
+use crate::support::{
+    nodes::{authority, id},
+    process::alone,
+};
 
 /// Names the directory where this binary is to write, when it is started for that.
 const VARIABLE: &str = "ABUSE_WRITES_DIR";
 
 /// This binary once more, to run one of the tests below in a process of its own.
 fn again(test: &str, dir: &Path) -> Command {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", test, "--nocapture"]).env(VARIABLE, dir).stderr(Stdio::null());
+    let mut command = alone(&format!("abuse::{test}"));
+    command.env(VARIABLE, dir).stderr(Stdio::null());
     command
 }
 

@@ -5,10 +5,13 @@ use std::{net::UdpSocket, process::Command, time::Duration};
 use phalanx::{Authority, Cluster, Error, Identity, Value};
 
 use crate::{
-    common::{authority, id, node, skip::skip, started, still_serves, text, until},
-    mint::{Mint, server},
-    process::Victim,
-    world::name,
+    abuse::{process::Victim, world::name},
+    support::{
+        mint::{Mint, server},
+        nodes::{authority, id, node, started, still_serves, text},
+        skip::skip,
+        wait::until,
+    },
 };
 
 #[tokio::test]
@@ -24,7 +27,7 @@ async fn c10_a_file_of_authorities_that_has_none_is_refused_by_name() {
     let leaf = mint.certificate(&name("b"), |_| {});
     let result = match Identity::from_pem(leaf.pem.as_bytes(), shown.pem.as_bytes(), key.as_bytes()) {
         Ok(identity) => {
-            let cluster = Cluster::new(crate::common::config(identity, &[])).unwrap();
+            let cluster = Cluster::new(crate::support::nodes::config(identity, &[])).unwrap();
             let result = cluster.start().await.map(drop);
             assert!(!cluster.is_running());
             result
@@ -137,7 +140,7 @@ async fn c15_a_node_serves_with_sixty_four_open_files() {
 #[tokio::test]
 async fn a01_values_up_to_the_limit_are_taken_and_one_byte_more_is_not() {
     let authority = authority();
-    let fleet = crate::common::fleet(&authority, 2).await;
+    let fleet = crate::support::nodes::fleet(&authority, 2).await;
     // 256 KiB of MessagePack: five bytes say how long the bytes are.
     let limit = 256 * 1024;
     let bytes = |len: usize| serde_bytes::ByteBuf::from(vec![7; len - 5]);

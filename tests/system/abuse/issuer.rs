@@ -13,10 +13,13 @@ use tempfile::TempDir;
 use tokio::time::timeout;
 
 use crate::{
-    common::{Log, authority, config, id, node, started, until},
-    flood,
-    mint::{Certificate, Mint, client},
-    peer::{PATIENCE, end_of},
+    abuse::peer::{PATIENCE, end_of},
+    support::{
+        flood,
+        mint::{Certificate, Mint, client},
+        nodes::{Log, authority, config, id, node, started},
+        wait::until,
+    },
 };
 
 const ALPN: &str = "phalanx-enrol/1";
@@ -125,39 +128,34 @@ async fn e02_a_request_that_is_too_long_or_malformed_gets_no_answer() {
     office.still_serves().await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test]
+async fn e03_a_client_that_sends_no_request_is_disconnected() {
+    let office = Office::new().await;
+    let silent = connect(office.door, Some(&office.enrolled("lb-1").await), ALPN).await.unwrap();
+    office.still_serves().await;
+    assert!(
+        timeout(Duration::from_secs(9), end_of(&silent)).await.unwrap().by_application,
+        "not the idle timeout"
+    );
+}
 
-    #[tokio::test]
-    async fn e03_a_client_that_sends_no_request_is_disconnected() {
-        let office = Office::new().await;
-        let silent = connect(office.door, Some(&office.enrolled("lb-1").await), ALPN).await.unwrap();
-        office.still_serves().await;
-        assert!(
-            timeout(Duration::from_secs(9), end_of(&silent)).await.unwrap().by_application,
-            "not the idle timeout"
-        );
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn e04_a_flood_of_first_packets_delays_no_enrolment() {
-        let office = Office::new().await;
-        let (packets, door) = (flood::initials(&settings(None, ALPN), office.door), office.door);
-        let flooding = tokio::spawn(async move {
-            for number in (0..250).cycle() {
-                let socket = flood::socket(number);
-                for packet in &packets {
-                    drop(socket.send_to(packet, door));
-                }
-                tokio::time::sleep(Duration::from_millis(1)).await; // paces the flood
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn e04_a_flood_of_first_packets_delays_no_enrolment() {
+    let office = Office::new().await;
+    let (packets, door) = (flood::initials(&settings(None, ALPN), office.door), office.door);
+    let flooding = tokio::spawn(async move {
+        for number in (0..250).cycle() {
+            let socket = flood::socket(number);
+            for packet in &packets {
+                drop(socket.send_to(packet, door));
             }
-        });
-        for number in 0..20 {
-            office.enrol(&format!("lb-{number}")).await;
+            tokio::time::sleep(Duration::from_millis(1)).await; // paces the flood
         }
-        assert!(!flooding.is_finished());
-        flooding.abort();
-        office.still_serves().await;
+    });
+    for number in 0..20 {
+        office.enrol(&format!("lb-{number}")).await;
     }
+    assert!(!flooding.is_finished());
+    flooding.abort();
+    office.still_serves().await;
 }

@@ -5,10 +5,15 @@ use std::time::{Duration, Instant};
 use phalanx::{EventKind, NodeInfo, StateType};
 
 use crate::{
-    common::{Log, id, text, until},
-    peer::{Peer, end_of, read_frame, wall_ms},
-    wire::{self, Batch, ClaimBody, Record, message, packet, part},
-    world::World,
+    abuse::{
+        peer::{Peer, end_of, read_frame, wall_ms},
+        wire::{self, Batch, ClaimBody, Record, message, packet, part},
+        world::World,
+    },
+    support::{
+        nodes::{Log, id, text},
+        wait::until,
+    },
 };
 
 const DIGESTS: wire::Digests = (0, 0, false);
@@ -321,7 +326,8 @@ async fn w27_a_second_hello_and_words_before_the_welcome_end_the_connection() {
     let before = received().records_accepted;
     let connection = mask.connect(world.door()).await;
     let _kept =
-        crate::peer::Mask::say(&connection, &[&[wire::MESSAGES], &wire::frame(&write)[..]].concat()).await;
+        crate::abuse::peer::Mask::say(&connection, &[&[wire::MESSAGES], &wire::frame(&write)[..]].concat())
+            .await;
     let ended = end_of(&connection).await;
     assert_eq!((ended.code, ended.reason.as_str()), (0x20, "the first stream is no hello"));
     let hello = [&[wire::HELLO], &wire::frame(&wire::encode(&mask.introduction()))[..]].concat();
@@ -329,10 +335,10 @@ async fn w27_a_second_hello_and_words_before_the_welcome_end_the_connection() {
         let connection = mask.connect(world.door()).await;
         let mut streams = Vec::new();
         // The hello's stream is opened first and ends last.
-        let (mut send, _recv) = crate::peer::Mask::say(&connection, &hello[..9]).await;
+        let (mut send, _recv) = crate::abuse::peer::Mask::say(&connection, &hello[..9]).await;
         if by_stream {
             let said = [&[wire::MESSAGES], &wire::frame(&write)[..]].concat();
-            streams.push(crate::peer::Mask::say(&connection, &said).await);
+            streams.push(crate::abuse::peer::Mask::say(&connection, &said).await);
         } else {
             connection.send_datagram_wait(write.clone().into()).await.unwrap();
         }
@@ -366,7 +372,7 @@ async fn w28_a_hello_over_a_limit_is_refused_and_an_address_takes_nobodys_place(
     endless.tags = tags(100_000, 1);
     let connection = endless.connect(world.door()).await;
     let hello = wire::frame(&wire::encode(&endless.introduction()));
-    let _kept = crate::peer::Mask::say(&connection, &[&[wire::HELLO], &hello[..5]].concat()).await;
+    let _kept = crate::abuse::peer::Mask::say(&connection, &[&[wire::HELLO], &hello[..5]].concat()).await;
     assert_eq!(end_of(&connection).await.code, 0x22);
     until("each is counted", || (world.refused("protocol-violation"), world.refused("too-large")) == (3, 1))
         .await;
@@ -381,100 +387,94 @@ async fn w28_a_hello_over_a_limit_is_refused_and_an_address_takes_nobodys_place(
     world.is_unharmed().await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    // Scale: 6 rounds; 3 000 accusations in the last.
-    #[tokio::test]
-    async fn w19_who_calls_everybody_dead_buries_nobody() {
-        let world = World::new().await;
-        let peer = world.peer("a-undertaker").await;
-        let counters = || world.stats().gossip.counters;
-        let before = counters();
-        let round = || {
-            let of = |node: &'static str| {
-                let info = life(&world, node);
-                ["n0", "n1", "a-undertaker"].map(|by| accuse(node, info.epoch, info.incarnation, true, by))
-            };
-            [of("n0"), of("n1")].concat()
+// Scale: 6 rounds; 3 000 accusations in the last.
+#[tokio::test]
+async fn w19_who_calls_everybody_dead_buries_nobody() {
+    let world = World::new().await;
+    let peer = world.peer("a-undertaker").await;
+    let counters = || world.stats().gossip.counters;
+    let before = counters();
+    let round = || {
+        let of = |node: &'static str| {
+            let info = life(&world, node);
+            ["n0", "n1", "a-undertaker"].map(|by| accuse(node, info.epoch, info.incarnation, true, by))
         };
-        for _ in 0..5 {
-            send_all(&peer, round()).await;
-            tokio::time::sleep(Duration::from_millis(200)).await; // a tick
-            assert!(all_alive(&world) || world.victim().is_suspected(&id("n1")));
-        }
-        let probes = counters().probes + counters().self_checks - before.probes - before.self_checks;
-        assert!(probes < 30, "{probes} probes");
-        let begun = Instant::now();
-        let many = std::iter::repeat_with(round).take(500).flatten();
-        send_all(&peer, many).await;
-        let heeded = 3_000 - (counters().accusations_ignored - before.accusations_ignored);
-        assert!(heeded <= may(begun), "{heeded} were heeded");
-        assert!(peer.is_open());
-        until("all are alive to all", || all_alive(&world)).await;
-        assert_eq!(world.told(EventKind::NodeDead, "n1") + world.told(EventKind::NodeDead, "n0"), 0);
-        world.is_unharmed_but_for(&[EventKind::NodeSuspect]).await;
+        [of("n0"), of("n1")].concat()
+    };
+    for _ in 0..5 {
+        send_all(&peer, round()).await;
+        tokio::time::sleep(Duration::from_millis(200)).await; // a tick
+        assert!(all_alive(&world) || world.victim().is_suspected(&id("n1")));
     }
+    let probes = counters().probes + counters().self_checks - before.probes - before.self_checks;
+    assert!(probes < 30, "{probes} probes");
+    let begun = Instant::now();
+    let many = std::iter::repeat_with(round).take(500).flatten();
+    send_all(&peer, many).await;
+    let heeded = 3_000 - (counters().accusations_ignored - before.accusations_ignored);
+    assert!(heeded <= may(begun), "{heeded} were heeded");
+    assert!(peer.is_open());
+    until("all are alive to all", || all_alive(&world)).await;
+    assert_eq!(world.told(EventKind::NodeDead, "n1") + world.told(EventKind::NodeDead, "n0"), 0);
+    world.is_unharmed_but_for(&[EventKind::NodeSuspect]).await;
+}
 
-    // Scale: 5 000 as fast as they go, for 100 000/s.
-    #[tokio::test]
-    async fn w20_a_flood_of_suspicions_is_refuted_once_a_tick() {
-        let world = World::new().await;
-        let peer = world.peer("a-doubter").await;
-        let counters = || world.stats().gossip.counters;
-        let before = counters();
-        let begun = Instant::now();
-        let suspicions = std::iter::repeat_with(|| {
-            let info = life(&world, "n0");
-            accuse("n0", info.epoch, info.incarnation, false, "a-doubter")
-        });
-        send_all(&peer, suspicions.take(5_000)).await;
-        let ticks = 2 + begun.elapsed().as_millis() / 200;
-        let refuted = counters().refutations - before.refutations;
-        assert!(refuted >= 1 && u128::from(refuted) <= ticks, "{refuted} refutations in {ticks} ticks");
-        assert!(counters().accusations_ignored > before.accusations_ignored);
-        world.is_unharmed().await;
-    }
+// Scale: 5 000 as fast as they go, for 100 000/s.
+#[tokio::test]
+async fn w20_a_flood_of_suspicions_is_refuted_once_a_tick() {
+    let world = World::new().await;
+    let peer = world.peer("a-doubter").await;
+    let counters = || world.stats().gossip.counters;
+    let before = counters();
+    let begun = Instant::now();
+    let suspicions = std::iter::repeat_with(|| {
+        let info = life(&world, "n0");
+        accuse("n0", info.epoch, info.incarnation, false, "a-doubter")
+    });
+    send_all(&peer, suspicions.take(5_000)).await;
+    let ticks = 2 + begun.elapsed().as_millis() / 200;
+    let refuted = counters().refutations - before.refutations;
+    assert!(refuted >= 1 && u128::from(refuted) <= ticks, "{refuted} refutations in {ticks} ticks");
+    assert!(counters().accusations_ignored > before.accusations_ignored);
+    world.is_unharmed().await;
+}
 
-    #[tokio::test]
-    async fn w26_exchanges_are_bounded_in_number_in_time_and_in_what_they_bring() {
-        let world = World::new().await;
-        let peer = world.peer("a-syncer").await;
-        let counters = || world.stats().gossip.counters;
-        let nothing = Vec::<(String, bool)>::new();
-        let open = message(wire::OPEN, &(0_u64, 0_u64, vec![(("routes", false), 1_u64)], &nothing));
-        // Of one peer there is one at a time: of seven at once, six are refused.
-        let before = counters();
-        let (mut send, mut recv) = peer.stream(wire::EXCHANGE, &wire::frame(&open)).await;
-        assert!(read_frame(&mut recv).await.is_some(), "its own opening");
-        let mut refused = Vec::new();
-        for _ in 0..6 {
-            refused.push(peer.stream(wire::EXCHANGE, &wire::frame(&open)).await);
-        }
-        until("six are refused", || counters().exchanges_refused == before.exchanges_refused + 6).await;
-        drop(refused);
-        // More than was asked for, and another's records: taken by the rules of any record.
-        let own =
-            Batch::new("a-syncer", peer.mask.epoch, vec![Record::new(1, "own", 1), Record::new(2, "", 1)]);
-        let others = Batch::new("ghost", 5, vec![Record::new(1, "ghosts", 1)]);
-        let frame = packet(&[part(wire::RECORDS, &own), part(wire::RECORDS, &others)]);
-        send.write_all(&wire::frame(&frame)).await.unwrap();
-        until("what is valid is taken", || text(world.victim(), &routes(), "ghosts").is_some()).await;
-        assert_eq!(counters().records_refused, before.records_refused + 1);
-        // Then it says nothing more: after ten seconds the exchange is given up.
-        let stalled = counters().exchanges_stalled;
-        until("it is given up", || counters().exchanges_stalled > stalled).await;
-        while read_frame(&mut recv).await.is_some() {}
-        assert!(text(world.victim(), &routes(), "own").is_some(), "what arrived counts");
-        // An unexpected frame closes the connection, as does a second opening.
-        let (mut send, _recv) = peer.stream(wire::EXCHANGE, &wire::frame(&open)).await;
-        send.write_all(&wire::frame(&open)).await.unwrap();
-        assert_eq!(peer.end().await.code, 0x20);
-        let peer = world.peer("a-stray").await;
-        let ping = message(wire::PING, &(7_u64, DIGESTS));
-        let _kept = peer.stream(wire::EXCHANGE, &wire::frame(&ping)).await;
-        assert_eq!(peer.end().await.code, 0x20);
-        world.is_unharmed().await;
+#[tokio::test]
+async fn w26_exchanges_are_bounded_in_number_in_time_and_in_what_they_bring() {
+    let world = World::new().await;
+    let peer = world.peer("a-syncer").await;
+    let counters = || world.stats().gossip.counters;
+    let nothing = Vec::<(String, bool)>::new();
+    let open = message(wire::OPEN, &(0_u64, 0_u64, vec![(("routes", false), 1_u64)], &nothing));
+    // Of one peer there is one at a time: of seven at once, six are refused.
+    let before = counters();
+    let (mut send, mut recv) = peer.stream(wire::EXCHANGE, &wire::frame(&open)).await;
+    assert!(read_frame(&mut recv).await.is_some(), "its own opening");
+    let mut refused = Vec::new();
+    for _ in 0..6 {
+        refused.push(peer.stream(wire::EXCHANGE, &wire::frame(&open)).await);
     }
+    until("six are refused", || counters().exchanges_refused == before.exchanges_refused + 6).await;
+    drop(refused);
+    // More than was asked for, and another's records: taken by the rules of any record.
+    let own = Batch::new("a-syncer", peer.mask.epoch, vec![Record::new(1, "own", 1), Record::new(2, "", 1)]);
+    let others = Batch::new("ghost", 5, vec![Record::new(1, "ghosts", 1)]);
+    let frame = packet(&[part(wire::RECORDS, &own), part(wire::RECORDS, &others)]);
+    send.write_all(&wire::frame(&frame)).await.unwrap();
+    until("what is valid is taken", || text(world.victim(), &routes(), "ghosts").is_some()).await;
+    assert_eq!(counters().records_refused, before.records_refused + 1);
+    // Then it says nothing more: after ten seconds the exchange is given up.
+    let stalled = counters().exchanges_stalled;
+    until("it is given up", || counters().exchanges_stalled > stalled).await;
+    while read_frame(&mut recv).await.is_some() {}
+    assert!(text(world.victim(), &routes(), "own").is_some(), "what arrived counts");
+    // An unexpected frame closes the connection, as does a second opening.
+    let (mut send, _recv) = peer.stream(wire::EXCHANGE, &wire::frame(&open)).await;
+    send.write_all(&wire::frame(&open)).await.unwrap();
+    assert_eq!(peer.end().await.code, 0x20);
+    let peer = world.peer("a-stray").await;
+    let ping = message(wire::PING, &(7_u64, DIGESTS));
+    let _kept = peer.stream(wire::EXCHANGE, &wire::frame(&ping)).await;
+    assert_eq!(peer.end().await.code, 0x20);
+    world.is_unharmed().await;
 }

@@ -4,11 +4,16 @@ use bytes::Bytes;
 use phalanx::{EventKind, StateType, lb::CircuitBreakers};
 
 use crate::{
-    common::{Log, id, text, until},
-    peer::{Ended, Mask, Peer, end_of, wall_ms},
-    process::Victim,
-    wire::{self, Batch, Record, message, packet, part, raw_part},
-    world::{World, name},
+    abuse::{
+        peer::{Ended, Mask, Peer, end_of, wall_ms},
+        process::Victim,
+        wire::{self, Batch, Record, message, packet, part, raw_part},
+        world::{World, name},
+    },
+    support::{
+        nodes::{Log, id, text},
+        wait::until,
+    },
 };
 
 const DIGESTS: wire::Digests = (1, 2, false);
@@ -214,7 +219,7 @@ async fn w06_what_a_later_version_says_is_skipped_where_it_may_be_and_refused_wh
     assert!(ended.code == 0x20 && ended.reason.contains("may not skip"), "{ended:?}");
     // A kind of stream that it does not know costs only that stream.
     let (send, _recv) = peer.stream(99, b"x").await;
-    assert_eq!(crate::peer::stopped(&send).await, Some(0x20));
+    assert_eq!(crate::abuse::peer::stopped(&send).await, Some(0x20));
     assert_eq!(world.stats().net.streams_refused, 1);
     for versions in [(3, 4), (0, 0), (3, 2)] {
         let mask = world.mask("a-new");
@@ -348,78 +353,68 @@ async fn w10_a_version_from_the_future_is_refused_and_one_at_the_bound_is_beaten
     world.is_unharmed().await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn w03_claims_of_four_billion_elements_cost_nothing() {
-        let mut victim = Victim::start().await;
-        let mask =
-            |victim: &Victim, node: &str| Mask::new(node, victim.mint.certificate(&name(node), |_| {}));
-        let peer = mask(&victim, "a-claimer").join(victim.address).await;
-        let claims: [&[u8]; 5] = [
-            b"\xdd\xff\xff\xff\xff\0\0\0",
-            b"\xdf\xff\xff\xff\xff\0\0\0",
-            b"\xc6\xff\xff\xff\xff\0\0\0",
-            b"\xdb\xff\xff\xff\xff\0\0\0",
-            b"\xc9\xff\xff\xff\xff\x01\0\0",
-        ];
-        let mut bad = Vec::new();
-        for kind in (wire::PING..=wire::HELD).filter(|kind| *kind != wire::SPREAD) {
-            for claim in claims {
-                bad.push(packet(&[raw_part(kind, claim)]));
-                // And where a list is expected.
-                bad.push(packet(&[raw_part(kind, &[b"\x91", claim].concat())]));
-            }
-        }
+#[tokio::test]
+async fn w03_claims_of_four_billion_elements_cost_nothing() {
+    let mut victim = Victim::start().await;
+    let mask = |victim: &Victim, node: &str| Mask::new(node, victim.mint.certificate(&name(node), |_| {}));
+    let peer = mask(&victim, "a-claimer").join(victim.address).await;
+    let claims: [&[u8]; 5] = [
+        b"\xdd\xff\xff\xff\xff\0\0\0",
+        b"\xdf\xff\xff\xff\xff\0\0\0",
+        b"\xc6\xff\xff\xff\xff\0\0\0",
+        b"\xdb\xff\xff\xff\xff\0\0\0",
+        b"\xc9\xff\xff\xff\xff\x01\0\0",
+    ];
+    let mut bad = Vec::new();
+    for kind in (wire::PING..=wire::HELD).filter(|kind| *kind != wire::SPREAD) {
         for claim in claims {
-            bad.push(packet(&[raw_part(wire::SPREAD, &[&wire::varint(claim.len()), claim].concat())]));
+            bad.push(packet(&[raw_part(kind, claim)]));
+            // And where a list is expected.
+            bad.push(packet(&[raw_part(kind, &[b"\x91", claim].concat())]));
         }
-        send_all(&peer, bad.clone()).await; // whatever is made once is made now
-        let (before, counted) = (victim.memory(), victim.count("/gossip/malformed").await);
-        assert_eq!(counted, bad.len() as u64);
-        for _ in 0..10 {
-            send_all(&peer, bad.clone()).await;
-        }
-        let grown = victim.memory().saturating_sub(before);
-        assert!(grown < 1 << 20, "{grown} bytes");
-        assert_eq!(victim.count("/gossip/malformed").await, 11 * bad.len() as u64);
-        for (number, kind) in [wire::OPEN, wire::WANTS, wire::COVERS].into_iter().enumerate() {
-            let peer = mask(&victim, &format!("a-sync-{number}")).join(victim.address).await;
-            let frame = wire::frame(&packet(&[raw_part(kind, claims[0])]));
-            let _kept = peer.stream(wire::EXCHANGE, &frame).await;
-            assert_eq!(peer.end().await.code, 0x20);
-        }
-        let connection = mask(&victim, "a-hello").connect(victim.address).await;
-        let hello = [&[wire::HELLO][..], &wire::frame(claims[0])].concat();
-        let _kept = Mask::say(&connection, &hello).await;
-        let ended = end_of(&connection).await;
-        assert_eq!(
-            (ended.code, ended.reason.as_str()),
-            (0x20, "a malformed hello: it claims more than follows")
-        );
-        victim.is_unharmed(before, 8 << 20).await;
     }
+    for claim in claims {
+        bad.push(packet(&[raw_part(wire::SPREAD, &[&wire::varint(claim.len()), claim].concat())]));
+    }
+    send_all(&peer, bad.clone()).await; // whatever is made once is made now
+    let (before, counted) = (victim.memory(), victim.count("/gossip/malformed").await);
+    assert_eq!(counted, bad.len() as u64);
+    for _ in 0..10 {
+        send_all(&peer, bad.clone()).await;
+    }
+    let grown = victim.memory().saturating_sub(before);
+    assert!(grown < 1 << 20, "{grown} bytes");
+    assert_eq!(victim.count("/gossip/malformed").await, 11 * bad.len() as u64);
+    for (number, kind) in [wire::OPEN, wire::WANTS, wire::COVERS].into_iter().enumerate() {
+        let peer = mask(&victim, &format!("a-sync-{number}")).join(victim.address).await;
+        let frame = wire::frame(&packet(&[raw_part(kind, claims[0])]));
+        let _kept = peer.stream(wire::EXCHANGE, &frame).await;
+        assert_eq!(peer.end().await.code, 0x20);
+    }
+    let connection = mask(&victim, "a-hello").connect(victim.address).await;
+    let hello = [&[wire::HELLO][..], &wire::frame(claims[0])].concat();
+    let _kept = Mask::say(&connection, &hello).await;
+    let ended = end_of(&connection).await;
+    assert_eq!((ended.code, ended.reason.as_str()), (0x20, "a malformed hello: it claims more than follows"));
+    victim.is_unharmed(before, 8 << 20).await;
+}
 
-    // Scale: 5 000 times for a million; and not a day later, but the same batch under another hand-off.
-    #[tokio::test]
-    async fn w09_a_record_told_again_and_again_is_told_to_nobody_else() {
-        let world = World::new().await;
-        let peer = world.peer("a-parrot").await;
-        let log = Log::of(world.victim());
-        let before = world.stats().gossip.counters;
-        let batch = Batch::new("a-parrot", peer.mask.epoch, vec![Record::new(1, "again", 1)]);
-        send_all(&peer, std::iter::repeat_n(message(wire::RECORDS, &batch), 5_000)).await;
-        let spreads =
-            (1..=100).map(|number| wire::spread(number, "a-parrot", 1, &[part(wire::RECORDS, &batch)]));
-        send_all(&peer, spreads).await;
-        let after = world.stats().gossip.counters;
-        assert_eq!(after.records_accepted - before.records_accepted, 1);
-        assert!(after.records_known - before.records_known >= 5_000, "{after:?}");
-        let changes = log.kinds().iter().filter(|kind| **kind == EventKind::StateChanged).count();
-        assert_eq!(changes, 1);
-        assert_eq!(world.victim().get(&routes(), "again").unwrap().source_node, id("a-parrot"));
-        world.is_unharmed().await;
-    }
+// Scale: 5 000 times for a million; and not a day later, but the same batch under another hand-off.
+#[tokio::test]
+async fn w09_a_record_told_again_and_again_is_told_to_nobody_else() {
+    let world = World::new().await;
+    let peer = world.peer("a-parrot").await;
+    let log = Log::of(world.victim());
+    let before = world.stats().gossip.counters;
+    let batch = Batch::new("a-parrot", peer.mask.epoch, vec![Record::new(1, "again", 1)]);
+    send_all(&peer, std::iter::repeat_n(message(wire::RECORDS, &batch), 5_000)).await;
+    let spreads = (1..=100).map(|number| wire::spread(number, "a-parrot", 1, &[part(wire::RECORDS, &batch)]));
+    send_all(&peer, spreads).await;
+    let after = world.stats().gossip.counters;
+    assert_eq!(after.records_accepted - before.records_accepted, 1);
+    assert!(after.records_known - before.records_known >= 5_000, "{after:?}");
+    let changes = log.kinds().iter().filter(|kind| **kind == EventKind::StateChanged).count();
+    assert_eq!(changes, 1);
+    assert_eq!(world.victim().get(&routes(), "again").unwrap().source_node, id("a-parrot"));
+    world.is_unharmed().await;
 }

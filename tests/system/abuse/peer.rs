@@ -18,8 +18,8 @@ use rustls::crypto::aws_lc_rs as backend;
 use rustls::crypto::ring as backend;
 
 use crate::{
-    mint::{Certificate, client, secret, server},
-    wire::{self, ClaimBody, Introduction, SignedClaim},
+    abuse::wire::{self, ClaimBody, Introduction, SignedClaim},
+    support::mint::{Certificate, client, secret, server},
 };
 
 pub(crate) const ALPN: &str = "phalanx/1";

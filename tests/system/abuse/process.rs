@@ -1,28 +1,23 @@
 //! Runs the victim in a child process, so that its memory and CPU time can be measured apart from the bad peer's.
 
-use std::{net::SocketAddr, path::PathBuf, process::Stdio, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, process::Stdio};
 
 use phalanx::{Cluster, Config};
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines},
-    process::{Child, ChildStdin, ChildStdout, Command},
-};
 
 use crate::{
-    common::{started, until},
-    mint::Mint,
-    world::{name, patient},
+    abuse::world::{name, patient},
+    support::{
+        mint::Mint,
+        nodes::started,
+        process::{Worker, alone_in, questions, say},
+        wait::{Wait, until},
+    },
 };
 
 /// Names the directory of the child's configuration. Not `PHALANX_…`, or it would be one of its settings.
 const VARIABLE: &str = "ABUSE_VICTIM_DIR";
-/// The prefix that distinguishes the child's lines from the test harness's.
-const MARK: &str = "victim ";
-
 pub(crate) struct Victim {
-    child: Child,
-    stdin: ChildStdin,
-    lines: Lines<BufReader<ChildStdout>>,
+    worker: Worker,
     _dir: tempfile::TempDir,
     pub(crate) mint: Mint,
     pub(crate) address: SocketAddr,
@@ -47,51 +42,27 @@ impl Victim {
             paths.key.display().to_string()
         );
         std::fs::write(dir.path().join("phalanx.toml"), file).unwrap();
-        let mut child = Command::from(command(std::env::current_exe().unwrap()))
-            .args(["--exact", "process::harness_a_victim_serves_in_a_process_of_its_own", "--nocapture"])
-            .env(VARIABLE, dir.path())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
-        let stdin = child.stdin.take().unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let address = (std::net::Ipv4Addr::LOCALHOST, 0).into();
-        let mut victim = Self { child, stdin, lines, _dir: dir, mint, address };
-        victim.address = victim.line().await.parse().unwrap();
-        victim
-    }
-
-    async fn line(&mut self) -> String {
-        let next = async {
-            loop {
-                let line = self.lines.next_line().await.unwrap().expect("the victim has died");
-                // The harness of the tests writes on the same line before ours.
-                if let Some((_, ours)) = line.split_once(MARK) {
-                    return ours.to_owned();
-                }
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(60), next).await.expect("the victim says nothing")
+        let test = "abuse::process::harness_a_victim_serves_in_a_process_of_its_own";
+        let mut command = alone_in(command(std::env::current_exe().unwrap()), test);
+        command.env(VARIABLE, dir.path()).stderr(Stdio::null());
+        let mut worker = Worker::start(command);
+        let address = worker.line().await.parse().unwrap();
+        Self { worker, _dir: dir, mint, address }
     }
 
     /// One of its counters, by the path in the statistics.
     pub(crate) async fn count(&mut self, pointer: &str) -> u64 {
-        self.stdin.write_all(b"stats\n").await.unwrap();
-        let stats: serde_json::Value = serde_json::from_str(&self.line().await).unwrap();
+        let stats: serde_json::Value = serde_json::from_str(&self.worker.ask("stats").await).unwrap();
         stats.pointer(pointer).and_then(serde_json::Value::as_u64).unwrap_or(0)
     }
 
     /// Makes the process `exec` itself. Returns its new address.
     pub(crate) async fn run_again(&mut self) -> SocketAddr {
-        self.stdin.write_all(b"again\n").await.unwrap();
-        self.line().await.parse().unwrap()
+        self.worker.ask("again").await.parse().unwrap()
     }
 
     fn file(&self, name: &str) -> String {
-        std::fs::read_to_string(format!("/proc/{}/{name}", self.child.id().unwrap())).unwrap()
+        std::fs::read_to_string(format!("/proc/{}/{name}", self.worker.id())).unwrap()
     }
 
     /// Resident memory, in bytes.
@@ -123,11 +94,9 @@ impl Victim {
         assert!(grown < growth_max, "it has grown by {grown} bytes, from {before}");
         let honest = self.join("good").await;
         honest.broadcast("proof", "x", &1).unwrap();
-        let mut waited = 0;
+        let wait = Wait::begin();
         while self.count("/gossip/records_held").await == 0 {
-            waited += 1;
-            assert!(waited < 3_000, "what is written does not arrive");
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            wait.pause("the write arrives").await;
         }
         honest.stop().await.unwrap();
     }
@@ -136,8 +105,8 @@ impl Victim {
 /// The child: a node that prints its address, and its counters on request.
 async fn serve(dir: &std::path::Path) {
     let cluster = started(Config::load(dir.join("phalanx.toml")).unwrap()).await;
-    println!("{MARK}{}", cluster.local_node().address);
-    let mut asked = BufReader::new(tokio::io::stdin()).lines();
+    say(&cluster.local_node().address.to_string());
+    let mut asked = questions();
     while let Some(line) = asked.next_line().await.unwrap() {
         if line == "again" {
             let port = cluster.local_node().address.port().to_string();
@@ -145,7 +114,7 @@ async fn serve(dir: &std::path::Path) {
             command.args(std::env::args_os().skip(1)).env("PHALANX_BIND_PORT", port);
             panic!("{}", std::os::unix::process::CommandExt::exec(&mut command));
         }
-        println!("{MARK}{}", serde_json::to_string(&cluster.stats()).unwrap());
+        say(&serde_json::to_string(&cluster.stats()).unwrap());
     }
 }
 

@@ -12,13 +12,18 @@ use std::{
 use futures_util::StreamExt as _;
 
 use crate::{
-    common::{id, text, until},
-    flood::{initials, socket},
-    lines::Lines,
-    peer::{Mask, Peer, end_of, read_frame},
-    process::Victim,
-    wire::{self, Batch, Record},
-    world::{World, name},
+    abuse::{
+        peer::{Mask, Peer, end_of, read_frame},
+        process::Victim,
+        wire::{self, Batch, Record},
+        world::{World, name},
+    },
+    support::{
+        flood::{initials, socket},
+        lines::Lines,
+        nodes::{id, text},
+        wait::until,
+    },
 };
 
 /// Sends as fast as the other side's socket takes it: what does not fit would be dropped by the system, and
@@ -265,271 +270,263 @@ async fn q16_captured_packets_played_again_are_ignored_from_wherever_they_come()
     world.is_unharmed().await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    // Scale: 50 000 random packets for the million; all else in full.
-    #[tokio::test]
-    async fn q01_packets_of_any_bytes_are_dropped_and_leave_no_memory_behind() {
-        let mut victim = Victim::start().await;
-        let door = victim.address;
-        let mask = Mask::new("x", victim.mint.certificate(&name("x"), |_| {}));
-        let initial = initials(&mask.config(), door).swap_remove(0);
-        let from = socket(1);
-        let mut random = fastrand::Rng::with_seed(1);
-        let mut noise = |count: usize| -> Vec<Vec<u8>> {
-            (0..count).map(|_| (0..random.usize(0..1_400)).map(|_| random.u8(..)).collect()).collect()
-        };
-        pour(&from, door, noise(1_000).into_iter()).await; // buffers that are made once
-        let seen = victim.count("/net/handshakes_seen").await;
-        let before = victim.memory();
-        for _ in 0..50 {
-            pour(&from, door, noise(1_000).into_iter()).await;
-        }
-        pour(&from, door, (0..initial.len()).map(|cut| initial[..cut].to_vec())).await;
-        // Each answer is asked for after what came before it.
-        assert_eq!(victim.count("/net/handshakes_seen").await, seen, "noise passed for handshakes");
-        let flipped = |at: usize| {
-            let mut packet = initial.clone();
-            packet[at] ^= 0x10;
-            packet
-        };
-        pour(&from, door, (0..initial.len()).map(flipped)).await;
-        // quinn looks at the header before it decrypts: those count as begun, and none comes further.
-        assert!(victim.count("/net/handshakes_seen").await - seen <= initial.len() as u64);
-        assert_eq!(victim.count("/net/accepted").await, 0);
-        victim.is_unharmed(before, 5 << 20).await;
+// Scale: 50 000 random packets for the million; all else in full.
+#[tokio::test]
+async fn q01_packets_of_any_bytes_are_dropped_and_leave_no_memory_behind() {
+    let mut victim = Victim::start().await;
+    let door = victim.address;
+    let mask = Mask::new("x", victim.mint.certificate(&name("x"), |_| {}));
+    let initial = initials(&mask.config(), door).swap_remove(0);
+    let from = socket(1);
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut noise = |count: usize| -> Vec<Vec<u8>> {
+        (0..count).map(|_| (0..random.usize(0..1_400)).map(|_| random.u8(..)).collect()).collect()
+    };
+    pour(&from, door, noise(1_000).into_iter()).await; // buffers that are made once
+    let seen = victim.count("/net/handshakes_seen").await;
+    let before = victim.memory();
+    for _ in 0..50 {
+        pour(&from, door, noise(1_000).into_iter()).await;
     }
+    pour(&from, door, (0..initial.len()).map(|cut| initial[..cut].to_vec())).await;
+    // Each answer is asked for after what came before it.
+    assert_eq!(victim.count("/net/handshakes_seen").await, seen, "noise passed for handshakes");
+    let flipped = |at: usize| {
+        let mut packet = initial.clone();
+        packet[at] ^= 0x10;
+        packet
+    };
+    pour(&from, door, (0..initial.len()).map(flipped)).await;
+    // quinn looks at the header before it decrypts: those count as begun, and none comes further.
+    assert!(victim.count("/net/handshakes_seen").await - seen <= initial.len() as u64);
+    assert_eq!(victim.count("/net/accepted").await, 0);
+    victim.is_unharmed(before, 5 << 20).await;
+}
 
-    // Scale: 1 500 Initials from 150 sources for 100 000 from 10 000.
-    #[tokio::test]
-    async fn q02_a_flood_from_spoofed_sources_is_sent_away_to_prove_its_addresses() {
-        let mut victim = Victim::start().await;
-        let door = victim.address;
-        let mask = Mask::new("x", victim.mint.certificate(&name("x"), |_| {}));
-        let before = victim.memory();
-        let sources: Vec<_> = (0..150).map(|number| socket(1_000 + number)).collect();
-        let mut sent = vec![0; sources.len()];
-        let mut flood = async |rounds: usize| {
-            for _ in 0..rounds {
-                for (source, sent) in sources.iter().zip(&mut sent) {
-                    let packets = initials(&mask.config(), door);
-                    *sent += packets.iter().map(Vec::len).sum::<usize>();
-                    pour(source, door, packets.into_iter()).await;
+// Scale: 1 500 Initials from 150 sources for 100 000 from 10 000.
+#[tokio::test]
+async fn q02_a_flood_from_spoofed_sources_is_sent_away_to_prove_its_addresses() {
+    let mut victim = Victim::start().await;
+    let door = victim.address;
+    let mask = Mask::new("x", victim.mint.certificate(&name("x"), |_| {}));
+    let before = victim.memory();
+    let sources: Vec<_> = (0..150).map(|number| socket(1_000 + number)).collect();
+    let mut sent = vec![0; sources.len()];
+    let mut flood = async |rounds: usize| {
+        for _ in 0..rounds {
+            for (source, sent) in sources.iter().zip(&mut sent) {
+                let packets = initials(&mask.config(), door);
+                *sent += packets.iter().map(Vec::len).sum::<usize>();
+                pour(source, door, packets.into_iter()).await;
+            }
+        }
+    };
+    flood(5).await;
+    let (honest, ()) = tokio::join!(victim.join("meanwhile"), flood(5));
+    let (seen, retried) =
+        (victim.count("/net/handshakes_seen").await, victim.count("/net/handshakes_retried").await);
+    assert!(seen > 500 && retried * 10 > seen * 8, "{retried} of {seen} had to prove their address");
+    for (source, sent) in sources.iter().zip(&sent) {
+        let mut buffer = [0; 2_048];
+        let mut came = 0;
+        while let Ok((size, _)) = source.recv_from(&mut buffer) {
+            came += size;
+        }
+        assert!(came <= 3 * sent, "{came} bytes for {sent}");
+    }
+    honest.stop().await.unwrap();
+    victim.is_unharmed(before, 16 << 20).await;
+}
+
+// Scale: as many handshakes as this process can begin in 3 s, for 2 000/s.
+#[tokio::test]
+async fn q03_one_certificate_gets_no_more_handshakes_than_its_address_may_have() {
+    let mut victim = Victim::start().await;
+    let honest = victim.join("honest").await;
+    let log = crate::support::nodes::Log::of(&honest);
+    let mask = Arc::new(Mask::new("x", victim.mint.certificate(&name("x"), |_| {})));
+    let done = Arc::new(AtomicUsize::new(0));
+    let (begun, ticks) = (Instant::now(), victim.ticks());
+    let flood = (0..32).map(|_| {
+        let (mask, done, door) = (Arc::clone(&mask), Arc::clone(&done), victim.address);
+        tokio::spawn(async move {
+            loop {
+                let connecting = mask.endpoint.connect_with(mask.config(), door, "phalanx.cluster").unwrap();
+                if let Ok(Ok(connection)) = tokio::time::timeout(Duration::from_millis(500), connecting).await
+                {
+                    done.fetch_add(1, Relaxed);
+                    connection.close(0_u32.into(), b"");
+                }
+            }
+        })
+    });
+    let flood: Vec<_> = flood.collect();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    until("some are let in, however busy this machine is", || done.load(Relaxed) > 20).await;
+    while victim.count("/net/handshakes_ignored").await == 0 {
+        assert!(begun.elapsed() < Duration::from_secs(120), "no handshake is ever ignored");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    flood.iter().for_each(tokio::task::JoinHandle::abort);
+    let (took, used) = (begun.elapsed(), victim.ticks() - ticks);
+    let took_ms = u64::try_from(took.as_millis()).unwrap();
+    // An address pays once it is proved, so those under way when its share ends are let in yet: one for each task.
+    let most = 160 + 32 + took_ms / 50 + 1;
+    let done = done.load(Relaxed) as u64;
+    assert!(done <= most, "{done} handshakes in {took:?}");
+    assert!(used < took_ms / 20, "{used} hundredths of a second in {took:?}");
+    assert_eq!(log.told(phalanx::EventKind::NodeSuspect, "victim"), 0, "its pings came late");
+    honest.stop().await.unwrap();
+}
+
+// Scale: 200 for 5 000.
+#[tokio::test]
+async fn q04_handshakes_that_are_never_ended_are_given_up_after_five_seconds() {
+    let world = World::new().await;
+    let (mask, door) = (world.mask("x"), world.door());
+    let before = world.stats().net;
+    let sources: Vec<_> = (0..20).map(|number| socket(2_000 + number)).collect();
+    let begun = Instant::now();
+    for _ in 0..10 {
+        for source in &sources {
+            pour(source, door, initials(&mask.config(), door).into_iter()).await;
+        }
+    }
+    until("they are seen", || world.stats().net.handshakes_seen >= before.handshakes_seen + 200).await;
+    let net = world.stats().net;
+    let retried = net.handshakes_retried - before.handshakes_retried;
+    let held = net.handshakes_seen - before.handshakes_seen - retried - net.handshakes_ignored
+        + before.handshakes_ignored;
+    assert!((1..=64).contains(&held) && retried > 0, "{held} held, {retried} sent away");
+    until("all are given up", || world.refused("too-slow") == held).await;
+    assert!(begun.elapsed() >= Duration::from_secs(5), "a slow peer has its time");
+    world.is_unharmed().await;
+}
+
+#[tokio::test]
+async fn q05_a_connection_without_a_hello_is_closed_within_two_seconds() {
+    let world = World::new().await;
+    let begun = Instant::now();
+    let mask = world.mask("mute");
+    let connection = mask.connect(world.door()).await;
+    let ended = end_of(&connection).await;
+    assert_eq!((ended.code, ended.by_application), (0x24, true), "{ended:?}");
+    assert!(begun.elapsed() >= Duration::from_millis(1_900), "a slow peer has its time");
+    until("it is counted", || world.refused("too-slow") == 1).await;
+    // A hello that is begun and never ended is the same.
+    let connection = mask.connect(world.door()).await;
+    let _kept = Mask::say(&connection, &[wire::HELLO, 0, 0]).await;
+    assert_eq!(end_of(&connection).await.code, 0x24);
+    until("it is counted", || world.refused("too-slow") == 2).await;
+    world.is_unharmed().await;
+}
+
+#[tokio::test]
+async fn q07_streams_that_stand_still_end_by_their_deadlines() {
+    let world = World::new().await;
+    let header_only = async {
+        let peer = world.peer("a-header").await;
+        let _kept = peer.stream(wire::MESSAGES, &[0, 0]).await;
+        let begun = Instant::now();
+        assert_eq!(peer.end().await.code, 0x24);
+        assert!(begun.elapsed() >= Duration::from_millis(1_900));
+    };
+    let body_never = async {
+        let peer = world.peer("a-silent").await;
+        let begun = Instant::now();
+        let _kept = peer.stream(wire::MESSAGES, &[0, 0, 0, 100, 1]).await;
+        assert_eq!(peer.end().await.code, 0x24);
+        assert!(begun.elapsed() >= Duration::from_millis(9_900));
+    };
+    let drip = async {
+        let peer = world.peer("a-drip").await;
+        let (mut send, _recv) = peer.stream(wire::EXCHANGE, &[0]).await;
+        let stopped = async {
+            loop {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                if let Err(quinn::WriteError::Stopped(code)) = send.write_all(&[0]).await {
+                    break code.into_inner();
                 }
             }
         };
-        flood(5).await;
-        let (honest, ()) = tokio::join!(victim.join("meanwhile"), flood(5));
-        let (seen, retried) =
-            (victim.count("/net/handshakes_seen").await, victim.count("/net/handshakes_retried").await);
-        assert!(seen > 500 && retried * 10 > seen * 8, "{retried} of {seen} had to prove their address");
-        for (source, sent) in sources.iter().zip(&sent) {
-            let mut buffer = [0; 2_048];
-            let mut came = 0;
-            while let Ok((size, _)) = source.recv_from(&mut buffer) {
-                came += size;
-            }
-            assert!(came <= 3 * sent, "{came} bytes for {sent}");
-        }
-        honest.stop().await.unwrap();
-        victim.is_unharmed(before, 16 << 20).await;
-    }
-
-    // Scale: as many handshakes as this process can begin in 3 s, for 2 000/s.
-    #[tokio::test]
-    async fn q03_one_certificate_gets_no_more_handshakes_than_its_address_may_have() {
-        let mut victim = Victim::start().await;
-        let honest = victim.join("honest").await;
-        let log = crate::common::Log::of(&honest);
-        let mask = Arc::new(Mask::new("x", victim.mint.certificate(&name("x"), |_| {})));
-        let done = Arc::new(AtomicUsize::new(0));
-        let (begun, ticks) = (Instant::now(), victim.ticks());
-        let flood = (0..32).map(|_| {
-            let (mask, done, door) = (Arc::clone(&mask), Arc::clone(&done), victim.address);
-            tokio::spawn(async move {
-                loop {
-                    let connecting =
-                        mask.endpoint.connect_with(mask.config(), door, "phalanx.cluster").unwrap();
-                    if let Ok(Ok(connection)) =
-                        tokio::time::timeout(Duration::from_millis(500), connecting).await
-                    {
-                        done.fetch_add(1, Relaxed);
-                        connection.close(0_u32.into(), b"");
-                    }
-                }
-            })
-        });
-        let flood: Vec<_> = flood.collect();
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        until("some are let in, however busy this machine is", || done.load(Relaxed) > 20).await;
-        while victim.count("/net/handshakes_ignored").await == 0 {
-            assert!(begun.elapsed() < Duration::from_secs(120), "no handshake is ever ignored");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        flood.iter().for_each(tokio::task::JoinHandle::abort);
-        let (took, used) = (begun.elapsed(), victim.ticks() - ticks);
-        let took_ms = u64::try_from(took.as_millis()).unwrap();
-        // An address pays once it is proved, so those under way when its share ends are let in yet: one for each task.
-        let most = 160 + 32 + took_ms / 50 + 1;
-        let done = done.load(Relaxed) as u64;
-        assert!(done <= most, "{done} handshakes in {took:?}");
-        assert!(used < took_ms / 20, "{used} hundredths of a second in {took:?}");
-        assert_eq!(log.told(phalanx::EventKind::NodeSuspect, "victim"), 0, "its pings came late");
-        honest.stop().await.unwrap();
-    }
-
-    // Scale: 200 for 5 000.
-    #[tokio::test]
-    async fn q04_handshakes_that_are_never_ended_are_given_up_after_five_seconds() {
-        let world = World::new().await;
-        let (mask, door) = (world.mask("x"), world.door());
-        let before = world.stats().net;
-        let sources: Vec<_> = (0..20).map(|number| socket(2_000 + number)).collect();
-        let begun = Instant::now();
-        for _ in 0..10 {
-            for source in &sources {
-                pour(source, door, initials(&mask.config(), door).into_iter()).await;
-            }
-        }
-        until("they are seen", || world.stats().net.handshakes_seen >= before.handshakes_seen + 200).await;
-        let net = world.stats().net;
-        let retried = net.handshakes_retried - before.handshakes_retried;
-        let held = net.handshakes_seen - before.handshakes_seen - retried - net.handshakes_ignored
-            + before.handshakes_ignored;
-        assert!((1..=64).contains(&held) && retried > 0, "{held} held, {retried} sent away");
-        until("all are given up", || world.refused("too-slow") == held).await;
-        assert!(begun.elapsed() >= Duration::from_secs(5), "a slow peer has its time");
-        world.is_unharmed().await;
-    }
-
-    #[tokio::test]
-    async fn q05_a_connection_without_a_hello_is_closed_within_two_seconds() {
-        let world = World::new().await;
-        let begun = Instant::now();
-        let mask = world.mask("mute");
-        let connection = mask.connect(world.door()).await;
-        let ended = end_of(&connection).await;
-        assert_eq!((ended.code, ended.by_application), (0x24, true), "{ended:?}");
-        assert!(begun.elapsed() >= Duration::from_millis(1_900), "a slow peer has its time");
-        until("it is counted", || world.refused("too-slow") == 1).await;
-        // A hello that is begun and never ended is the same.
-        let connection = mask.connect(world.door()).await;
-        let _kept = Mask::say(&connection, &[wire::HELLO, 0, 0]).await;
-        assert_eq!(end_of(&connection).await.code, 0x24);
-        until("it is counted", || world.refused("too-slow") == 2).await;
-        world.is_unharmed().await;
-    }
-
-    #[tokio::test]
-    async fn q07_streams_that_stand_still_end_by_their_deadlines() {
-        let world = World::new().await;
-        let header_only = async {
-            let peer = world.peer("a-header").await;
-            let _kept = peer.stream(wire::MESSAGES, &[0, 0]).await;
-            let begun = Instant::now();
-            assert_eq!(peer.end().await.code, 0x24);
-            assert!(begun.elapsed() >= Duration::from_millis(1_900));
-        };
-        let body_never = async {
-            let peer = world.peer("a-silent").await;
-            let begun = Instant::now();
-            let _kept = peer.stream(wire::MESSAGES, &[0, 0, 0, 100, 1]).await;
-            assert_eq!(peer.end().await.code, 0x24);
-            assert!(begun.elapsed() >= Duration::from_millis(9_900));
-        };
-        let drip = async {
-            let peer = world.peer("a-drip").await;
-            let (mut send, _recv) = peer.stream(wire::EXCHANGE, &[0]).await;
-            let stopped = async {
-                loop {
-                    tokio::time::sleep(Duration::from_secs(1)).await;
-                    if let Err(quinn::WriteError::Stopped(code)) = send.write_all(&[0]).await {
-                        break code.into_inner();
-                    }
-                }
-            };
-            assert_eq!(tokio::time::timeout(Duration::from_secs(30), stopped).await.unwrap(), 0x24);
-            // Only the stream is lost, and its place is free again.
-            let (mut send, mut recv) = peer.stream(wire::EXCHANGE, &wire::frame(&open(&[]))).await;
-            assert!(read_frame(&mut recv).await.is_some(), "it is answered");
-            send.reset(0_u32.into()).unwrap();
-            assert!(peer.is_open());
-        };
-        tokio::join!(header_only, body_never, drip);
-        assert_eq!((world.closed("too-slow"), world.stats().net.streams_too_slow), (2, 3));
-        world.is_unharmed().await;
-    }
-
-    // Scale: as fast as this process can, for 200 000/s; until it is closed.
-    #[tokio::test]
-    async fn q11_a_flood_of_datagrams_ends_the_flooders_connection_and_nothing_else() {
-        let world = World::new().await;
-        let peer = world.peer("a-flood").await;
-        let skipped = wire::packet(&[wire::raw_part(200, b"for later")]);
-        let begun = Instant::now();
-        for number in 0_u64.. {
-            let bytes = if number % 3 == 0 { Vec::new() } else { skipped.clone() };
-            if peer.connection.send_datagram_wait(bytes.into()).await.is_err() {
-                break;
-            }
-            assert!(begun.elapsed() < Duration::from_secs(60), "nobody minds {number} datagrams");
-        }
-        let ended = peer.end().await;
-        assert_eq!(ended.code, 0x23, "{ended:?}");
-        assert!(ended.reason.contains("over 5000 datagrams a second"), "{ended:?}");
-        until("it is counted", || world.closed("rate-limited") == 1).await;
-        let net = world.stats().net;
-        assert!(net.reads_paused > 0 && net.datagrams_over_budget > 0, "{net:?}");
-        assert!(world.stats().gossip.counters.malformed > 1_000, "the empty ones were counted");
-        // It must stay away for a second; then it is a member like any other.
-        let hello = peer.mask.introduction();
-        let ended = peer.mask.introduce(world.door(), &hello).await.expect_err("at once");
-        assert!(ended.code == 0x23 && ended.reason.contains("it may come back in"), "{ended:?}");
-        assert!(world.refused("rate-limited") >= 1);
-        let mut tries = 0;
-        while peer.mask.introduce(world.door(), &hello).await.is_err() {
-            tries += 1;
-            assert!(tries < 60, "it is never let in again");
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-        world.is_unharmed().await;
-    }
-
-    #[tokio::test]
-    async fn q17_programs_messages_that_never_end_take_their_part_of_the_room_and_no_more() {
-        let world = World::new().await;
-        let mut jobs = world.victim().messages("jobs").unwrap();
-        let peer = world.peer("a-nagger").await;
-        let announced = |size: u32| [wire::frame(b"\x00jobs"), size.to_be_bytes().to_vec()].concat();
-        for bad in [wire::frame(&[1; 1_025]), announced((1 << 20) + 1)] {
-            let (_send, mut recv) = peer.stream(wire::DIRECT, &bad).await;
-            assert!(recv.read(&mut [0]).await.is_err(), "the stream is lost");
-        }
-        let (_send, mut recv) =
-            peer.stream(wire::DIRECT, &[wire::frame(b"\x07jobs"), vec![0; 4]].concat()).await;
-        let mut outcome = [0];
-        recv.read_exact(&mut outcome).await.unwrap();
-        assert_eq!(outcome, [5], "of a later version");
-
-        let refused = || world.stats().net.directs_refused;
-        let (before, begun) = (refused(), Instant::now());
-        let mut kept = Vec::new();
-        for _ in 0..20 {
-            kept.push(peer.stream(wire::DIRECT, &announced(1 << 20)).await);
-        }
-        until("four are waited for", || refused() == before + 16).await;
-        let honest = &world.nodes[1];
-        honest.send(&world.victim().node_id(), "jobs", "work").await.unwrap();
-        assert_eq!(jobs.next().await.unwrap().from(), &honest.node_id());
-        until("they are given up", || world.stats().net.streams_too_slow == 4).await;
-        assert!(begun.elapsed() >= Duration::from_millis(19_900), "a slow peer has its time");
-        let whole = [announced(4), b"last".to_vec()].concat();
-        let (_send, mut recv) = peer.stream(wire::DIRECT, &whole).await;
-        recv.read_exact(&mut outcome).await.unwrap();
-        assert_eq!((outcome, &jobs.next().await.unwrap().bytes()[..]), ([0], &b"last"[..]));
+        assert_eq!(tokio::time::timeout(Duration::from_secs(30), stopped).await.unwrap(), 0x24);
+        // Only the stream is lost, and its place is free again.
+        let (mut send, mut recv) = peer.stream(wire::EXCHANGE, &wire::frame(&open(&[]))).await;
+        assert!(read_frame(&mut recv).await.is_some(), "it is answered");
+        send.reset(0_u32.into()).unwrap();
         assert!(peer.is_open());
-        world.is_unharmed().await;
+    };
+    tokio::join!(header_only, body_never, drip);
+    assert_eq!((world.closed("too-slow"), world.stats().net.streams_too_slow), (2, 3));
+    world.is_unharmed().await;
+}
+
+// Scale: as fast as this process can, for 200 000/s; until it is closed.
+#[tokio::test]
+async fn q11_a_flood_of_datagrams_ends_the_flooders_connection_and_nothing_else() {
+    let world = World::new().await;
+    let peer = world.peer("a-flood").await;
+    let skipped = wire::packet(&[wire::raw_part(200, b"for later")]);
+    let begun = Instant::now();
+    for number in 0_u64.. {
+        let bytes = if number % 3 == 0 { Vec::new() } else { skipped.clone() };
+        if peer.connection.send_datagram_wait(bytes.into()).await.is_err() {
+            break;
+        }
+        assert!(begun.elapsed() < Duration::from_secs(60), "nobody minds {number} datagrams");
     }
+    let ended = peer.end().await;
+    assert_eq!(ended.code, 0x23, "{ended:?}");
+    assert!(ended.reason.contains("over 5000 datagrams a second"), "{ended:?}");
+    until("it is counted", || world.closed("rate-limited") == 1).await;
+    let net = world.stats().net;
+    assert!(net.reads_paused > 0 && net.datagrams_over_budget > 0, "{net:?}");
+    assert!(world.stats().gossip.counters.malformed > 1_000, "the empty ones were counted");
+    // It must stay away for a second; then it is a member like any other.
+    let hello = peer.mask.introduction();
+    let ended = peer.mask.introduce(world.door(), &hello).await.expect_err("at once");
+    assert!(ended.code == 0x23 && ended.reason.contains("it may come back in"), "{ended:?}");
+    assert!(world.refused("rate-limited") >= 1);
+    let mut tries = 0;
+    while peer.mask.introduce(world.door(), &hello).await.is_err() {
+        tries += 1;
+        assert!(tries < 60, "it is never let in again");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    world.is_unharmed().await;
+}
+
+#[tokio::test]
+async fn q17_programs_messages_that_never_end_take_their_part_of_the_room_and_no_more() {
+    let world = World::new().await;
+    let mut jobs = world.victim().messages("jobs").unwrap();
+    let peer = world.peer("a-nagger").await;
+    let announced = |size: u32| [wire::frame(b"\x00jobs"), size.to_be_bytes().to_vec()].concat();
+    for bad in [wire::frame(&[1; 1_025]), announced((1 << 20) + 1)] {
+        let (_send, mut recv) = peer.stream(wire::DIRECT, &bad).await;
+        assert!(recv.read(&mut [0]).await.is_err(), "the stream is lost");
+    }
+    let (_send, mut recv) = peer.stream(wire::DIRECT, &[wire::frame(b"\x07jobs"), vec![0; 4]].concat()).await;
+    let mut outcome = [0];
+    recv.read_exact(&mut outcome).await.unwrap();
+    assert_eq!(outcome, [5], "of a later version");
+
+    let refused = || world.stats().net.directs_refused;
+    let (before, begun) = (refused(), Instant::now());
+    let mut kept = Vec::new();
+    for _ in 0..20 {
+        kept.push(peer.stream(wire::DIRECT, &announced(1 << 20)).await);
+    }
+    until("four are waited for", || refused() == before + 16).await;
+    let honest = &world.nodes[1];
+    honest.send(&world.victim().node_id(), "jobs", "work").await.unwrap();
+    assert_eq!(jobs.next().await.unwrap().from(), &honest.node_id());
+    until("they are given up", || world.stats().net.streams_too_slow == 4).await;
+    assert!(begun.elapsed() >= Duration::from_millis(19_900), "a slow peer has its time");
+    let whole = [announced(4), b"last".to_vec()].concat();
+    let (_send, mut recv) = peer.stream(wire::DIRECT, &whole).await;
+    recv.read_exact(&mut outcome).await.unwrap();
+    assert_eq!((outcome, &jobs.next().await.unwrap().bytes()[..]), ([0], &b"last"[..]));
+    assert!(peer.is_open());
+    world.is_unharmed().await;
 }

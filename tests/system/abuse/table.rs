@@ -34,7 +34,7 @@ fn tests_in(path: &str) -> BTreeSet<String> {
 /// The tests of this target that are named by a case.
 fn own() -> BTreeSet<String> {
     let files = ["callers", "device", "files", "home", "issuer", "lies", "messages", "quic", "tls"];
-    files.iter().flat_map(|file| tests_in(&format!("tests/abuse/{file}.rs"))).collect()
+    files.iter().flat_map(|file| tests_in(&format!("tests/system/abuse/{file}.rs"))).collect()
 }
 
 fn page(cases: &[Case]) -> String {
@@ -74,13 +74,13 @@ fn table_names_every_test_and_every_named_test_is_there() {
     }
     assert_eq!(named, own, "each test of this target stands at its case");
     let page = page(&cases);
-    let path = root().join("tests/abuse/README.md");
+    let path = root().join("tests/system/abuse/README.md");
     if std::env::var_os("ABUSE_TABLE").is_some_and(|what| what == "write") {
         fs::write(&path, &page).unwrap();
     }
     let there = fs::read_to_string(&path).unwrap_or_default();
     assert!(
         there == page,
-        "tests/abuse/README.md is stale: ABUSE_TABLE=write cargo test --test abuse table_"
+        "tests/system/abuse/README.md is stale: ABUSE_TABLE=write cargo test --features ui,envoy-limits,testing,tower --test system abuse::table"
     );
 }

@@ -7,12 +7,17 @@ use rustls::client::Resumption;
 use phalanx::EventKind;
 
 use crate::{
-    common::{authority, config, fleet, id, started, until},
-    lines::Lines,
-    mint::{client, knock},
-    peer::{ALPN, Mask, wall_ms},
-    wire::{self, message},
-    world::{World, name},
+    abuse::{
+        peer::{ALPN, Mask, wall_ms},
+        wire::{self, message},
+        world::{World, name},
+    },
+    support::{
+        lines::Lines,
+        mint::{client, knock},
+        nodes::{authority, config, fleet, id, started},
+        wait::until,
+    },
 };
 
 /// The log's reason for refusing a certificate that is not currently valid.
@@ -149,7 +154,7 @@ async fn b15_who_names_no_protocol_is_refused() {
         let config = quinn::ClientConfig::new(Arc::new(crypto));
         let connecting = mask.endpoint.connect_with(config, world.door(), "phalanx.cluster").unwrap();
         let error = connecting.await.expect_err("it speaks another protocol");
-        assert_eq!(crate::peer::ended(&error).code, 0x178, "{error}");
+        assert_eq!(crate::abuse::peer::ended(&error).code, 0x178, "{error}");
         until("it is counted", || world.refused("no_application_protocol") == before + 1).await;
     }
     world.is_unharmed().await;
@@ -184,53 +189,47 @@ fn b21_a_list_of_fifty_megabytes_is_refused_unread() {
     assert!(error.contains("it has more than 16777216 bytes") && error.contains("crl.pem"), "{error}");
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn b12_a_resumed_session_has_no_early_data_and_ends_with_its_certificate() {
-        let world = World::new().await;
-        let shown = world.mint.certificate(&name("a-returner"), |leaf| {
-            leaf.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms() + 6_000);
-        });
-        let mut tls = client(Some(&shown), &[ALPN]);
-        (tls.resumption, tls.enable_early_data) = (Resumption::default(), true);
-        let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
-        let (config, mask) = (quinn::ClientConfig::new(Arc::new(crypto)), world.mask("a-returner"));
-        // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS alert instead.
-        for _ in 0..8 {
-            let connecting =
-                mask.endpoint.connect_with(config.clone(), world.door(), "phalanx.cluster").unwrap();
-            let Err(connecting) = connecting.into_0rtt() else { panic!("it may not be early") };
-            if connecting.await.unwrap().closed().await.to_string().contains("expired") {
-                break;
-            }
+#[tokio::test]
+async fn b12_a_resumed_session_has_no_early_data_and_ends_with_its_certificate() {
+    let world = World::new().await;
+    let shown = world.mint.certificate(&name("a-returner"), |leaf| {
+        leaf.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(wall_ms() + 6_000);
+    });
+    let mut tls = client(Some(&shown), &[ALPN]);
+    (tls.resumption, tls.enable_early_data) = (Resumption::default(), true);
+    let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
+    let (config, mask) = (quinn::ClientConfig::new(Arc::new(crypto)), world.mask("a-returner"));
+    // Each connection lasts two seconds, for want of a hello. A full handshake would end in a TLS alert instead.
+    for _ in 0..8 {
+        let connecting = mask.endpoint.connect_with(config.clone(), world.door(), "phalanx.cluster").unwrap();
+        let Err(connecting) = connecting.into_0rtt() else { panic!("it may not be early") };
+        if connecting.await.unwrap().closed().await.to_string().contains("expired") {
+            break;
         }
-        until("the resumed session is refused", || world.refused("no-longer-trusted") > 0).await;
-        world.is_unharmed().await;
     }
+    until("the resumed session is refused", || world.refused("no-longer-trusted") > 0).await;
+    world.is_unharmed().await;
+}
 
-    #[tokio::test]
-    async fn b16_a_connection_ends_with_its_certificate_and_a_new_one_opens_the_door() {
-        let world = World::new().await;
-        let ends = i64::try_from(wall_ms() / 1_000).unwrap() + 6;
-        let shown = world.mint.certificate(&name("a-mortal"), |leaf| {
-            leaf.not_after = time::OffsetDateTime::from_unix_timestamp(ends).unwrap();
-        });
-        let peer = Mask::new("a-mortal", shown).join(world.door()).await;
-        until("it is in", || world.victim().is_alive(&id("a-mortal"))).await;
-        let ended = peer.end().await;
-        let late = i64::try_from(wall_ms()).unwrap() - ends * 1_000;
-        assert_eq!(ended.code, 0x12, "{ended:?}");
-        assert!(ended.reason.contains("a-mortal has expired"), "{ended:?}");
-        assert!(late >= 0, "{late} ms after");
-        until("it is counted", || world.closed("no-longer-trusted") == 1).await;
-        let peer = world.peer("a-mortal").await;
-        peer.send(message(wire::PING, &(1_u64, (0_u64, 0_u64, false)))).await;
-        peer.settle().await;
-        assert!(peer.is_open());
-        world.is_unharmed().await;
-        tokio::time::timeout(Duration::from_millis(1), peer.connection.closed()).await.expect_err("it stays");
-    }
+#[tokio::test]
+async fn b16_a_connection_ends_with_its_certificate_and_a_new_one_opens_the_door() {
+    let world = World::new().await;
+    let ends = i64::try_from(wall_ms() / 1_000).unwrap() + 6;
+    let shown = world.mint.certificate(&name("a-mortal"), |leaf| {
+        leaf.not_after = time::OffsetDateTime::from_unix_timestamp(ends).unwrap();
+    });
+    let peer = Mask::new("a-mortal", shown).join(world.door()).await;
+    until("it is in", || world.victim().is_alive(&id("a-mortal"))).await;
+    let ended = peer.end().await;
+    let late = i64::try_from(wall_ms()).unwrap() - ends * 1_000;
+    assert_eq!(ended.code, 0x12, "{ended:?}");
+    assert!(ended.reason.contains("a-mortal has expired"), "{ended:?}");
+    assert!(late >= 0, "{late} ms after");
+    until("it is counted", || world.closed("no-longer-trusted") == 1).await;
+    let peer = world.peer("a-mortal").await;
+    peer.send(message(wire::PING, &(1_u64, (0_u64, 0_u64, false)))).await;
+    peer.settle().await;
+    assert!(peer.is_open());
+    world.is_unharmed().await;
+    tokio::time::timeout(Duration::from_millis(1), peer.connection.closed()).await.expect_err("it stays");
 }

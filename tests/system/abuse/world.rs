@@ -5,9 +5,12 @@ use std::{sync::Mutex, time::Duration};
 use phalanx::{Cluster, Config, EventKind, Identity, StateType, Stats};
 
 use crate::{
-    common::{Log, config, id, started, text, until},
-    mint::{Certificate, Mint},
-    peer::{Mask, Peer},
+    abuse::peer::{Mask, Peer},
+    support::{
+        mint::{Certificate, Mint},
+        nodes::{Log, config, id, started, text},
+        wait::until,
+    },
 };
 
 pub(crate) struct World {

@@ -13,10 +13,10 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{
-    agents::{Agent, Desk, reserved_port},
-    http::Backend,
-    programs::Program,
+use crate::support::{
+    agents::{Agent, Desk},
+    balancers::{Program, UPSTREAM_TEMPLATE, http::Backend},
+    ports::reserved_port,
     wait::{LIMIT, until},
 };
 
@@ -73,7 +73,7 @@ async fn start_healthy(desk: &Desk, ports: &Ports, haproxy: &Program) -> Agent {
 ///
 /// `lb-1` has no floor, which would keep failing backends ready.
 async fn start_troubled(desk: &Desk, ports: &Ports, haproxies: &[&str]) -> [Agent; 2] {
-    fs::write(desk.path("list.tmpl"), include_str!("upstream.conf.tmpl")).unwrap();
+    fs::write(desk.path("list.tmpl"), UPSTREAM_TEMPLATE).unwrap();
     let template = |name: &str, command: &str| {
         format!(
             "[[template]]\nname = '{name}'\nsource = 'list.tmpl'\ntarget = '{name}.conf'\ncommand = '{command}'\n"
@@ -148,7 +148,7 @@ fn hastened_rules() -> String {
         Some((indent, _)) if indent.trim().is_empty() => format!("{indent}for: 1s\n"),
         _ => line.replace("> 86400", "> 2") + "\n",
     };
-    include_str!("../../contrib/alerts.yml").lines().map(hasten).collect()
+    include_str!("../../../contrib/alerts.yml").lines().map(hasten).collect()
 }
 
 struct Prometheus(Program);
@@ -268,7 +268,7 @@ impl Prometheus {
 
     /// Prometheus accepts every query, and has data for those of the rows on backends, balancers and limits.
     fn assert_dashboard_works(&self) {
-        let dashboard: Value = serde_json::from_str(include_str!("../../contrib/grafana.json")).unwrap();
+        let dashboard: Value = serde_json::from_str(include_str!("../../../contrib/grafana.json")).unwrap();
         let (mut row, mut with_data) = ("", 0);
         for panel in dashboard["panels"].as_array().unwrap() {
             if panel["type"] == "row" {
@@ -290,61 +290,56 @@ impl Prometheus {
     }
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test]
+async fn alerts_fire_for_each_fault_and_not_for_a_healthy_agent() {
+    let (desk, ports) = (Desk::new(), Ports::reserve());
+    let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
+    let haproxy = |name| Program::haproxy(&desk, name, &backends);
+    let (Some(mut good), Some(mut operator), Some(mut stopped), Some(mut prometheus)) =
+        (haproxy("good"), haproxy("operator"), haproxy("stopped"), Prometheus::new(&desk, &ports))
+    else {
+        return;
+    };
+    let config = fs::read_to_string(desk.path("operator.cfg")).unwrap();
+    fs::write(desk.path("operator.cfg"), config.replace("level admin", "level operator")).unwrap();
+    // Prometheus goes first, since it takes five seconds to begin scraping.
+    for program in [&mut prometheus.0, &mut good, &mut operator, &mut stopped] {
+        program.start().await;
+    }
+    let _healthy = start_healthy(&desk, &ports, &good).await;
+    let [one, _two] = start_troubled(&desk, &ports, &[&operator.table, &stopped.table]).await;
+    until("HAProxy has answered", || has_balancer(&desk, &one, "stopped", "ok")).await;
+    drop(stopped);
+    give_orders(&desk, &one, backends[0].address);
 
-    #[tokio::test]
-    async fn alerts_fire_for_each_fault_and_not_for_a_healthy_agent() {
-        let (desk, ports) = (Desk::new(), Ports::reserve());
-        let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
-        let haproxy = |name| Program::haproxy(&desk, name, &backends);
-        let (Some(mut good), Some(mut operator), Some(mut stopped), Some(mut prometheus)) =
-            (haproxy("good"), haproxy("operator"), haproxy("stopped"), Prometheus::new(&desk, &ports))
-        else {
-            return;
-        };
-        let config = fs::read_to_string(desk.path("operator.cfg")).unwrap();
-        fs::write(desk.path("operator.cfg"), config.replace("level admin", "level operator")).unwrap();
-        // Prometheus goes first, since it takes five seconds to begin scraping.
-        for program in [&mut prometheus.0, &mut good, &mut operator, &mut stopped] {
-            program.start().await;
+    // A check that no rule matches is no fault while others match. Those have a rate only after two scrapes.
+    until("Prometheus has a rate of matched checks", || {
+        check_limit(ports.healthy_limits, "api", 1);
+        let matched = prometheus.ask(r#"rate(phalanx_limit_checks_total{outcome="allowed"}[1m]) > 0"#);
+        matched["data"]["result"][0].is_object()
+    })
+    .await;
+    let use_healthy = || {
+        for domain in ["api", "other"] {
+            check_limit(ports.healthy_limits, domain, 1);
         }
-        let _healthy = start_healthy(&desk, &ports, &good).await;
-        let [one, _two] = start_troubled(&desk, &ports, &[&operator.table, &stopped.table]).await;
-        until("HAProxy has answered", || has_balancer(&desk, &one, "stopped", "ok")).await;
-        drop(stopped);
-        give_orders(&desk, &one, backends[0].address);
-
-        // A check that no rule matches is no fault while others match. Those have a rate only after two scrapes.
-        until("Prometheus has a rate of matched checks", || {
-            check_limit(ports.healthy_limits, "api", 1);
-            let matched = prometheus.ask(r#"rate(phalanx_limit_checks_total{outcome="allowed"}[1m]) > 0"#);
-            matched["data"]["result"][0].is_object()
+    };
+    let (with_rule, awaited) =
+        expected().into_iter().partition(|(name, _)| *name == "PhalanxLimitDeniesMost");
+    prometheus
+        .await_firing(awaited, || {
+            use_healthy();
+            check_limit(ports.troubled_limits, "api", 1);
         })
         .await;
-        let use_healthy = || {
-            for domain in ["api", "other"] {
-                check_limit(ports.healthy_limits, domain, 1);
-            }
-        };
-        let (with_rule, awaited) =
-            expected().into_iter().partition(|(name, _)| *name == "PhalanxLimitDeniesMost");
-        prometheus
-            .await_firing(awaited, || {
-                use_healthy();
-                check_limit(ports.troubled_limits, "api", 1);
-            })
-            .await;
-        desk.ok(&one, &["limits", "set", "tight", "api/*", "1/d"]);
-        prometheus
-            .await_firing(with_rule, || {
-                use_healthy();
-                check_limit(ports.troubled_limits, "api", 50);
-            })
-            .await;
+    desk.ok(&one, &["limits", "set", "tight", "api/*", "1/d"]);
+    prometheus
+        .await_firing(with_rule, || {
+            use_healthy();
+            check_limit(ports.troubled_limits, "api", 50);
+        })
+        .await;
 
-        prometheus.assert_healthy_job_is_quiet();
-        prometheus.assert_dashboard_works();
-    }
+    prometheus.assert_healthy_job_is_quiet();
+    prometheus.assert_dashboard_works();
 }

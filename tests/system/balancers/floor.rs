@@ -7,11 +7,14 @@ use std::{
     time::Instant,
 };
 
-use crate::{
-    agents::{Desk, outcome},
-    common::skip::skip,
-    fleet::{ALL, FRA, LON, OPERATOR, Site},
-    http::Load,
+use crate::support::{
+    agents::Desk,
+    balancers::{
+        http::Load,
+        site::{FRA, LON, OPERATOR, Site, all_balancers},
+    },
+    process::outcome,
+    skip::skip,
     wait::until,
 };
 
@@ -64,96 +67,93 @@ async fn without_a_floor_a_terminal_is_asked_and_a_script_is_told_before_a_pool_
     assert!(desk.ok(&agent, &["drain", "web-1"]).contains("pool web has no ready backend left"));
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
+    let Some(site) = site(&all_balancers()).await else { return };
+    let (operator, [one, two, three]) = (&site.agents[OPERATOR], &site.backends);
+    let drained = site.drain(one);
+    for order in [
+        &["drain", "web-2"][..],
+        &["disable", "web-2"],
+        &["weight", "web-2", "0"],
+        &["backends", "remove", "web-2"],
+    ] {
+        let refusal = site.desk.fails(operator, order, 1);
+        assert!(
+            refusal.contains("pool web would have 1 of 3 backends ready, and its floor is 2"),
+            "{refusal}"
+        );
+    }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
-        let Some(site) = site(&ALL).await else { return };
-        let (operator, [one, two, three]) = (&site.agents[OPERATOR], &site.backends);
-        let drained = site.drain(one);
-        for order in [
-            &["drain", "web-2"][..],
-            &["disable", "web-2"],
-            &["weight", "web-2", "0"],
-            &["backends", "remove", "web-2"],
-        ] {
-            let refusal = site.desk.fails(operator, order, 1);
-            assert!(
-                refusal.contains("pool web would have 1 of 3 backends ready, and its floor is 2"),
-                "{refusal}"
-            );
-        }
+    // Records that are written directly pass no check of a command.
+    site.order(&["--json", "set", "drain", "web-2", r#"{"proxy_name":"web"}"#]);
+    site.order(&["remove", "backend", "web-3"]);
+    site.order(&["backends", "add", "web-2", "127.0.0.2:1"]);
+    let mut holders = vec!["lb-1", "lb-2"];
+    if site.has("pingora") {
+        holders.push("pingora");
+    }
+    let is_named = |refusal: String| {
+        holders.iter().all(|node| refusal.contains(&format!("at {node}, the order is held")))
+    };
+    until("every holder is named", || {
+        is_named(site.desk.fails(operator, &["drain", "web-2", "--wait", "1"], 1))
+    })
+    .await;
+    assert!(summary(&site, FRA).contains("2 backends with an order held by the floor"));
+    site.all_use(two).await;
+    site.all_use(three).await;
 
-        // Records that are written directly pass no check of a command.
-        site.order(&["--json", "set", "drain", "web-2", r#"{"proxy_name":"web"}"#]);
-        site.order(&["remove", "backend", "web-3"]);
-        site.order(&["backends", "add", "web-2", "127.0.0.2:1"]);
-        let is_named = |refusal: String| {
-            ["lb-1", "lb-2", "pingora"]
-                .iter()
-                .all(|node| refusal.contains(&format!("at {node}, the order is held")))
-        };
-        until("every holder is named", || {
-            is_named(site.desk.fails(operator, &["drain", "web-2", "--wait", "1"], 1))
-        })
+    site.order(&["backends", "add", "web-3", &three.address.to_string(), "--pool", "web"]);
+    site.backends.iter().for_each(|backend| backend.is_healthy.store(false, SeqCst));
+    until("the verdicts are doubted", || summary(&site, LON).contains("failing, but kept by the floor"))
         .await;
-        assert!(summary(&site, FRA).contains("2 backends with an order held by the floor"));
-        site.all_use(two).await;
-        site.all_use(three).await;
+    site.backends.iter().for_each(|backend| backend.is_healthy.store(true, SeqCst));
+    site.all_use(two).await;
+    site.all_use(three).await;
+    site.load.iter().for_each(|load| drop(load.faults())); // HAProxy alone fails these too
+    site.is_unused(one, drained, "although the floor was reached").await;
 
-        site.order(&["backends", "add", "web-3", &three.address.to_string(), "--pool", "web"]);
-        site.backends.iter().for_each(|backend| backend.is_healthy.store(false, SeqCst));
-        until("the verdicts are doubted", || summary(&site, LON).contains("failing, but kept by the floor"))
-            .await;
-        site.backends.iter().for_each(|backend| backend.is_healthy.store(true, SeqCst));
-        site.all_use(two).await;
-        site.all_use(three).await;
-        site.load.iter().for_each(|load| drop(load.faults())); // HAProxy alone fails these too
-        site.is_unused(one, drained, "although the floor was reached").await;
+    // The held order is obeyed once there is room.
+    site.undrain(one).await;
+    site.drain(two);
+    assert!(summary(&site, FRA).contains("1 backend with a refused address"));
+    site.order(&["backends", "remove", "web-3", "--below-floor"]);
+    site.none_uses(three).await;
+    none_failed(&site);
+}
 
-        // The held order is obeyed once there is room.
-        site.undrain(one).await;
-        site.drain(two);
-        assert!(summary(&site, FRA).contains("1 backend with a refused address"));
-        site.order(&["backends", "remove", "web-3", "--below-floor"]);
-        site.none_uses(three).await;
-        none_failed(&site);
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frozen_agent_ignores_the_fleet_across_a_restart() {
+    let Some(mut site) = site(&["haproxy-2", "nginx"]).await else { return };
+    let drained = site.drain(&site.backends[0]);
+    site.network.cut(Some("lon"));
+    assert!(site.desk.ok(&site.agents[LON], &["freeze"]).contains("lb-2 is frozen"));
+    site.network.cut(None);
+    site.order(&["undrain", "web-1"]);
+    site.order(&["drain", "web-2"]);
+    site.restart_agent(LON).await;
+    site.synced().await;
+    let refusal = || site.desk.fails(&site.agents[OPERATOR], &["drain", "web-2", "--wait", "1"], 1);
+    until("the drain names it", || refusal().contains("at lb-2, the balancer is frozen")).await;
+    assert!(summary(&site, LON).contains("his node is frozen"));
+    site.all_use(&site.backends[1]).await;
+    site.is_unused(&site.backends[0], drained, "while frozen").await;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_frozen_agent_ignores_the_fleet_across_a_restart() {
-        let Some(mut site) = site(&["haproxy-2", "nginx"]).await else { return };
-        let drained = site.drain(&site.backends[0]);
-        site.network.cut(Some("lon"));
-        assert!(site.desk.ok(&site.agents[LON], &["freeze"]).contains("lb-2 is frozen"));
-        site.network.cut(None);
-        site.order(&["undrain", "web-1"]);
-        site.order(&["drain", "web-2"]);
-        site.restart_agent(LON).await;
-        site.synced().await;
-        let refusal = || site.desk.fails(&site.agents[OPERATOR], &["drain", "web-2", "--wait", "1"], 1);
-        until("the drain names it", || refusal().contains("at lb-2, the balancer is frozen")).await;
-        assert!(summary(&site, LON).contains("his node is frozen"));
-        site.all_use(&site.backends[1]).await;
-        site.is_unused(&site.backends[0], drained, "while frozen").await;
+    site.desk.ok(&site.agents[LON], &["thaw"]);
+    site.drain(&site.backends[1]);
+    site.all_use(&site.backends[0]).await;
+    site.is_unused(&site.backends[1], Instant::now(), "after the thaw").await;
+    none_failed(&site);
+}
 
-        site.desk.ok(&site.agents[LON], &["thaw"]);
-        site.drain(&site.backends[1]);
-        site.all_use(&site.backends[0]).await;
-        site.is_unused(&site.backends[1], Instant::now(), "after the thaw").await;
-        none_failed(&site);
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_envoy_in_panic_sends_nothing_to_a_drained_backend() {
-        let Some(site) = site(&["envoy"]).await else { return };
-        let drained = site.drain(&site.backends[0]);
-        site.backends.iter().for_each(|backend| backend.is_healthy.store(false, SeqCst));
-        site.shows("web-2 at lb-1/envoy: Envoy's own checks fail").await;
-        site.shows("web-3 at lb-1/envoy: Envoy's own checks fail").await;
-        site.is_unused(&site.backends[0], drained, "in a panic").await;
-        none_failed(&site);
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_envoy_in_panic_sends_nothing_to_a_drained_backend() {
+    let Some(site) = site(&["envoy"]).await else { return };
+    let drained = site.drain(&site.backends[0]);
+    site.backends.iter().for_each(|backend| backend.is_healthy.store(false, SeqCst));
+    site.shows("web-2 at lb-1/envoy: Envoy's own checks fail").await;
+    site.shows("web-3 at lb-1/envoy: Envoy's own checks fail").await;
+    site.is_unused(&site.backends[0], drained, "in a panic").await;
+    none_failed(&site);
 }

@@ -4,11 +4,13 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::{
+use crate::support::{
     agents::Desk,
-    common::until,
-    http::{Backend, Client},
-    programs::Program,
+    balancers::{
+        Program,
+        http::{Backend, Client},
+    },
+    wait::until,
 };
 
 const UPSTREAMS: &str = "\

@@ -1,65 +1,39 @@
 //! The balancer's own files keep their meaning beside an agent.
 
-use std::{fs, sync::atomic::Ordering::SeqCst};
+use std::{collections::BTreeSet, fs, sync::atomic::Ordering::SeqCst};
 
-use crate::{
-    agents::{Agent, Desk},
-    http::{Backend, Client},
-    programs::Program,
+use crate::support::{
+    agents::Desk,
+    balancers::{HAPROXY_CFG, Program, UPSTREAM_TEMPLATE, host::Host},
     wait::until,
 };
 
-/// One HAProxy with one agent, and three backends.
-struct Host {
-    haproxy: Program,
-    agent: Agent,
-    backends: [Backend; 3],
-    desk: Desk,
-}
-
-/// Writes a configuration with these servers, in which `@0` to `@2` are the backends' addresses.
-fn configure(desk: &Desk, haproxy: &Program, backends: &[Backend], servers: &str) {
-    let address = |text: String, (index, backend): (usize, &Backend)| {
-        text.replace(&format!("@{index}"), &backend.address.to_string())
-    };
-    let servers = backends.iter().enumerate().fold(servers.into(), address);
-    let (head, _) = include_str!("haproxy.cfg").split_once("frontend").unwrap();
-    let head = head.replace("@NAME", "haproxy");
-    let section =
-        format!("listen web\n bind {}\n balance roundrobin\n option httpchk GET /health\n", haproxy.front);
-    fs::write(desk.path("haproxy.cfg"), format!("{head}{section}{servers}\n")).unwrap();
-}
-
 impl Host {
-    async fn start(settings: &str, servers: &str) -> Option<Self> {
-        let desk = Desk::new();
-        let backends = [Backend::start("a").await, Backend::start("b").await, Backend::start("c").await];
-        let mut haproxy = Program::haproxy(&desk, "haproxy", &backends)?;
-        configure(&desk, &haproxy, &backends, servers);
-        haproxy.start().await;
-        desk.configure("lb-1", "bind-port = 0", &format!("{settings}\n{}", haproxy.table));
-        let host = Self { agent: desk.start_configured("lb-1").await, haproxy, backends, desk };
+    /// Starts an HAProxy with these servers, and then its agent. Nothing is listed, and there is no traffic.
+    async fn with_servers(settings: &str, servers: &str) -> Option<Self> {
+        let mut host = Self::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await?;
+        host.set_servers(servers);
+        host.program.start().await;
+        host.start_agent(settings).await;
         until("the agent reports", || host.run(&["backends", "--json"]).contains("\"balancer\":\"haproxy\""))
             .await;
         Some(host)
     }
 
-    #[track_caller]
-    fn run(&self, arguments: &[&str]) -> String {
-        self.desk.ok(&self.agent, arguments)
-    }
-
-    fn edit(&self, servers: &str) {
-        configure(&self.desk, &self.haproxy, &self.backends, servers);
+    fn set_servers(&self, servers: &str) {
+        let (head, _) = HAPROXY_CFG.split_once("frontend").unwrap();
+        let head = head.replace("@NAME", "haproxy");
+        let section = "listen web\n bind @FRONT\n balance roundrobin\n option httpchk GET /health\n";
+        self.write("haproxy.cfg", &format!("{head}{section}{servers}\n"));
     }
 
     fn state_file(&self) -> String {
-        fs::read_to_string(self.desk.path("haproxy.state")).unwrap_or_default()
+        self.read("haproxy.state")
     }
 
     /// A column of a server's row in `show servers state`.
     fn field(&self, server: &str, column: usize) -> String {
-        let rows = self.haproxy.ask_haproxy("show servers state web");
+        let rows = self.program.ask_haproxy("show servers state web");
         let row = rows
             .lines()
             .map(|row| row.split(' ').collect::<Vec<_>>())
@@ -73,12 +47,10 @@ impl Host {
     }
 
     /// The backends that answer six requests.
-    async fn answers(&self) -> String {
-        let mut names = std::collections::BTreeSet::new();
+    async fn answers(&self) -> Vec<String> {
+        let mut names = BTreeSet::new();
         for _ in 0..6 {
-            names.insert(
-                Client::new("test", self.haproxy.front).get("/").await.unwrap_or_else(|_| "!".into()),
-            );
+            names.insert(self.client().get("/").await.unwrap_or_else(|error| error.to_string()));
         }
         names.into_iter().collect()
     }
@@ -86,12 +58,14 @@ impl Host {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_edit_of_a_drained_server_takes_effect_at_the_next_reload() {
-    let Some(host) = Host::start("", "server one @0 check port 1\nserver two @1").await else { return };
+    let Some(host) = Host::with_servers("", "server one @0 check port 1\nserver two @1").await else {
+        return;
+    };
     host.run(&["backends", "add", "one", &host.backends[0].address.to_string(), "--pool", "web"]);
     host.run(&["drain", "one", "--wait", "120"]);
     host.run(&["drain", "two", "--wait", "120"]);
-    host.edit("server one @0 ssl verify none check port 2\nserver two @2");
-    host.haproxy.reload_haproxy().await;
+    host.set_servers("server one @0 ssl verify none check port 2\nserver two @2");
+    host.program.reload_haproxy().await;
     // The administrative state, `ssl`, and the port of checks.
     assert_eq!([6, 20, 21].map(|column| host.field("one", column)), ["8", "1", "2"]);
     host.has_port_of("two", 2).await;
@@ -104,20 +78,20 @@ async fn an_edit_of_a_drained_server_takes_effect_at_the_next_reload() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reload_keeps_a_failure_that_haproxy_saw_until_the_server_is_corrected() {
     let servers = "default-server check inter 100ms\nserver one @0\nserver two @1";
-    let Some(host) = Host::start("", servers).await else { return };
+    let Some(host) = Host::with_servers("", servers).await else { return };
     host.backends[1].is_healthy.store(false, SeqCst);
     until("the failure is saved", || host.state_file().contains(" two ")).await;
-    host.edit(&servers.replace("100ms", "1h"));
-    host.haproxy.reload_haproxy().await;
-    assert_eq!(host.answers().await, "a");
-    host.edit(&servers.replace("@1", "@2"));
-    host.haproxy.reload_haproxy().await;
+    host.set_servers(&servers.replace("100ms", "1h"));
+    host.program.reload_haproxy().await;
+    assert_eq!(host.answers().await, ["web-1"]);
+    host.set_servers(&servers.replace("@1", "@2"));
+    host.program.reload_haproxy().await;
     host.has_port_of("two", 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_an_entry_restores_the_configured_address_and_weights_scale_within_a_section() {
-    let Some(host) = Host::start("", "server one @0").await else { return };
+    let Some(host) = Host::with_servers("", "server one @0").await else { return };
     host.run(&["backends", "add", "cache", "127.0.0.1:1", "--pool", "cache", "--weight", "10000"]);
     host.run(&[
         "backends",
@@ -131,7 +105,7 @@ async fn removing_an_entry_restores_the_configured_address_and_weights_scale_wit
     ]);
     host.has_port_of("one", 1).await;
     until("the weight is not scaled", || host.field("one", 7) == "100").await;
-    host.haproxy.reload_haproxy().await;
+    host.program.reload_haproxy().await;
     host.run(&["backends", "remove", "one"]);
     host.has_port_of("one", 0).await;
     until("nothing is saved", || !host.state_file().contains(" one ")).await;
@@ -140,25 +114,25 @@ async fn removing_an_entry_restores_the_configured_address_and_weights_scale_wit
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn working_servers_are_no_slots_and_a_slot_without_an_address_is_not_ready() {
     let servers = "server slot1 @0\nserver slot2 @1\nserver off @2 disabled\nserver slot3 unused.invalid:80 init-addr none disabled";
-    let Some(host) = Host::start("", servers).await else { return };
+    let Some(host) = Host::with_servers("", servers).await else { return };
     host.run(&["backends", "add", "new", &host.backends[2].address.to_string(), "--pool", "web"]);
     let shown = || host.run(&["backends", "show", "new"]);
     until("it is not shown as ready", || {
         shown().starts_with("new is down: web has slots that HAProxy cannot use")
     })
     .await;
-    assert_eq!(host.answers().await, "ab");
+    assert_eq!(host.answers().await, ["web-1", "web-2"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backend_in_a_new_slot_gets_no_request_before_its_first_good_check() {
     let servers =
         "server one @0\nserver slot1 unused.invalid:80 init-addr last,127.0.0.1 check inter 500ms disabled";
-    let Some(host) = Host::start("", servers).await else { return };
+    let Some(host) = Host::with_servers("", servers).await else { return };
     host.backends[1].is_healthy.store(false, SeqCst);
     host.run(&["backends", "add", "new", &host.backends[1].address.to_string(), "--pool", "web"]);
     while !host.run(&["backends", "show", "new"]).starts_with("new is down") {
-        assert_eq!(host.answers().await, "a");
+        assert_eq!(host.answers().await, ["web-1"]);
     }
     host.backends[1].is_healthy.store(true, SeqCst);
     until("it is up", || [5, 6].map(|column| host.field("slot1", column)) == ["2", "4"]).await;
@@ -167,7 +141,7 @@ async fn a_backend_in_a_new_slot_gets_no_request_before_its_first_good_check() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_verdict_is_not_saved_and_ends_with_the_agent() {
     let check = "[[check]]\npool = 'web'\nhttp = '/health'\ninterval = 0.2";
-    let Some(mut host) = Host::start(check, "server one @0\nserver two @1").await else { return };
+    let Some(mut host) = Host::with_servers(check, "server one @0\nserver two @1").await else { return };
     for (name, backend) in ["one", "two"].iter().zip(&host.backends) {
         host.run(&["backends", "add", name, &backend.address.to_string(), "--pool", "web"]);
     }
@@ -175,20 +149,23 @@ async fn a_verdict_is_not_saved_and_ends_with_the_agent() {
     let notes = || fs::read_to_string(host.desk.path(".haproxy.state.phalanx-notes")).unwrap();
     until("it is out", || host.field("two", 6) == "1" && notes().contains("\"is_verdict\":true")).await;
     assert!(!host.state_file().contains(" two "));
-    host.agent.signal("TERM");
-    host.agent.ended().await;
-    assert_eq!(host.answers().await, "ab");
+    let mut agent = host.agent.take().unwrap();
+    agent.signal("TERM");
+    agent.ended().await;
+    assert_eq!(host.answers().await, ["web-1", "web-2"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_changes_nothing_and_shows_what_it_would_change() {
-    let Some(host) = Host::start("observe = true", "server one @0\nserver two @1").await else { return };
-    assert!(host.desk.fails(&host.agent, &["drain", "one", "--wait", "1"], 1).contains("only observes"));
+    let Some(host) = Host::with_servers("observe = true", "server one @0\nserver two @1").await else {
+        return;
+    };
+    assert!(host.fails(&["drain", "one", "--wait", "1"]).contains("only observes"));
     until("it shows the command", || {
         host.run(&["backends"]).contains("would send `set server web/one state drain`")
     })
     .await;
-    assert_eq!(host.answers().await, "ab");
+    assert_eq!(host.answers().await, ["web-1", "web-2"]);
     let names = fs::read_dir(host.desk.dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(names.into_iter().all(|name| !name.to_string_lossy().contains("haproxy.state")));
 }
@@ -196,9 +173,9 @@ async fn an_observer_changes_nothing_and_shows_what_it_would_change() {
 #[tokio::test]
 async fn files_that_phalanx_did_not_write_stay_until_their_pool_has_a_backend() {
     let desk = Desk::new();
-    let template = include_str!("upstream.conf.tmpl");
+    let template = UPSTREAM_TEMPLATE;
     assert!(
-        include_str!("../../docs/balancers.md").contains(template),
+        include_str!("../../../docs/balancers.md").contains(template),
         "the manual's template is the tested one"
     );
     fs::write(desk.path("in"), template).unwrap();
@@ -207,7 +184,7 @@ async fn files_that_phalanx_did_not_write_stay_until_their_pool_has_a_backend() 
     for file in &files {
         fs::write(file, "by hand").unwrap();
     }
-    let admin = crate::agents::reserved_port();
+    let admin = crate::support::ports::reserved_port();
     let tables = format!(
         "[[template]]\nsource = 'in'\ntarget = 'out'\n[envoy]\nendpoints = 'eds'\npools = ['web', 'api']\nadmin = '{admin}'"
     );

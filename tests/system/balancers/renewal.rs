@@ -1,67 +1,64 @@
 //! Certificates are renewed under traffic, while their issuers die in turn.
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use crate::{
-        agents::{Agent, Desk},
+use crate::support::{
+    agents::{Agent, Desk},
+    balancers::{
+        Program,
         http::{Backend, Load},
-        programs::Program,
-        wait::until,
-    };
+    },
+    wait::until,
+};
 
-    /// `RENEWAL_LIFETIME=60s` takes three minutes. The default has the same steps in half a minute.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn thirty_renewals_at_issuers_that_are_killed_in_turn_cost_no_request_and_no_suspicion() {
-        let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
-        let desk = Desk::new();
-        let Some(mut haproxy) = Program::haproxy(&desk, "haproxy-1", &backends) else { return };
-        let lifetime = format!("lifetime = '{}'", std::env::var("RENEWAL_LIFETIME").unwrap_or("10s".into()));
-        desk.line("ca init edge", 0);
-        let first = desk.issuer("fra", &[], &lifetime).await;
-        let mut issuers = [desk.issuer("lon", &[&first], &lifetime).await, first];
-        haproxy.start().await;
-        desk.line("token lb-0 --out token", 0);
-        desk.line("enrol --token-file token --out lb-0", 0);
-        desk.append(
-            "lb-0/agent.toml",
-            &haproxy.table.replace("'haproxy-1.", "'../haproxy-1.").replace("'haproxy-1-", "'../haproxy-1-"),
-        );
-        let mut nodes = vec![desk.start_in("lb-0", &[], "127.0.0.1:0").await];
-        for number in 1..6 {
-            nodes.push(desk.enrolled(&format!("lb-{number}")).await);
-        }
-        until("the agent steers HAProxy", || {
-            desk.run(&nodes[5], &["backends", "show", "web-1"], "").code == Some(0)
-        })
-        .await;
-        let load = Load::start(haproxy.name, haproxy.front);
+/// `RENEWAL_LIFETIME=60s` takes three minutes. The default has the same steps in half a minute.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn thirty_renewals_at_issuers_that_are_killed_in_turn_cost_no_request_and_no_suspicion() {
+    let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
+    let desk = Desk::new();
+    let Some(mut haproxy) = Program::haproxy(&desk, "haproxy-1", &backends) else { return };
+    let lifetime = format!("lifetime = '{}'", std::env::var("RENEWAL_LIFETIME").unwrap_or("10s".into()));
+    desk.line("ca init edge", 0);
+    let first = desk.issuer("fra", &[], &lifetime).await;
+    let mut issuers = [desk.issuer("lon", &[&first], &lifetime).await, first];
+    haproxy.start().await;
+    desk.line("token lb-0 --out token", 0);
+    desk.line("enrol --token-file token --out lb-0", 0);
+    desk.append(
+        "lb-0/agent.toml",
+        &haproxy.table.replace("'haproxy-1.", "'../haproxy-1.").replace("'haproxy-1-", "'../haproxy-1-"),
+    );
+    let mut nodes = vec![desk.start_in("lb-0", &[], "127.0.0.1:0").await];
+    for number in 1..6 {
+        nodes.push(desk.enrolled(&format!("lb-{number}")).await);
+    }
+    until("the agent steers HAProxy", || {
+        desk.run(&nodes[5], &["backends", "show", "web-1"], "").code == Some(0)
+    })
+    .await;
+    let load = Load::start(haproxy.name, haproxy.front);
 
-        let renewals = |nodes: &[Agent]| {
-            nodes.iter().map(|node| desk.counter(node, "identity", "renewals")).sum::<u64>()
-        };
-        for round in 0..5 {
-            let (issuer, before) = (&mut issuers[round % 2], renewals(&nodes));
-            issuer.kill();
-            desk.ok(&nodes[round + 1], &[if round % 2 == 0 { "drain" } else { "undrain" }, "web-1"]);
-            until("six more renewals", || renewals(&nodes) >= before + 6).await;
-            *issuer = desk.start_in(&issuer.name, &[], &issuer.address).await;
-        }
-        desk.ok(&nodes[1], &["drain", "web-1", "--wait", "60"]);
+    let renewals =
+        |nodes: &[Agent]| nodes.iter().map(|node| desk.counter(node, "identity", "renewals")).sum::<u64>();
+    for round in 0..5 {
+        let (issuer, before) = (&mut issuers[round % 2], renewals(&nodes));
+        issuer.kill();
+        desk.ok(&nodes[round + 1], &[if round % 2 == 0 { "drain" } else { "undrain" }, "web-1"]);
+        until("six more renewals", || renewals(&nodes) >= before + 6).await;
+        *issuer = desk.start_in(&issuer.name, &[], &issuer.address).await;
+    }
+    desk.ok(&nodes[1], &["drain", "web-1", "--wait", "60"]);
 
-        println!("renewal: {} renewals, {} requests", renewals(&nodes), load.answered());
-        assert_eq!(load.faults(), [""; 0]);
-        assert!(load.answered() > 100);
-        for node in &nodes {
-            let events = desk.json(node, &["events"])["events"].take();
-            let is_of_a_node = |event: &&serde_json::Value| {
-                event["node_id"].as_str().is_some_and(|id| id.starts_with("lb-"))
-            };
-            let events: Vec<_> = events.as_array().unwrap().iter().filter(is_of_a_node).collect();
-            assert!(events.iter().any(|event| event["kind"] == "node-join"), "{events:?}");
-            let bad = events.iter().find(|event| {
-                ["node-suspect", "node-dead", "identity-expiring"].contains(&event["kind"].as_str().unwrap())
-            });
-            assert_eq!(bad, None, "{}", desk.log(&node.name));
-        }
+    println!("renewal: {} renewals, {} requests", renewals(&nodes), load.answered());
+    assert_eq!(load.faults(), [""; 0]);
+    assert!(load.answered() > 100);
+    for node in &nodes {
+        let events = desk.json(node, &["events"])["events"].take();
+        let is_of_a_node =
+            |event: &&serde_json::Value| event["node_id"].as_str().is_some_and(|id| id.starts_with("lb-"));
+        let events: Vec<_> = events.as_array().unwrap().iter().filter(is_of_a_node).collect();
+        assert!(events.iter().any(|event| event["kind"] == "node-join"), "{events:?}");
+        let bad = events.iter().find(|event| {
+            ["node-suspect", "node-dead", "identity-expiring"].contains(&event["kind"].as_str().unwrap())
+        });
+        assert_eq!(bad, None, "{}", desk.log(&node.name));
     }
 }

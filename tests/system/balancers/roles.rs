@@ -7,14 +7,20 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use serde_json::Value;
 
 use crate::{
-    agents::Agent,
-    fleet::{ALL, FRA, LON, OPERATOR, Site},
-    http::{Backend, Load},
-    mint::Certificate,
-    network::HIDDEN,
-    peer::{Mask, Peer, read_frame, wall_ms},
-    wait::until,
-    wire,
+    abuse::{
+        peer::{Mask, Peer, read_frame, wall_ms},
+        wire,
+    },
+    support::{
+        agents::Agent,
+        balancers::{
+            http::{Backend, Load},
+            relays::HIDDEN,
+            site::{FRA, LON, OPERATOR, Site, all_balancers},
+        },
+        mint::Certificate,
+        wait::until,
+    },
 };
 
 const BYGONE: u8 = 36;
@@ -143,93 +149,83 @@ fn counter(site: &Site, agent: usize, name: &str) -> u64 {
     site.desk.json(&site.agents[agent], &["stats"])["stats"]["gossip"][name].as_u64().unwrap()
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread")]
+async fn no_order_of_a_plain_member_changes_a_balancer() {
+    let Some(site) = Site::start_enforcing(&all_balancers()).await else { return };
+    let ([first, second, drained], thief) = (&site.backends, Backend::start("thief").await);
+    let address = thief.address.to_string();
+    site.order(&["limits", "set", "api", "api/*", "100/s"]);
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn no_order_of_a_plain_member_changes_a_balancer() {
-        let Some(site) = Site::start_enforcing(&ALL).await else { return };
-        let ([first, second, drained], thief) = (&site.backends, Backend::start("thief").await);
-        let address = thief.address.to_string();
-        site.order(&["limits", "set", "api", "api/*", "100/s"]);
+    // The peer captures orders that the operator then takes back.
+    site.order(&["drain", "web-2"]);
+    site.order(&["disable", "web-2"]);
+    let spy = malicious_peer(&site, OPERATOR, "spy").await;
+    let mut captured = push_pull(&spy, &[]).await;
+    site.order(&["enable", "web-2"]);
+    site.undrain(second).await;
+    site.order(&["drain", "web-3", "--why", "kernel update"]);
+    site.none_uses(drained).await;
+    captured.extend(push_pull(&spy, &[]).await);
+    assert_eq!(captured.len(), 2 * GUARDED.len());
+    site.load.iter().for_each(|load| drop(load.faults())); // from before the balancers had their backends
+    let (before, since) = (state(&site), Instant::now());
 
-        // The peer captures orders that the operator then takes back.
-        site.order(&["drain", "web-2"]);
-        site.order(&["disable", "web-2"]);
-        let spy = malicious_peer(&site, OPERATOR, "spy").await;
-        let mut captured = push_pull(&spy, &[]).await;
-        site.order(&["enable", "web-2"]);
-        site.undrain(second).await;
-        site.order(&["drain", "web-3", "--why", "kernel update"]);
-        site.none_uses(drained).await;
-        captured.extend(push_pull(&spy, &[]).await);
-        assert_eq!(captured.len(), 2 * GUARDED.len());
-        site.load.iter().for_each(|load| drop(load.faults())); // from before the balancers had their backends
-        let (before, since) = (state(&site), Instant::now());
-
-        let orders: [&[&str]; 13] = [
-            &["undrain", "web-3"],
-            &["backends", "add", "web-1", &address, "--pool", "web"],
-            &["backends", "add", "web-9", &address, "--pool", "web"],
-            &["drain", "web-1", "--for", "1h", "--below-floor", "--force"],
-            &["weight", "web-2", "0", "--below-floor", "--force"],
-            &["disable", "web-2", "--below-floor", "--force"],
-            &["enable", "web-2"],
-            &["backends", "remove", "web-1", "--below-floor"],
-            &["limits", "set", "all", "*", "1/h"],
-            &["limits", "remove", "api"],
-            &["set", "backend", "web-2", &address],
-            &["set", "--json", "drain", "web-2", r#"{"proxy_name": "web"}"#],
-            &["remove", "backend", "web-2"],
-        ];
-        // With `report` the member signs its orders, and with `off` it does not.
-        for roles in ["enforce", "report", "off"] {
-            let mut member = plain_member(&site, &format!("dmz-{roles}"), roles).await;
-            let refused = [FRA, LON].map(|agent| counter(&site, agent, "orders_refused"));
-            for order in orders {
-                let outcome = site.desk.run(&member, order, "");
-                assert_eq!(
-                    outcome.code == Some(0),
-                    roles != "enforce",
-                    "{roles}: {order:?}: {}",
-                    outcome.err
-                );
-                assert_eq!(
-                    outcome.err.contains("at an operator: operator"),
-                    roles == "enforce",
-                    "{}",
-                    outcome.err
-                );
-            }
-            for agent in [FRA, LON].into_iter().filter(|_| roles != "enforce") {
-                until("the orders are refused", || {
-                    counter(&site, agent, "orders_refused") >= refused[agent] + 13
-                })
-                .await;
-            }
-            member.signal("TERM");
-            member.ended().await;
+    let orders: [&[&str]; 13] = [
+        &["undrain", "web-3"],
+        &["backends", "add", "web-1", &address, "--pool", "web"],
+        &["backends", "add", "web-9", &address, "--pool", "web"],
+        &["drain", "web-1", "--for", "1h", "--below-floor", "--force"],
+        &["weight", "web-2", "0", "--below-floor", "--force"],
+        &["disable", "web-2", "--below-floor", "--force"],
+        &["enable", "web-2"],
+        &["backends", "remove", "web-1", "--below-floor"],
+        &["limits", "set", "all", "*", "1/h"],
+        &["limits", "remove", "api"],
+        &["set", "backend", "web-2", &address],
+        &["set", "--json", "drain", "web-2", r#"{"proxy_name": "web"}"#],
+        &["remove", "backend", "web-2"],
+    ];
+    // With `report` the member signs its orders, and with `off` it does not.
+    for roles in ["enforce", "report", "off"] {
+        let mut member = plain_member(&site, &format!("dmz-{roles}"), roles).await;
+        let refused = [FRA, LON].map(|agent| counter(&site, agent, "orders_refused"));
+        for order in orders {
+            let outcome = site.desk.run(&member, order, "");
+            assert_eq!(outcome.code == Some(0), roles != "enforce", "{roles}: {order:?}: {}", outcome.err);
+            assert_eq!(
+                outcome.err.contains("at an operator: operator"),
+                roles == "enforce",
+                "{}",
+                outcome.err
+            );
         }
-        for (agent, name) in [(FRA, "peer-1"), (LON, "peer-2"), (OPERATOR, "peer-3")] {
-            let peer = malicious_peer(&site, agent, name).await;
-            abuse(&peer, &captured, &address).await;
-            until("the peer is named", || {
-                site.desk
-                    .log(&site.agents[agent].name)
-                    .lines()
-                    .any(|line| line.contains(name) && line.contains("signature"))
+        for agent in [FRA, LON].into_iter().filter(|_| roles != "enforce") {
+            until("the orders are refused", || {
+                counter(&site, agent, "orders_refused") >= refused[agent] + 13
             })
             .await;
-            assert!(peer.is_open(), "the agent has read all of it");
         }
-
-        site.is_unused(drained, since, "while a plain member gave orders").await;
-        site.all_use(first).await;
-        site.all_use(second).await;
-        assert_eq!((state(&site), thief.requests()), (before, 0));
-        assert_eq!([FRA, LON].map(|agent| counter(&site, agent, "records_bygone")), [0; 2]);
-        assert_eq!(site.load.iter().flat_map(Load::faults).collect::<Vec<_>>(), [""; 0]);
-        site.undrain(drained).await; // the false coverage hides no later order
+        member.signal("TERM");
+        member.ended().await;
     }
+    for (agent, name) in [(FRA, "peer-1"), (LON, "peer-2"), (OPERATOR, "peer-3")] {
+        let peer = malicious_peer(&site, agent, name).await;
+        abuse(&peer, &captured, &address).await;
+        until("the peer is named", || {
+            site.desk
+                .log(&site.agents[agent].name)
+                .lines()
+                .any(|line| line.contains(name) && line.contains("signature"))
+        })
+        .await;
+        assert!(peer.is_open(), "the agent has read all of it");
+    }
+
+    site.is_unused(drained, since, "while a plain member gave orders").await;
+    site.all_use(first).await;
+    site.all_use(second).await;
+    assert_eq!((state(&site), thief.requests()), (before, 0));
+    assert_eq!([FRA, LON].map(|agent| counter(&site, agent, "records_bygone")), [0; 2]);
+    assert_eq!(site.load.iter().flat_map(Load::faults).collect::<Vec<_>>(), [""; 0]);
+    site.undrain(drained).await; // the false coverage hides no later order
 }

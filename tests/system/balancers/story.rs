@@ -6,15 +6,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    fleet::{ALL, LON, OPERATOR, STATE_LOST, Site},
-    http::{Client, Load},
+use crate::support::{
+    balancers::{
+        http::{Client, Load},
+        site::{LON, OPERATOR, STATE_LOST, Site, all_balancers},
+    },
     wait::until,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_balancer_obeys_a_drain() {
-    let Some(site) = Site::start(&ALL).await else { return };
+    let Some(site) = Site::start(&all_balancers()).await else { return };
     let drained = site.drain(&site.backends[0]);
     site.is_unused(&site.backends[0], drained, "after the drain").await;
     site.undrain(&site.backends[0]).await;
@@ -99,7 +101,7 @@ async fn restarts_keep_a_drain(site: &mut Site) {
         site.programs[index].0.restart().await;
         site.is_unused(&site.backends[0], drained, &format!("after {name} restarted")).await;
         let Some(agent) = agent else { continue };
-        site.kill_agent(agent);
+        site.agents[agent].kill();
         site.programs[index].0.restart().await;
         site.is_unused(&site.backends[0], drained, &format!("after {name} restarted without its agent"))
             .await;
@@ -138,18 +140,13 @@ async fn a_zone_is_cut_off(site: &mut Site) {
     site.undrain(&site.backends[0]).await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn balancers_obey_through_failures_restarts_and_a_partition() {
-        let Some(mut site) = Site::start(&ALL).await else { return };
-        println!("\n| | balancer | median | worst |\n|---|---|---|---|");
-        a_backend_fails_and_recovers(&site).await;
-        drains_lose_no_request(&site).await;
-        a_drain_waits_for_the_last_request(&site).await;
-        restarts_keep_a_drain(&mut site).await;
-        a_zone_is_cut_off(&mut site).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn balancers_obey_through_failures_restarts_and_a_partition() {
+    let Some(mut site) = Site::start(&all_balancers()).await else { return };
+    println!("\n| | balancer | median | worst |\n|---|---|---|---|");
+    a_backend_fails_and_recovers(&site).await;
+    drains_lose_no_request(&site).await;
+    a_drain_waits_for_the_last_request(&site).await;
+    restarts_keep_a_drain(&mut site).await;
+    a_zone_is_cut_off(&mut site).await;
 }

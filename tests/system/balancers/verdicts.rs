@@ -2,17 +2,17 @@
 
 use std::{fs, sync::atomic::Ordering::SeqCst};
 
-use crate::{
-    agents::{Agent, Desk, reserved_port},
-    http::Backend,
-    programs::Program,
+use crate::support::{
+    agents::{Agent, Desk},
+    balancers::{HAPROXY_CFG, Program, http::Backend},
+    ports::reserved_port,
     wait::until,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_haproxys_finding_steers_only_the_same_service_where_it_is_unchecked_or_shared() {
     let (desk, backends) = (Desk::new(), [Backend::start("a").await, Backend::start("b").await]);
-    let (head, _) = include_str!("haproxy.cfg").split_once("frontend").unwrap();
+    let (head, _) = HAPROXY_CFG.split_once("frontend").unwrap();
     let (mut programs, mut agents) = (Vec::new(), Vec::<Agent>::new());
     // The first HAProxy finds the server `two` failing in all its sections. The second checks some of them itself.
     let failing = "check port 1 inter 100ms";
@@ -49,36 +49,31 @@ async fn another_haproxys_finding_steers_only_the_same_service_where_it_is_unche
     until("they steer two sections", || second.map(|(pool, _)| state(pool)) == expected).await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn generated_files_lose_their_verdicts_when_the_agent_stops_or_cannot_follow_the_fleet() {
-        for signal in ["TERM", "KILL"] {
-            let desk = Desk::new();
-            fs::write(desk.path("in"), "{% for b in backends %}{{ b.state }} {% endfor %}").unwrap();
-            let tables = format!(
-                "[[check]]\nhttp = '/health'\ninterval = 0.2\n[[template]]\nsource = 'in'\ntarget = 'out'\n\
-                 [envoy]\nendpoints = 'eds'\npools = ['web']\nadmin = '{}'",
-                reserved_port()
-            );
-            desk.configure("lb-1", "bind-port = 0", &tables);
-            let mut agent = desk.start_configured("lb-1").await;
-            for name in ["a", "b", "c", "d"] {
-                let backend = Backend::start(name).await;
-                backend.is_healthy.store(name != "b", SeqCst);
-                desk.ok(&agent, &["backends", "add", name, &backend.address.to_string()]);
-            }
-            desk.ok(&agent, &["disable", "d"]);
-            let read = |name| fs::read_to_string(desk.path(name)).unwrap_or_default();
-            let files = || (read("out"), read("eds/web.json").matches("\"UNHEALTHY").count());
-            until("b is out", || files() == ("ready down ready disabled ".into(), 1)).await;
-            agent.signal(signal);
-            agent.ended().await;
-            // A restarted agent finds an empty cluster.
-            let _restarted = if signal == "KILL" { Some(desk.start_configured("lb-1").await) } else { None };
-            until("only the order stays", || files() == ("ready ready ready disabled ".into(), 0)).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn generated_files_lose_their_verdicts_when_the_agent_stops_or_cannot_follow_the_fleet() {
+    for signal in ["TERM", "KILL"] {
+        let desk = Desk::new();
+        fs::write(desk.path("in"), "{% for b in backends %}{{ b.state }} {% endfor %}").unwrap();
+        let tables = format!(
+            "[[check]]\nhttp = '/health'\ninterval = 0.2\n[[template]]\nsource = 'in'\ntarget = 'out'\n\
+             [envoy]\nendpoints = 'eds'\npools = ['web']\nadmin = '{}'",
+            reserved_port()
+        );
+        desk.configure("lb-1", "bind-port = 0", &tables);
+        let mut agent = desk.start_configured("lb-1").await;
+        for name in ["a", "b", "c", "d"] {
+            let backend = Backend::start(name).await;
+            backend.is_healthy.store(name != "b", SeqCst);
+            desk.ok(&agent, &["backends", "add", name, &backend.address.to_string()]);
         }
+        desk.ok(&agent, &["disable", "d"]);
+        let read = |name| fs::read_to_string(desk.path(name)).unwrap_or_default();
+        let files = || (read("out"), read("eds/web.json").matches("\"UNHEALTHY").count());
+        until("b is out", || files() == ("ready down ready disabled ".into(), 1)).await;
+        agent.signal(signal);
+        agent.ended().await;
+        // A restarted agent finds an empty cluster.
+        let _restarted = if signal == "KILL" { Some(desk.start_configured("lb-1").await) } else { None };
+        until("only the order stays", || files() == ("ready ready ready disabled ".into(), 0)).await;
     }
 }

@@ -1,25 +1,26 @@
 //! Agents at two sites behind NAT that reach a hub but not each other, with an HAProxy at the second site.
 
 use std::{
-    fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::SocketAddr,
     os::unix::net::UnixStream,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
+    process::{Command, Stdio},
+    time::Instant,
 };
 
-use phalanx::{Authority, NodeId};
 use serde_json::{Value, json};
 
 use crate::{
-    net::{Host, Net, tell},
-    node::LIMIT,
-    relay::{LOST, ONE_WAY, Relay},
-    skip::{REQUIRE_ALL, require},
+    netns::relay::{LOST, ONE_WAY, Relay},
+    support::{
+        agents::{Desk, PHALANX},
+        namespaces::{Host, Net, tell},
+        process::{Process, without_settings},
+        skip::require,
+        wait::{LIMIT, until},
+    },
 };
 
-const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
 /// The hub's network, and those of the spokes' gateways.
 const LANS: [&str; 3] = ["10.9.1", "10.9.2", "10.9.3"];
 const DRAINS: usize = 7;
@@ -28,36 +29,21 @@ const HAPROXY: &str = "global\n stats socket unix@haproxy.sock mode 600 level ad
     frontend front\n bind 127.0.0.1:8080\n default_backend web\n\
     backend web\n server web-1 127.0.0.1:8081\n server web-2 127.0.0.1:8082\n";
 
-/// The processes of a test and their files. Each ends with it.
+/// The processes of the test, and their files.
 struct Sites {
-    authority: Authority,
-    dir: tempfile::TempDir,
-    children: Vec<Child>,
-}
-
-impl Drop for Sites {
-    fn drop(&mut self) {
-        for child in &mut self.children {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
+    processes: Vec<Process>,
+    desk: Desk,
 }
 
 impl Sites {
     fn spawn(&mut self, name: &str, command: &mut Command) {
-        let log = fs::File::create(self.dir.path().join(format!("{name}.log"))).unwrap();
-        command.current_dir(self.dir.path()).env_remove(REQUIRE_ALL).stdout(Stdio::null()).stderr(log);
-        self.children.push(command.spawn().unwrap());
+        without_settings(command).current_dir(self.desk.dir.path()).stdout(Stdio::null());
+        self.processes.push(self.desk.logged(name, command));
     }
 
     /// Starts an agent whose zone is the first part of its name.
     fn start_agent(&mut self, host: &Host, name: &str, port: u16, tables: &str) {
-        self.authority
-            .issue(&NodeId::new(name).unwrap())
-            .unwrap()
-            .write_to(self.dir.path().join(name))
-            .unwrap();
+        self.desk.certify(name);
         let (zone, config) = (name.split('-').next().unwrap(), format!("{name}.toml"));
         let text = format!(
             "[cluster]\nenabled = true\nzone = '{zone}'\nbind-port = {port}\n\
@@ -65,16 +51,12 @@ impl Sites {
              tls = {{ ca = '{name}/ca.pem', cert = '{name}/cert.pem', key = '{name}/key.pem' }}\n\
              [agent]\nsocket = '{name}.sock'\n{tables}"
         );
-        fs::write(self.dir.path().join(&config), text).unwrap();
+        self.desk.write(&config, text);
         self.spawn(name, host.command(PHALANX).args(["agent", "--config", &config]));
     }
 
-    fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.dir.path().join(format!("{name}.log"))).unwrap()
-    }
-
     fn send(&self, name: &str, line: &str) -> Option<UnixStream> {
-        let mut socket = UnixStream::connect(self.dir.path().join(format!("{name}.sock"))).ok()?;
+        let mut socket = UnixStream::connect(self.desk.path(&format!("{name}.sock"))).ok()?;
         socket.set_read_timeout(Some(LIMIT)).unwrap();
         socket.write_all(format!("{line}\n").as_bytes()).ok()?;
         Some(socket)
@@ -90,12 +72,7 @@ impl Sites {
 
     /// The output of a command that must succeed.
     fn run(&self, name: &str, arguments: &str) -> String {
-        let mut command = Command::new(PHALANX);
-        command.args(arguments.split(' ')).args(["--socket", &format!("{name}.sock")]);
-        let output = command.current_dir(self.dir.path()).env_remove(REQUIRE_ALL).output().unwrap();
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert!(output.status.success(), "{arguments}: {text}");
-        text
+        self.desk.line(&format!("{arguments} --socket {name}.sock"), 0)
     }
 
     /// Whether HAProxy sends new requests to `web-1`; `None` while it does not answer.
@@ -105,20 +82,12 @@ impl Sites {
         let state = rows.lines().find(|row| row.starts_with("web,web-1,"))?.split(',').nth(17)?;
         Some(!state.starts_with("DRAIN") && !state.starts_with("MAINT"))
     }
-
-    async fn until(&self, what: &str, every: Duration, is_so: impl Fn() -> bool) {
-        let begun = Instant::now();
-        while !is_so() {
-            assert!(begun.elapsed() < LIMIT, "not within {LIMIT:?}: {what}\n{}", self.log("east-1"));
-            tokio::time::sleep(every).await;
-        }
-    }
 }
 
 /// Starts two agents at each site. A gateway keeps source ports, so the agents behind it use different ones.
 async fn start(net: &mut Net) -> (Relay, Sites) {
-    let (authority, dir) = (Authority::generate("edge").unwrap(), tempfile::tempdir().unwrap());
-    let (mut sites, router) = (Sites { authority, dir, children: Vec::new() }, net.router("between"));
+    let mut sites = Sites { processes: Vec::new(), desk: Desk::new() };
+    let router = net.router("between");
     let (mut agents, mut outside) = (Vec::new(), Vec::<SocketAddr>::new());
     for number in 1..=2 {
         let name = format!("hub-{number}");
@@ -141,7 +110,7 @@ async fn start(net: &mut Net) -> (Relay, Sites) {
     for (host, name, port) in &agents {
         let mut tables = "";
         if name == "west-1" {
-            fs::write(sites.dir.path().join("haproxy.cfg"), HAPROXY).unwrap();
+            sites.desk.write("haproxy.cfg", HAPROXY);
             sites.spawn("haproxy", host.command("haproxy").args(["-db", "-f", "haproxy.cfg"]));
             tables = "[haproxy]\nsocket = 'haproxy.sock'\n";
         }
@@ -150,64 +119,58 @@ async fn start(net: &mut Net) -> (Relay, Sites) {
     (relay, sites)
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub() {
-        let Some(mut net) = Net::new(&["ip", "nft"]).filter(|_| require("haproxy", "-v")) else { return };
-        let (_relay, sites) = start(&mut net).await;
-        let (begun, slowly) = (Instant::now(), Duration::from_millis(100));
-        for (name, other) in [("east-1", "west"), ("west-1", "east")] {
-            let knows_hub = || {
-                let summary =
-                    sites.ask(name, &json!({ "command": "members" }))["summary"]["text"].to_string();
-                summary.contains("1 zone reached only through hub-")
-                    && summary.contains(&format!("{other}; all 6"))
-            };
-            sites.until("the spokes find the hub", slowly, knows_hub).await;
-            let is_synced = || sites.ask(name, &json!({ "command": "info" }))["info"]["synced"] == true;
-            sites.until("they are synced", slowly, is_synced).await;
-        }
-        tell(&format!("two spokes behind NAT are synced and know their hub after {:.1?}", begun.elapsed()));
-        let is_steered = || {
-            sites.run("east-1", "balancers").lines().any(|row| row.contains("west-1") && row.contains(" ok"))
+#[tokio::test]
+async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub() {
+    let Some(mut net) = Net::new(&["ip", "nft"]).filter(|_| require("haproxy", "-v")) else { return };
+    let (_relay, sites) = start(&mut net).await;
+    let begun = Instant::now();
+    for (name, other) in [("east-1", "west"), ("west-1", "east")] {
+        let knows_hub = || {
+            let summary = sites.ask(name, &json!({ "command": "members" }))["summary"]["text"].to_string();
+            summary.contains("1 zone reached only through hub-")
+                && summary.contains(&format!("{other}; all 6"))
         };
-        sites.until("HAProxy is steered", slowly, is_steered).await;
-
-        // Only the other spoke's HAProxy knows the name, and no query gets there.
-        let (drain, mut times) =
-            (json!({ "command": "drain", "backend": "web-1", "force": true }), Vec::new());
-        for _ in 0..DRAINS {
-            let given = Instant::now();
-            let answer = sites.send("east-1", &drain.to_string()).unwrap();
-            sites
-                .until("HAProxy drains", Duration::from_millis(2), || sites.is_in_use() == Some(false))
-                .await;
-            times.push(given.elapsed());
-            assert!(BufReader::new(answer).lines().next().unwrap().unwrap().contains("\"ok\":true"));
-            sites.run("east-1", "undrain web-1");
-            sites.until("HAProxy resumes", slowly, || sites.is_in_use() == Some(true)).await;
-        }
-        times.sort_unstable();
-        let given = Instant::now();
-        sites.run("east-1", "drain web-1 --force --wait 60");
-        assert_eq!(sites.is_in_use(), Some(false));
-        tell(&format!(
-            "{ONE_WAY:?} links, {LOST} ‰ lost: a drain reaches the other spoke's HAProxy in {:.0?} (median of {DRAINS}, \
-             at most {:.0?}); drain --wait returns after {:.0?}",
-            times[DRAINS / 2],
-            times[DRAINS - 1],
-            given.elapsed()
-        ));
-
-        let written = sites.run("east-1", "set routes web on --wait 60");
-        assert!(written.contains("west-1 confirmed second-hand, through hub-"), "{written}");
-        assert_eq!(sites.run("east-1", "members").matches("via hub-").count(), 2);
-        assert!(sites.run("east-1", "explain west-2").contains("reached only through hub-"));
-        let is_logged = || sites.log("east-1").contains("a zone is reached only through another node");
-        sites.until("the log names the zone", slowly, is_logged).await;
-        assert!(!sites.log("east-1").contains("is its advertise-address right"), "{}", sites.log("east-1"));
+        until("the spokes find the hub", knows_hub).await;
+        let is_synced = || sites.ask(name, &json!({ "command": "info" }))["info"]["synced"] == true;
+        until("they are synced", is_synced).await;
     }
+    tell(&format!("two spokes behind NAT are synced and know their hub after {:.1?}", begun.elapsed()));
+    let is_steered =
+        || sites.run("east-1", "balancers").lines().any(|row| row.contains("west-1") && row.contains(" ok"));
+    until("HAProxy is steered", is_steered).await;
+
+    // Only the other spoke's HAProxy knows the name, and no query gets there.
+    let (drain, mut times) = (json!({ "command": "drain", "backend": "web-1", "force": true }), Vec::new());
+    for _ in 0..DRAINS {
+        let given = Instant::now();
+        let answer = sites.send("east-1", &drain.to_string()).unwrap();
+        until("HAProxy drains", || sites.is_in_use() == Some(false)).await;
+        times.push(given.elapsed());
+        assert!(BufReader::new(answer).lines().next().unwrap().unwrap().contains("\"ok\":true"));
+        sites.run("east-1", "undrain web-1");
+        until("HAProxy resumes", || sites.is_in_use() == Some(true)).await;
+    }
+    times.sort_unstable();
+    let given = Instant::now();
+    sites.run("east-1", "drain web-1 --force --wait 60");
+    assert_eq!(sites.is_in_use(), Some(false));
+    tell(&format!(
+        "{ONE_WAY:?} links, {LOST} ‰ lost: a drain reaches the other spoke's HAProxy in {:.0?} (median of {DRAINS}, \
+         at most {:.0?}); drain --wait returns after {:.0?}",
+        times[DRAINS / 2],
+        times[DRAINS - 1],
+        given.elapsed()
+    ));
+
+    let written = sites.run("east-1", "set routes web on --wait 60");
+    assert!(written.contains("west-1 confirmed second-hand, through hub-"), "{written}");
+    assert_eq!(sites.run("east-1", "members").matches("via hub-").count(), 2);
+    assert!(sites.run("east-1", "explain west-2").contains("reached only through hub-"));
+    let is_logged = || sites.desk.log("east-1").contains("a zone is reached only through another node");
+    until("the log names the zone", is_logged).await;
+    assert!(
+        !sites.desk.log("east-1").contains("is its advertise-address right"),
+        "{}",
+        sites.desk.log("east-1")
+    );
 }

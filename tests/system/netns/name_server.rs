@@ -8,14 +8,14 @@ use simple_dns::{
 };
 use tokio::net::UdpSocket;
 
-use crate::{
-    net::Host,
-    worker::{Worker, questions, say},
+use crate::support::{
+    namespaces::Host,
+    process::{Worker, questions, say},
 };
 
 /// Starts the server on port 53 of all the host's addresses.
 pub(crate) async fn start(host: &Host, seed: &str) -> Worker {
-    let mut worker = Worker::start(host, &format!("name-server {seed}"));
+    let mut worker = Worker::on(host, &format!("name-server {seed}"));
     assert_eq!(worker.line().await, "serves");
     worker
 }

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use crate::{
-    net::{Host, Net, tell},
-    node::{Fleet, Node, agree, assert_nobody_died, looks, until},
-    skip::skip,
+    netns::node::{Node, agree, assert_nobody_died, looks, until_seen},
+    support::{
+        agents::Desk,
+        namespaces::{Host, Net, tell},
+        skip::skip,
+    },
 };
 
 const OUTSIDE: &str = "10.9.1";
@@ -37,14 +40,14 @@ fn translate(gate: &Host, ports: &str) {
 }
 
 /// Starts all four with one seed: the first outside, or the gate, behind which the second is then dialled by all others.
-async fn start(fleet: &Fleet, hosts: &[Host], seed: u8, inner: &str) -> Vec<Node> {
+async fn start(desk: &Desk, hosts: &[Host], seed: u8, inner: &str) -> Vec<Node> {
     let mut nodes = Vec::new();
     for (host, number) in hosts.iter().zip(1..) {
         let more = if number == 2 { inner } else { "" };
-        let plan = fleet.node(&format!("n{number}"), &[&format!("{OUTSIDE}.{seed}:7946")], more);
+        let plan = desk.plan(&format!("n{number}"), &[&format!("{OUTSIDE}.{seed}:7946")], more);
         nodes.push(plan.start(host).await);
     }
-    until(&mut nodes, "all see all", |seen| agree(seen, 4)).await;
+    until_seen(&mut nodes, "all see all", |seen| agree(seen, 4)).await;
     nodes
 }
 
@@ -54,17 +57,17 @@ async fn forget(seed: u8, who: &str) {
     let (hosts, gate) = hosts(&mut net);
     translate(&gate, "");
     let advertised = format!("advertise-address = \"{OUTSIDE}.{GATE}:7946\"");
-    let mut nodes = start(&Fleet::new(), &hosts, seed, &advertised).await;
+    let mut nodes = start(&Desk::new(), &hosts, seed, &advertised).await;
     nodes[1].write("from", "inside").await;
     nodes[3].write("to", "inside").await;
-    until(&mut nodes, "all have both", |seen| seen.iter().all(|look| look.records.len() == 2)).await;
+    until_seen(&mut nodes, "all have both", |seen| seen.iter().all(|look| look.records.len() == 2)).await;
 
     // Other ports from now on; and all that was remembered is forgotten, as it is when the link goes down.
     translate(&gate, "to :40000-50000 random");
     gate.ip(&format!("link set eth0 down\nlink set eth0 up\nroute add default via {OUTSIDE}.254"));
     nodes[1].write("after", "it").await;
     let again =
-        until(&mut nodes, "it is heard", |seen| seen.iter().all(|look| look.records.len() == 3)).await;
+        until_seen(&mut nodes, "it is heard", |seen| seen.iter().all(|look| look.records.len() == 3)).await;
     watch_for_deaths(&mut nodes).await;
     tell(&format!("a translation forgets a node that {who}: heard by all after {again:.1?}, nobody died"));
 }
@@ -77,7 +80,7 @@ async fn a_dialling_node_survives_a_nat_flush() {
 /// A silent node would be declared dead within this time.
 async fn watch_for_deaths(nodes: &mut [Node]) {
     tokio::time::sleep(Duration::from_secs(8)).await;
-    until(nodes, "all see all", |seen| agree(seen, 4)).await;
+    until_seen(nodes, "all see all", |seen| agree(seen, 4)).await;
     assert_nobody_died(&looks(nodes).await);
 }
 
@@ -93,9 +96,9 @@ async fn a_node_with_an_unusable_address_learns_the_observed_one() {
     let (hosts, gate) = hosts(&mut net);
     translate(&gate, "");
     for wrong in ["", "advertise-address = \"127.0.0.1\""] {
-        let mut nodes = start(&Fleet::new(), &hosts, 1, wrong).await;
+        let mut nodes = start(&Desk::new(), &hosts, 1, wrong).await;
         nodes[3].write("to", "inside").await;
-        until(&mut nodes, "all have it", |seen| seen.iter().all(|look| look.records.len() == 1)).await;
+        until_seen(&mut nodes, "all have it", |seen| seen.iter().all(|look| look.records.len() == 1)).await;
         let seen = nodes[1].figure("/membership/seen_at").await.to_string();
         assert!(seen.contains(&format!("{OUTSIDE}.{GATE}:")), "{wrong}: {seen}");
         let explained = nodes[1].explain("n1").await;
@@ -114,12 +117,12 @@ async fn an_idle_connection_keeps_its_nat_entry() {
     let Some(mut net) = Net::new(&["ip", "nft"]) else { return };
     let (hosts, gate) = hosts(&mut net);
     translate(&gate, "");
-    let fleet = Fleet::new();
+    let desk = Desk::new();
     // Nobody probes, gossips or compares for as long as this lasts.
     let silent = "ping-interval-ms = 600000\ngossip-interval-ms = 600000\npush-pull-interval-ms = 600000";
     let mut nodes = Vec::new();
     for (number, host) in [(1, &hosts[0]), (2, &hosts[1])] {
-        let plan = fleet.node(&format!("n{number}"), &[&format!("{OUTSIDE}.1:7946")], silent);
+        let plan = desk.plan(&format!("n{number}"), &[&format!("{OUTSIDE}.1:7946")], silent);
         nodes.push(plan.start(host).await);
     }
     let flow = || {
@@ -132,16 +135,11 @@ async fn an_idle_connection_keeps_its_nat_entry() {
     if flow().is_none() {
         return skip("the kernel does not show what it remembers of flows (/proc/net/nf_conntrack)");
     }
-    until(&mut nodes, "the flow is kept for longer", |_| flow().unwrap().contains("[ASSURED]")).await;
+    until_seen(&mut nodes, "the flow is kept for longer", |_| flow().unwrap().contains("[ASSURED]")).await;
     tell(&format!("a translation remembers a silent connection: {}", flow().unwrap()));
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_dialled_node_survives_a_nat_flush() {
-        forget(GATE, "was dialled by the others").await;
-    }
+#[tokio::test]
+async fn a_dialled_node_survives_a_nat_flush() {
+    forget(GATE, "was dialled by the others").await;
 }

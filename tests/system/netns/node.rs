@@ -5,20 +5,23 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
-use phalanx::{Authority, Cluster, ClusterView, Config, EventKind, NodeId, SeedSource, Stats};
+use phalanx::{Cluster, ClusterView, Config, EventKind, NodeId, SeedSource, Stats};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    net::Host,
-    worker::{Worker, questions, say, warnings},
+    netns::worker::warnings,
+    support::{
+        agents::Desk,
+        namespaces::Host,
+        process::{Worker, questions, say},
+        wait::Wait,
+    },
 };
 
-/// The time limit for a condition.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 const ROUTES: &str = "routes";
 /// The file next to a node's configuration that its [`Registry`] reads.
 const REGISTRY: &str = "registry";
@@ -49,23 +52,11 @@ impl Look {
     }
 }
 
-/// A cluster's authority, and the files of its nodes.
-pub(crate) struct Fleet {
-    authority: Authority,
-    dir: tempfile::TempDir,
-}
-
-impl Fleet {
-    pub(crate) fn new() -> Self {
-        Self { authority: Authority::generate("edge").unwrap(), dir: tempfile::tempdir().unwrap() }
-    }
-
-    /// Writes a node's certificate and configuration, the settings `more` included.
-    pub(crate) fn node(&self, name: &str, seeds: &[&str], more: &str) -> Plan {
-        let dir = self.dir.path().join(name);
-        fs::create_dir_all(&dir).unwrap();
-        self.authority.issue(&NodeId::new(name).unwrap()).unwrap().write_to(&dir).unwrap();
-        let config = dir.join("node.toml");
+impl Desk {
+    /// Writes the certificate and configuration of a node of the library, the settings `more` included.
+    pub(crate) fn plan(&self, name: &str, seeds: &[&str], more: &str) -> Plan {
+        self.certify(name);
+        let config = self.path(name).join("node.toml");
         let plan = Plan { name: name.into(), config };
         plan.write(seeds, more);
         plan
@@ -93,12 +84,12 @@ impl Plan {
 
     /// The warnings about its configuration on that host.
     pub(crate) async fn diagnose(&self, host: &Host) -> String {
-        Worker::start(host, &format!("doctor {}", self.config.display())).line().await
+        Worker::on(host, &format!("doctor {}", self.config.display())).line().await
     }
 
     /// Starts it; it serves once this returns.
     pub(crate) async fn start(&self, host: &Host) -> Node {
-        let mut worker = Worker::start(host, &format!("node {}", self.config.display()));
+        let mut worker = Worker::on(host, &format!("node {}", self.config.display()));
         assert_eq!(worker.line().await, "serves");
         Node { name: self.name.clone(), worker }
     }
@@ -150,20 +141,17 @@ pub(crate) async fn looks(nodes: &mut [Node]) -> Vec<Look> {
     join_all(nodes.iter_mut().map(Node::look)).await
 }
 
-/// Waits until the condition holds. Returns how long that took.
-pub(crate) async fn until(nodes: &mut [Node], what: &str, is_so: impl Fn(&[Look]) -> bool) -> Duration {
-    let begun = Instant::now();
+/// Waits until the views of the nodes meet the condition. Returns how long that took.
+pub(crate) async fn until_seen(nodes: &mut [Node], what: &str, is_so: impl Fn(&[Look]) -> bool) -> Duration {
+    let wait = Wait::begin();
     loop {
         let seen = looks(nodes).await;
         if is_so(&seen) {
-            return begun.elapsed();
+            return wait.elapsed();
         }
-        if begun.elapsed() > LIMIT {
-            let names = nodes.iter().map(|node| &node.name);
-            let seen: Vec<_> = names.zip(&seen).map(|(name, look)| format!("{name}: {look:?}")).collect();
-            panic!("not within {LIMIT:?}: {what}\n{}", seen.join("\n"));
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        let names = nodes.iter().map(|node| &node.name);
+        let seen: Vec<_> = names.zip(&seen).map(|(name, look)| format!("{name}: {look:?}")).collect();
+        wait.pause(&format!("{what}\n{}", seen.join("\n"))).await;
     }
 }
 
@@ -220,7 +208,7 @@ pub(crate) async fn serve(config: &Path) {
                 cluster.broadcast(ROUTES, key, value).unwrap().expect("it runs");
                 say("written");
             }
-            ("slow", ..) => say(&crate::slow_links::answer(&cluster, &line).await),
+            ("slow", ..) => say(&crate::netns::slow_links::answer(&cluster, &line).await),
             ("stop", ..) => {
                 cluster.stop().await.unwrap();
                 return say("stopped");

@@ -8,9 +8,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
 use crate::{
-    links::{Links, PACKET_MAX, Way},
-    net::Host,
-    worker::{Worker, questions, say},
+    netns::links::{Links, PACKET_MAX, Way},
+    support::{
+        namespaces::Host,
+        process::{Worker, questions, say},
+    },
 };
 
 /// The properties of each link between zones.
@@ -43,7 +45,7 @@ impl Relay {
         router.ip("route add local default dev lo table 100");
         let nodes: Vec<_> = nodes.iter().map(ToString::to_string).collect();
         let mut worker =
-            Worker::start(router, &format!("relay {} {lost} {}", one_way.as_millis(), nodes.join(" ")));
+            Worker::on(router, &format!("relay {} {lost} {}", one_way.as_millis(), nodes.join(" ")));
         assert_eq!(worker.line().await, "ready");
         Self(worker)
     }

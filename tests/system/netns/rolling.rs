@@ -5,8 +5,11 @@ use std::{collections::BTreeMap, pin::pin, time::Duration};
 use phalanx::EventKind;
 
 use crate::{
-    net::{Net, tell},
-    node::{Fleet, Node, agree, assert_nobody_died, looks, until},
+    netns::node::{Node, agree, assert_nobody_died, looks, until_seen},
+    support::{
+        agents::Desk,
+        namespaces::{Net, tell},
+    },
 };
 
 const LAN: &str = "10.9.1";
@@ -34,15 +37,15 @@ async fn write_during<R>(
 #[tokio::test]
 async fn a_rollout_loses_neither_a_record_nor_a_node() {
     let Some(mut net) = Net::new(&["ip"]) else { return };
-    let (fleet, router) = (Fleet::new(), net.router("lan"));
+    let (desk, router) = (Desk::new(), net.router("lan"));
     let (mut hosts, mut plans, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
     for number in 1..=NODES {
         hosts.push(net.plug(&router, (LAN, number), &format!("n{number}")));
-        plans.push(fleet.node(&format!("n{number}"), &["10.9.1.1:7946", "10.9.1.2:7946"], ""));
+        plans.push(desk.plan(&format!("n{number}"), &["10.9.1.1:7946", "10.9.1.2:7946"], ""));
         nodes.push(plans[usize::from(number) - 1].start(&hosts[usize::from(number) - 1]).await);
     }
     let size = nodes.len();
-    until(&mut nodes, "all see all", |seen| agree(seen, size)).await;
+    until_seen(&mut nodes, "all see all", |seen| agree(seen, size)).await;
 
     let (mut written, mut longest, begun) = (BTreeMap::new(), Duration::ZERO, std::time::Instant::now());
     for number in 0..size {
@@ -58,7 +61,7 @@ async fn a_rollout_loses_neither_a_record_nor_a_node() {
             assert_eq!(look.told(EventKind::NodeDead), 0, "{:?}", look.told);
         }
         nodes.insert(number, new);
-        let caught_up = until(&mut nodes, "all see all, and have everything", |seen| {
+        let caught_up = until_seen(&mut nodes, "all see all, and have everything", |seen| {
             agree(seen, size) && seen[0].records == written
         });
         longest = longest.max(caught_up.await);

@@ -11,9 +11,15 @@ use phalanx::{
 };
 
 use crate::{
-    net::{Host, Net, tell},
-    node::{Fleet, Node, agree, assert_nobody_died, looks, until},
-    relay::Relay,
+    netns::{
+        node::{Node, agree, assert_nobody_died, looks, until_seen},
+        relay::Relay,
+    },
+    support::{
+        agents::Desk,
+        namespaces::{Host, Net, tell},
+        wait::Wait,
+    },
 };
 
 /// 128 kbit/s.
@@ -62,26 +68,25 @@ pub(crate) async fn answer(cluster: &Cluster, line: &str) -> String {
 
 /// Waits for an answer, and returns the time taken.
 async fn until_says(node: &mut Node, question: &str, wanted: impl ToString) -> Duration {
-    let begun = Instant::now();
+    let wait = Wait::within(LIMIT);
     while node.ask(&format!("slow {question}")).await != wanted.to_string() {
-        assert!(begun.elapsed() < LIMIT, "{question}: {}", node.figure("").await);
-        tokio::time::sleep(Duration::from_millis(25)).await;
+        wait.pause(&format!("{question} is {}", wanted.to_string())).await;
     }
-    begun.elapsed()
+    wait.elapsed()
 }
 
 /// Two peers that run, and the host of a third node behind the link.
 struct Site {
     nodes: Vec<Node>,
     far: Host,
-    fleet: Fleet,
+    desk: Desk,
     _relay: Option<Relay>,
     _net: Net,
 }
 
 impl Site {
     async fn new(link: Link) -> Self {
-        let (mut net, fleet) = (Net::new(&[]).unwrap(), Fleet::new());
+        let (mut net, desk) = (Net::new(&[]).unwrap(), Desk::new());
         let router = net.router("between");
         let near = [1, 2].map(|number| net.plug(&router, (LANS[0], number), &format!("n{number}")));
         let (far, mut relay) = (net.plug(&router, (LANS[1], 1), "far"), None);
@@ -104,12 +109,12 @@ impl Site {
         }
         let mut nodes = Vec::new();
         for (name, host) in ["n1", "n2"].iter().zip(&near) {
-            nodes.push(fleet.node(name, &ADDRESSES[..2], "").start(host).await);
+            nodes.push(desk.plan(name, &ADDRESSES[..2], "").start(host).await);
         }
         for node in &mut nodes {
             until_says(node, "synced", true).await;
         }
-        Self { nodes, far, fleet, _relay: relay, _net: net }
+        Self { nodes, far, desk, _relay: relay, _net: net }
     }
 
     /// Writes values at one node, and returns the time until all have them.
@@ -123,7 +128,7 @@ impl Site {
     }
 
     async fn start_far(&mut self) {
-        self.nodes.push(self.fleet.node("far", &ADDRESSES[..2], "").start(&self.far).await);
+        self.nodes.push(self.desk.plan("far", &ADDRESSES[..2], "").start(&self.far).await);
     }
 
     /// Fails if a node was declared dead. Returns the number of suspicions.
@@ -159,7 +164,7 @@ async fn joins_and_is_drained() {
     site.write(0, count, 250_000).await;
     site.start_far().await;
     let begun = Instant::now();
-    until(&mut site.nodes, "it has joined", |seen| agree(seen, 3)).await;
+    until_seen(&mut site.nodes, "it has joined", |seen| agree(seen, 3)).await;
     let mut delays = Vec::new();
     while delays.is_empty() || site.nodes[2].ask("slow synced").await != "true" {
         assert!(begun.elapsed() < LIMIT, "it is not synced");
@@ -192,27 +197,22 @@ async fn is_written(writer: usize) {
     ));
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 7)]
-    async fn a_node_behind_a_slow_link_joins_and_exchanges_large_values() {
-        if Net::new(&["ip", "tc", "nft"]).is_none() {
-            return;
-        }
-        let mut cases = tokio::task::JoinSet::new();
-        for link in [Link::Shaped, Link::Policed] {
-            cases.spawn(joins(link, 8_000));
-            cases.spawn(joins(link, 250_000));
-        }
-        cases.spawn(joins_and_is_drained());
-        cases.spawn(is_written(0));
-        cases.spawn(is_written(2));
-        let mut failed = 0;
-        while let Some(ended) = cases.join_next().await {
-            failed += usize::from(ended.is_err());
-        }
-        assert_eq!(failed, 0, "cases have failed");
+#[tokio::test(flavor = "multi_thread", worker_threads = 7)]
+async fn a_node_behind_a_slow_link_joins_and_exchanges_large_values() {
+    if Net::new(&["ip", "tc", "nft"]).is_none() {
+        return;
     }
+    let mut cases = tokio::task::JoinSet::new();
+    for link in [Link::Shaped, Link::Policed] {
+        cases.spawn(joins(link, 8_000));
+        cases.spawn(joins(link, 250_000));
+    }
+    cases.spawn(joins_and_is_drained());
+    cases.spawn(is_written(0));
+    cases.spawn(is_written(2));
+    let mut failed = 0;
+    while let Some(ended) = cases.join_next().await {
+        failed += usize::from(ended.is_err());
+    }
+    assert_eq!(failed, 0, "cases have failed");
 }

@@ -10,9 +10,15 @@ use futures_util::future::join_all;
 use phalanx::EventKind;
 
 use crate::{
-    net::{Net, tell},
-    node::{Fleet, LIMIT, Node, agree, assert_nobody_died, looks, until},
-    relay::{LOST, ONE_WAY, OVERTAKEN, Relay},
+    netns::{
+        node::{Node, agree, assert_nobody_died, looks, until_seen},
+        relay::{LOST, ONE_WAY, OVERTAKEN, Relay},
+    },
+    support::{
+        agents::Desk,
+        namespaces::{Net, tell},
+        wait::LIMIT,
+    },
 };
 
 /// How long a data centre is cut off, unless `NETNS_CUT_SECONDS` says otherwise.
@@ -26,7 +32,7 @@ fn cut() -> Duration {
     std::env::var("NETNS_CUT_SECONDS").map_or(CUT, |text| Duration::from_secs(text.parse().unwrap()))
 }
 
-async fn start(net: &mut Net, fleet: &Fleet) -> (Relay, Vec<Node>) {
+async fn start(net: &mut Net, desk: &Desk) -> (Relay, Vec<Node>) {
     let router = net.router("between");
     let places = LANS.iter().flat_map(|lan| (1..=NODES_EACH).map(move |number| (*lan, number)));
     let hosts: Vec<_> = places
@@ -41,85 +47,80 @@ async fn start(net: &mut Net, fleet: &Fleet) -> (Relay, Vec<Node>) {
     let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
     let plans = places.map(|(lan, number)| {
         let zone = lan.rsplit('.').next().unwrap();
-        fleet.node(&format!("z{zone}-{number}"), &seeds, &format!("zone = \"z{zone}\""))
+        desk.plan(&format!("z{zone}-{number}"), &seeds, &format!("zone = \"z{zone}\""))
     });
     let plans: Vec<_> = plans.collect();
     let nodes = join_all(plans.iter().zip(&hosts).map(|(plan, host)| plan.start(host))).await;
     (relay, nodes)
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test]
+async fn a_data_centre_that_is_cut_off_and_returns_causes_no_death() {
+    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let desk = Desk::new();
+    let begun = Instant::now();
+    let (mut relay, mut nodes) = start(&mut net, &desk).await;
+    let size = nodes.len();
+    until_seen(&mut nodes, "all see all", |seen| agree(seen, size)).await;
+    let (each, place) = (f64::from(LOST) / 10.0, f64::from(OVERTAKEN) / 10.0);
+    tell(&format!(
+        "{} zones of {NODES_EACH} processes, {ONE_WAY:?} between them, {each} % lost, {place} % overtaken",
+        LANS.len()
+    ));
+    tell(&format!("one cluster: {:.1?} after the first start", begun.elapsed()));
+    nodes[0].write("first", "1").await;
+    let known =
+        until_seen(&mut nodes, "all know", |seen| seen.iter().all(|look| look.records.len() == 1)).await;
+    tell(&format!("a record is everywhere: {known:.0?}"));
 
-    #[tokio::test]
-    async fn a_data_centre_that_is_cut_off_and_returns_causes_no_death() {
-        let Some(mut net) = Net::new(&["ip"]) else { return };
-        let fleet = Fleet::new();
-        let begun = Instant::now();
-        let (mut relay, mut nodes) = start(&mut net, &fleet).await;
-        let size = nodes.len();
-        until(&mut nodes, "all see all", |seen| agree(seen, size)).await;
-        let (each, place) = (f64::from(LOST) / 10.0, f64::from(OVERTAKEN) / 10.0);
-        tell(&format!(
-            "{} zones of {NODES_EACH} processes, {ONE_WAY:?} between them, {each} % lost, {place} % overtaken",
-            LANS.len()
-        ));
-        tell(&format!("one cluster: {:.1?} after the first start", begun.elapsed()));
-        nodes[0].write("first", "1").await;
-        let known =
-            until(&mut nodes, "all know", |seen| seen.iter().all(|look| look.records.len() == 1)).await;
-        tell(&format!("a record is everywhere: {known:.0?}"));
-
-        relay.cut(Some(CUT_OFF)).await;
-        let (cut_at, cut) = (Instant::now(), cut());
-        let there = size - usize::from(NODES_EACH);
-        let (mut written, mut known) = (1, None);
-        while cut_at.elapsed() < cut || known.is_none() {
-            // Both sides go on writing.
-            for writer in [0, there] {
-                let (key, value) = (format!("{}-{written}", nodes[writer].name), written.to_string());
-                nodes[writer].write(&key, &value).await;
-            }
-            written += 2;
-            let seen = looks(&mut nodes).await;
-            let (here, away) = seen.split_at(there);
-            let both_know = here.iter().all(|look| look.told(EventKind::ZoneUnreachable) == 1)
-                && away.iter().all(|look| look.is_isolated);
-            if both_know && known.is_none() {
-                known = Some(cut_at.elapsed());
-            }
-            assert!(
-                known.is_some() || cut_at.elapsed() < cut + LIMIT,
-                "both sides do not know of the cut: {seen:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(250)).await;
+    relay.cut(Some(CUT_OFF)).await;
+    let (cut_at, cut) = (Instant::now(), cut());
+    let there = size - usize::from(NODES_EACH);
+    let (mut written, mut known) = (1, None);
+    while cut_at.elapsed() < cut || known.is_none() {
+        // Both sides go on writing.
+        for writer in [0, there] {
+            let (key, value) = (format!("{}-{written}", nodes[writer].name), written.to_string());
+            nodes[writer].write(&key, &value).await;
         }
-        let half = 1 + (written - 1) / 2;
-        until(&mut nodes, "each side has what it wrote", |seen| {
-            seen.iter().all(|look| look.records.len() == half)
-        })
-        .await;
-        assert_nobody_died(&looks(&mut nodes).await);
-        tell(&format!(
-            "one zone is cut off for {:.0?}: both sides know after {:.1?}",
-            cut_at.elapsed(),
-            known.unwrap()
-        ));
-
-        relay.cut(None).await;
-        let healed = until(&mut nodes, "all are one again", |seen| {
-            // A node may learn by gossip that they are alive before it hears from them directly.
-            let all_hear = seen[..there].iter().all(|look| look.told(EventKind::ZoneReachable) > 0);
-            let is_one = agree(seen, size) && seen[0].records.len() == written;
-            is_one && all_hear && !seen.iter().any(|look| look.is_isolated)
-        })
-        .await;
+        written += 2;
         let seen = looks(&mut nodes).await;
-        assert_nobody_died(&seen);
-        assert!(seen[..there].iter().all(|look| look.told(EventKind::ZoneReachable) == 1));
-        tell(&format!(
-            "it is back: one membership and {written} records everywhere after {healed:.1?}, nobody died"
-        ));
+        let (here, away) = seen.split_at(there);
+        let both_know = here.iter().all(|look| look.told(EventKind::ZoneUnreachable) == 1)
+            && away.iter().all(|look| look.is_isolated);
+        if both_know && known.is_none() {
+            known = Some(cut_at.elapsed());
+        }
+        assert!(
+            known.is_some() || cut_at.elapsed() < cut + LIMIT,
+            "both sides do not know of the cut: {seen:?}"
+        );
+        tokio::time::sleep(Duration::from_millis(250)).await;
     }
+    let half = 1 + (written - 1) / 2;
+    until_seen(&mut nodes, "each side has what it wrote", |seen| {
+        seen.iter().all(|look| look.records.len() == half)
+    })
+    .await;
+    assert_nobody_died(&looks(&mut nodes).await);
+    tell(&format!(
+        "one zone is cut off for {:.0?}: both sides know after {:.1?}",
+        cut_at.elapsed(),
+        known.unwrap()
+    ));
+
+    relay.cut(None).await;
+    let healed = until_seen(&mut nodes, "all are one again", |seen| {
+        // A node may learn by gossip that they are alive before it hears from them directly.
+        let all_hear = seen[..there].iter().all(|look| look.told(EventKind::ZoneReachable) > 0);
+        let is_one = agree(seen, size) && seen[0].records.len() == written;
+        is_one && all_hear && !seen.iter().any(|look| look.is_isolated)
+    })
+    .await;
+    let seen = looks(&mut nodes).await;
+    assert_nobody_died(&seen);
+    assert!(seen[..there].iter().all(|look| look.told(EventKind::ZoneReachable) == 1));
+    tell(&format!(
+        "it is back: one membership and {written} records everywhere after {healed:.1?}, nobody died"
+    ));
 }

@@ -11,12 +11,12 @@ use std::{
 
 use serde_json::{Value, json};
 
-use crate::{
-    agents::{Agent, Desk, outcome, reserved_port},
-    common::{
-        skip::{REQUIRE_ALL, skip},
-        until,
-    },
+use crate::support::{
+    agents::{Agent, Desk, PHALANX},
+    ports::{reserved_port, reserved_udp_port},
+    process::outcome,
+    skip::skip,
+    wait::until,
 };
 
 const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
@@ -27,13 +27,12 @@ fn programs() -> Option<[OsString; 2]> {
         skip("RELEASED_PHALANX does not name a released program; `.ci/run released` builds them");
         return None;
     };
-    Some([fs::canonicalize(released).unwrap().into(), env!("CARGO_BIN_EXE_phalanx").into()])
+    Some([fs::canonicalize(released).unwrap().into(), PHALANX.into()])
 }
 
 fn command(desk: &Desk, program: &OsStr, line: &str) -> Command {
-    let mut command = Command::new(program);
-    command.args(line.split(' ')).current_dir(desk.dir.path());
-    command.env("PHALANX_SOCKET", "lb-1.sock").env_remove("NOTIFY_SOCKET").env_remove(REQUIRE_ALL);
+    let mut command = desk.command_of(program, &line.split(' ').collect::<Vec<_>>());
+    command.env("PHALANX_SOCKET", "lb-1.sock");
     command
 }
 
@@ -64,7 +63,8 @@ async fn start_with(
     previous: Option<&Agent>,
     settings: &str,
 ) -> Agent {
-    let port = previous.map_or("0", |agent| agent.address.rsplit(':').next().unwrap());
+    let address = previous.map_or_else(reserved_udp_port, |agent| agent.address.parse().unwrap());
+    let port = address.port();
     desk.configure(
         name,
         &format!("bind-port = {port}\nstate-dir = 'state'\npersist-state = true\nsign = 'all'"),
@@ -74,15 +74,8 @@ async fn start_with(
 }
 
 async fn start_configured(desk: &Desk, program: &OsStr, name: &str) -> Agent {
-    let ready = desk.path(&format!("{name}.ready"));
-    let _ = fs::remove_file(&ready);
-    let log = fs::File::create(desk.path(&format!("{name}.log"))).unwrap();
-    let child = command(desk, program, &format!("agent --config {name}.toml")).stderr(log).spawn().unwrap();
-    let socket = desk.path(&format!("{name}.sock"));
-    let mut agent = Agent { name: name.into(), child, address: String::new(), socket };
-    until(&format!("{name} serves"), || ready.exists()).await;
-    agent.address = fs::read_to_string(ready).unwrap().split_whitespace().nth(1).unwrap().into();
-    agent
+    let mut command = command(desk, program, &format!("agent --config {name}.toml"));
+    desk.serving(name, || desk.agent(name, desk.logged(name, &mut command))).await
 }
 
 /// Replaces an agent that has understood all its peers and its state file.

@@ -78,7 +78,6 @@ fn tables_stay_correct_through_restarts_pauses_partitions_and_deaths() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -45,7 +45,6 @@ fn a_connected_node_keeps_its_epoch_when_its_clock_goes_back() {
     assert_eq!(process.core.local_node().epoch, process.epoch);
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -7,7 +7,6 @@ use crate::dev::sim::{
     seeds,
 };
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -207,7 +207,6 @@ fn quick_kills_and_restarts_are_no_isolation() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

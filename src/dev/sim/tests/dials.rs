@@ -27,7 +27,6 @@ fn order(there: u64, back: u64, later: u64) -> [&'static str; 4] {
     steps.map(|(_, step)| step)
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

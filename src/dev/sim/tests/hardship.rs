@@ -74,7 +74,6 @@ fn an_isolated_node_reports_it_and_keeps_the_records_of_others() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -237,7 +237,6 @@ fn an_older_hub_relays_updates_and_confirms_nothing_second_hand() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -85,7 +85,6 @@ impl Ledger {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -55,7 +55,6 @@ fn an_older_list_stays_where_it_was_given() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

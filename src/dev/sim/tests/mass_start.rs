@@ -21,7 +21,6 @@ fn started(world: &mut World) -> Vec<NodeId> {
     nodes
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

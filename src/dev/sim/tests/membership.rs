@@ -185,7 +185,6 @@ fn a_partition_shorter_than_its_connections_heals() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -176,7 +176,6 @@ fn a_deleted_key_does_not_return_through_a_joiner_that_meets_a_stale_node_halfwa
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -47,7 +47,6 @@ fn the_thinnest_overlay_converges_after_any_faults() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

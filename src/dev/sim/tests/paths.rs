@@ -28,7 +28,6 @@ fn a_member_behind_silent_connections_is_redialled_and_never_declared_dead() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

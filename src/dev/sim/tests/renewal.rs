@@ -121,7 +121,6 @@ fn signatures_that_nobody_has_are_requested_less_and_less_often() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

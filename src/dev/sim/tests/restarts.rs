@@ -117,7 +117,6 @@ fn the_first_node_of_a_cluster_is_in_sync_after_a_few_seconds() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -345,7 +345,6 @@ fn the_ledger_of_orders_finds_a_forged_an_overdue_and_a_lost_one() {
     assert!(ledger.check(&view(&[]), true, 0).is_err());
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

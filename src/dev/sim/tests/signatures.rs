@@ -79,7 +79,6 @@ fn signed_clusters_converge_through_crashes_partitions_and_restarts() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

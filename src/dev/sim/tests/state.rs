@@ -167,7 +167,6 @@ fn a_confirmation_lists_the_reached_and_the_missing_nodes() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -6,7 +6,6 @@ use crate::dev::{
     sim::{seeds, storm::storm},
 };
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

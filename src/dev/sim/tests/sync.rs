@@ -62,7 +62,6 @@ fn a_joiner_receives_the_maximum_number_of_types() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -146,7 +146,6 @@ fn a_flow_costs_less_than_80_bytes_on_the_wire() {
     assert!(bytes.len() < 80, "{} bytes", bytes.len());
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -15,7 +15,6 @@ fn five_nodes_join_through_one_seed() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -9,7 +9,6 @@ fn a_growing_size_is_detected() {
     assert_eq!(years::stays_flat(&days), Err("vector entries grew from 144 to 189".into()));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

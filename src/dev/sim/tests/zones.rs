@@ -56,7 +56,6 @@ fn the_only_node_of_a_zone_is_dead_when_it_is_silent() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -363,7 +363,6 @@ fn an_expiring_record_is_not_replaced_at_an_equal_version() {
     assert_eq!(view_of(&late), view_of(&a));
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -642,7 +642,6 @@ fn an_accepted_version_is_applied_once() {
     });
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -237,7 +237,6 @@ impl GcWorld {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

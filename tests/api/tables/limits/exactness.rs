@@ -113,7 +113,6 @@ async fn a_flood_that_does_not_wait_gets_a_fast_limit_to_within_five_percent() {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -152,7 +152,6 @@ async fn compare(nodes: usize) {
     assert_eq!((score.beyond_bound, score.fair_denied), (0, 0), "{score:?}");
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

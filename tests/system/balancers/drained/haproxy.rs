@@ -11,10 +11,12 @@ use std::{
 
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
-use super::host::{Host, REST, end_request};
-use crate::{
-    http::{Client, Load},
-    programs::Program,
+use crate::support::{
+    balancers::{
+        HAPROXY_CFG, Program,
+        host::{Host, REST, end_request},
+        http::{Client, Load},
+    },
     wait::until,
 };
 
@@ -24,7 +26,7 @@ const SLOTS: &str = "backend web\n server web-1 @0\n server-template slot 1-2 un
 /// Configures an HAProxy whose frontend sends requests to section web. `sections` continues that frontend.
 pub(super) async fn configured(sections: &str) -> Option<Host> {
     let host = Host::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await?;
-    let (head, _) = include_str!("../haproxy.cfg").split_once("frontend").unwrap();
+    let (head, _) = HAPROXY_CFG.split_once("frontend").unwrap();
     let head = head.replace("@NAME", "haproxy") + " balance roundrobin\n";
     host.write(
         "haproxy.cfg",
@@ -91,218 +93,210 @@ async fn five_more(answers: &AtomicU64) {
     until("the agent-check is asked", || answers.load(SeqCst) >= before + 5).await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn clients_with_a_cookie_hold_a_drain_until_they_stay_away() {
+    let servers = "server web-1 @0 cookie web-1\n server web-2 @1 cookie web-2";
+    drain_under_sticky_clients(&format!("backend web\n cookie server insert indirect\n {servers}")).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn clients_with_a_cookie_hold_a_drain_until_they_stay_away() {
-        let servers = "server web-1 @0 cookie web-1\n server web-2 @1 cookie web-2";
-        drain_under_sticky_clients(&format!("backend web\n cookie server insert indirect\n {servers}")).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn clients_in_a_stick_table_hold_a_drain_until_they_stay_away() {
+    let table = "stick-table type string size 10\n stick on req.cook(server)";
+    drain_under_sticky_clients(&format!("{PLAIN}\n {table}")).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn clients_in_a_stick_table_hold_a_drain_until_they_stay_away() {
-        let table = "stick-table type string size 10\n stick on req.cook(server)";
-        drain_under_sticky_clients(&format!("{PLAIN}\n {table}")).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn forced_persistence_is_unknown() {
+    let servers = "cookie server insert\n server web-1 @0 cookie web-1\n server web-2 @1";
+    let Some(host) = started(&format!("backend web\n force-persist if TRUE\n {servers}")).await else {
+        return;
+    };
+    host.is_unknown("web-1", "force-persist");
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn forced_persistence_is_unknown() {
-        let servers = "cookie server insert\n server web-1 @0 cookie web-1\n server web-2 @1";
-        let Some(host) = started(&format!("backend web\n force-persist if TRUE\n {servers}")).await else {
-            return;
-        };
-        host.is_unknown("web-1", "force-persist");
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_agent_check_that_answers_ready_undoes_no_drain_and_resumes_after_it() {
+    let ((one, answers), (two, other_answers)) = (agent_check().await, agent_check().await);
+    let sections = format!("backend web\n server web-1 @0 {one}\n server web-2 @1 {two}");
+    let Some(host) = started(&sections).await else { return };
+    five_more(&answers).await;
+    let drained = host.drain(&["web-1"], &[0]).await;
+    five_more(&other_answers).await;
+    host.spares(&drained).await;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn an_agent_check_that_answers_ready_undoes_no_drain_and_resumes_after_it() {
-        let ((one, answers), (two, other_answers)) = (agent_check().await, agent_check().await);
-        let sections = format!("backend web\n server web-1 @0 {one}\n server web-2 @1 {two}");
-        let Some(host) = started(&sections).await else { return };
-        five_more(&answers).await;
-        let drained = host.drain(&["web-1"], &[0]).await;
-        five_more(&other_answers).await;
-        host.spares(&drained).await;
+    host.program.reload_haproxy().await;
+    five_more(&other_answers).await;
+    host.spares(&drained).await;
 
-        host.program.reload_haproxy().await;
-        five_more(&other_answers).await;
-        host.spares(&drained).await;
+    host.undrain("web-1", 0).await;
+    five_more(&answers).await;
+}
 
-        host.undrain("web-1", 0).await;
-        five_more(&answers).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_old_worker_holds_only_the_drain_of_the_backend_that_it_uses() {
+    let Some(host) = started(PLAIN).await else { return };
+    let request = host.open_request(1).await;
+    host.program.reload_haproxy().await;
+    host.drain(&["web-1"], &[0]).await;
+    host.undrain("web-1", 0).await;
+    host.waits("web-2", &["1 open"]);
+    request.finish().await;
+    host.drain(&["web-2"], &[1]).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn an_old_worker_holds_only_the_drain_of_the_backend_that_it_uses() {
-        let Some(host) = started(PLAIN).await else { return };
-        let request = host.open_request(1).await;
-        host.program.reload_haproxy().await;
-        host.drain(&["web-1"], &[0]).await;
-        host.undrain("web-1", 0).await;
-        host.waits("web-2", &["1 open"]);
-        request.finish().await;
-        host.drain(&["web-2"], &[1]).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_old_worker_with_a_client_that_has_not_asked_yet_holds_a_drain() {
+    let Some(host) = started(PLAIN).await else { return };
+    let client = host.begin_request("").await;
+    host.program.reload_haproxy().await;
+    host.waits("web-1", &["the replaced worker", "has clients"]);
+    assert!(end_request(client, "GET / HTTP/1.1\r\nHost: test\r\n\r\n").await.is_some());
+    host.drain(&["web-1"], &[0]).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn an_old_worker_with_a_client_that_has_not_asked_yet_holds_a_drain() {
-        let Some(host) = started(PLAIN).await else { return };
-        let client = host.begin_request("").await;
-        host.program.reload_haproxy().await;
-        host.waits("web-1", &["the replaced worker", "has clients"]);
-        assert!(end_request(client, "GET / HTTP/1.1\r\nHost: test\r\n\r\n").await.is_some());
-        host.drain(&["web-1"], &[0]).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_old_worker_of_a_renamed_program_without_master_socket_is_unknown_until_it_ends() {
+    let Some(mut host) = configured(PLAIN).await else { return };
+    host.program.rename("balancer");
+    host.program.table = host.program.table.replace("master = 'haproxy-master.sock'", "");
+    start(&mut host).await;
+    let request = host.open_request(0).await;
+    host.program.reload_haproxy().await;
+    host.is_unknown("web-1", "only a `master` socket could count it");
+    request.finish().await;
+    host.drain(&["web-1"], &[0]).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn an_old_worker_of_a_renamed_program_without_master_socket_is_unknown_until_it_ends() {
-        let Some(mut host) = configured(PLAIN).await else { return };
-        host.program.rename("balancer");
-        host.program.table = host.program.table.replace("master = 'haproxy-master.sock'", "");
-        start(&mut host).await;
-        let request = host.open_request(0).await;
-        host.program.reload_haproxy().await;
-        host.is_unknown("web-1", "only a `master` socket could count it");
-        request.finish().await;
-        host.drain(&["web-1"], &[0]).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_request_stays_counted_when_a_reload_renames_its_section() {
+    let Some(host) = started(PLAIN).await else { return };
+    let request = host.open_request(0).await;
+    host.edit("haproxy.cfg", "backend web", "backend site");
+    host.program.reload_haproxy().await;
+    host.waits("web-1", &["1 open"]);
+    request.finish().await;
+    host.drain(&["web-1"], &[0]).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_request_stays_counted_when_a_reload_renames_its_section() {
-        let Some(host) = started(PLAIN).await else { return };
-        let request = host.open_request(0).await;
-        host.edit("haproxy.cfg", "backend web", "backend site");
-        host.program.reload_haproxy().await;
-        host.waits("web-1", &["1 open"]);
-        request.finish().await;
-        host.drain(&["web-1"], &[0]).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_request_stays_counted_when_the_address_changes() {
+    let Some(mut host) = configured(SLOTS).await else { return };
+    host.start(2).await;
+    super::change_the_address_under_a_request(&host).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_request_stays_counted_when_the_address_changes() {
-        let Some(mut host) = configured(SLOTS).await else { return };
-        host.start(2).await;
-        super::super::change_the_address_under_a_request(&host).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_request_in_a_slot_stays_counted_when_the_entry_is_removed() {
+    let Some(mut host) = configured(SLOTS).await else { return };
+    host.start(2).await;
+    super::remove_the_entry_under_a_request(&host).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_request_in_a_slot_stays_counted_when_the_entry_is_removed() {
-        let Some(mut host) = configured(SLOTS).await else { return };
-        host.start(2).await;
-        super::super::remove_the_entry_under_a_request(&host).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_socket_below_level_admin_is_unknown() {
+    let Some(mut host) = configured(PLAIN).await else { return };
+    let correct = host.edit("haproxy.cfg", "level admin", "level operator");
+    host.start(0).await;
+    until("it is shown", || host.run(&["balancers"]).contains("refusing")).await;
+    host.is_unknown("web-1", "level admin");
+    host.write("haproxy.cfg", &correct);
+    host.program.reload_haproxy().await;
+    host.drain(&["web-1"], &[0]).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_socket_below_level_admin_is_unknown() {
-        let Some(mut host) = configured(PLAIN).await else { return };
-        let correct = host.edit("haproxy.cfg", "level admin", "level operator");
-        host.start(0).await;
-        until("it is shown", || host.run(&["balancers"]).contains("refusing")).await;
-        host.is_unknown("web-1", "level admin");
-        host.write("haproxy.cfg", &correct);
-        host.program.reload_haproxy().await;
-        host.drain(&["web-1"], &[0]).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_socket_that_never_answered_is_unknown_and_a_stopped_haproxy_is_drained() {
+    let Some(mut host) = configured(PLAIN).await else { return };
+    host.program.table = host.program.table.replace("'haproxy.sock'", "'wrong.sock'");
+    host.start(2).await;
+    host.is_unknown("web-1", "wrong.sock");
+    std::os::unix::fs::symlink("haproxy.sock", host.desk.path("wrong.sock")).unwrap();
+    host.drain(&["web-1"], &[0]).await;
+    host.undrain("web-1", 0).await;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_socket_that_never_answered_is_unknown_and_a_stopped_haproxy_is_drained() {
-        let Some(mut host) = configured(PLAIN).await else { return };
-        host.program.table = host.program.table.replace("'haproxy.sock'", "'wrong.sock'");
-        host.start(2).await;
-        host.is_unknown("web-1", "wrong.sock");
-        std::os::unix::fs::symlink("haproxy.sock", host.desk.path("wrong.sock")).unwrap();
-        host.drain(&["web-1"], &[0]).await;
-        host.undrain("web-1", 0).await;
+    host.program.stop().await;
+    let drained = host.drain(&["web-2"], &[1]).await;
+    host.program.start().await;
+    host.uses(0).await;
+    host.spares(&drained).await;
+}
 
-        host.program.stop().await;
-        let drained = host.drain(&["web-2"], &[1]).await;
-        host.program.start().await;
-        host.uses(0).await;
-        host.spares(&drained).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_drain_reaches_200_sections_through_a_small_buffer() {
-        let mut sections = format!(" use_backend site-of-customer-number-%[rand(200)]\n{PLAIN}\n");
-        for number in 0..200 {
-            writeln!(
-                sections,
-                "backend site-of-customer-number-{number}\n server web-1 @0\n server web-2 @1"
-            )
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_drain_reaches_200_sections_through_a_small_buffer() {
+    let mut sections = format!(" use_backend site-of-customer-number-%[rand(200)]\n{PLAIN}\n");
+    for number in 0..200 {
+        writeln!(sections, "backend site-of-customer-number-{number}\n server web-1 @0\n server web-2 @1")
             .unwrap();
-        }
-        let Some(mut host) = configured(&sections).await else { return };
-        host.edit("haproxy.cfg", "nbthread 1", "nbthread 1\n tune.bufsize 4096");
-        start(&mut host).await;
-        host.drain(&["web-1"], &[0]).await;
-        assert_eq!(states(&host, "web-1"), ["DRAIN"; 201]);
     }
+    let Some(mut host) = configured(&sections).await else { return };
+    host.edit("haproxy.cfg", "nbthread 1", "nbthread 1\n tune.bufsize 4096");
+    start(&mut host).await;
+    host.drain(&["web-1"], &[0]).await;
+    assert_eq!(states(&host, "web-1"), ["DRAIN"; 201]);
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn then_close_ends_an_open_request_also_in_an_old_worker() {
-        let Some(host) = started(PLAIN).await else { return };
-        for is_old in [false, true] {
-            let (request, other) = (host.open_request(0).await, host.open_request(1).await);
-            if is_old {
-                host.program.reload_haproxy().await;
-            }
-            host.drain(&["web-1", "--then-close", "1s"], &[0]).await;
-            request.ends_unanswered().await;
-            other.finish().await;
-            host.undrain("web-1", 0).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn then_close_ends_an_open_request_also_in_an_old_worker() {
+    let Some(host) = started(PLAIN).await else { return };
+    for is_old in [false, true] {
+        let (request, other) = (host.open_request(0).await, host.open_request(1).await);
+        if is_old {
+            host.program.reload_haproxy().await;
         }
+        host.drain(&["web-1", "--then-close", "1s"], &[0]).await;
+        request.ends_unanswered().await;
+        other.finish().await;
+        host.undrain("web-1", 0).await;
     }
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn an_agent_that_has_left_its_haproxy_is_waited_for_until_it_is_forgotten() {
-        let Some(mut host) = started(PLAIN).await else { return };
-        let mut agent = host.agent.take().unwrap();
-        host.agent = Some(host.desk.start("operator", &[&agent]).await);
-        until("the operator sees the balancer", || host.run(&["balancers"]).contains("lb-1/haproxy")).await;
-        agent.signal("TERM");
-        agent.ended().await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_agent_that_has_left_its_haproxy_is_waited_for_until_it_is_forgotten() {
+    let Some(mut host) = started(PLAIN).await else { return };
+    let mut agent = host.agent.take().unwrap();
+    host.agent = Some(host.desk.start("operator", &[&agent]).await);
+    until("the operator sees the balancer", || host.run(&["balancers"]).contains("lb-1/haproxy")).await;
+    agent.signal("TERM");
+    agent.ended().await;
 
-        // The name is known only to that HAProxy.
-        let said = host.fails(&["drain", "web-1", "--force", "--wait", "2"]);
-        assert!(said.contains("has left") && said.contains("phalanx forget lb-1"), "{said}");
+    // The name is known only to that HAProxy.
+    let said = host.fails(&["drain", "web-1", "--force", "--wait", "2"]);
+    assert!(said.contains("has left") && said.contains("phalanx forget lb-1"), "{said}");
+    host.uses(0).await;
+    host.program.stop().await;
+    host.run(&["forget", "lb-1"]);
+    host.drain(&["web-1"], &[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_drain_of_a_pools_backend_leaves_it_in_other_sections() {
+    let api = "backend api\n server web-1 @0\n server web-2 @1";
+    let sections = format!(" use_backend api if {{ hdr_beg(x-front) api }}\n{PLAIN}\n{api}");
+    let Some(host) = started(&sections).await else { return };
+    let clients = Load::paced(REST, || Client::new("api", host.program.front));
+    let last = || host.backends[0].last("api").map(|last| last.arrived);
+    until("section api uses web-1", || last().is_some()).await;
+
+    host.run(&["drain", "api/web-1", "--wait", "45"]);
+    let (drained, before) = (Instant::now(), clients.answered());
+    until("section api answers", || clients.answered() > before + 30).await;
+    assert!(last() < Some(drained), "section api has used web-1 after exit code 0");
+    host.uses(0).await;
+    host.run(&["undrain", "api/web-1"]);
+    until("section api uses web-1 again", || last() > Some(drained)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_name_of_two_machines_is_refused_and_an_address_drains_one_of_them() {
+    let sections = " use_backend api if { rand(2) eq 0 }\n\
+        backend web\n server srv1 @0\n server srv2 @1\nbackend api\n server srv1 @2\n server srv2 @1";
+    let Some(host) = started(sections).await else { return };
+    let said = host.fails(&["drain", "srv1", "--wait", "1"]);
+    assert!(said.contains("different machines") && said.contains("api/srv1, web/srv1"), "{said}");
+    for address in [host.backends[2].address.to_string(), "127.0.0.2".into()] {
+        host.uses(2).await;
+        host.drain(&[&address], &[2]).await;
         host.uses(0).await;
-        host.program.stop().await;
-        host.run(&["forget", "lb-1"]);
-        host.drain(&["web-1"], &[0]).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_drain_of_a_pools_backend_leaves_it_in_other_sections() {
-        let api = "backend api\n server web-1 @0\n server web-2 @1";
-        let sections = format!(" use_backend api if {{ hdr_beg(x-front) api }}\n{PLAIN}\n{api}");
-        let Some(host) = started(&sections).await else { return };
-        let clients = Load::paced(REST, || Client::new("api", host.program.front));
-        let last = || host.backends[0].last("api").map(|last| last.arrived);
-        until("section api uses web-1", || last().is_some()).await;
-
-        host.run(&["drain", "api/web-1", "--wait", "45"]);
-        let (drained, before) = (Instant::now(), clients.answered());
-        until("section api answers", || clients.answered() > before + 30).await;
-        assert!(last() < Some(drained), "section api has used web-1 after exit code 0");
-        host.uses(0).await;
-        host.run(&["undrain", "api/web-1"]);
-        until("section api uses web-1 again", || last() > Some(drained)).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_name_of_two_machines_is_refused_and_an_address_drains_one_of_them() {
-        let sections = " use_backend api if { rand(2) eq 0 }\n\
-            backend web\n server srv1 @0\n server srv2 @1\nbackend api\n server srv1 @2\n server srv2 @1";
-        let Some(host) = started(sections).await else { return };
-        let said = host.fails(&["drain", "srv1", "--wait", "1"]);
-        assert!(said.contains("different machines") && said.contains("api/srv1, web/srv1"), "{said}");
-        for address in [host.backends[2].address.to_string(), "127.0.0.2".into()] {
-            host.uses(2).await;
-            host.drain(&[&address], &[2]).await;
-            host.uses(0).await;
-            host.run(&["undrain", &address]);
-        }
+        host.run(&["undrain", &address]);
     }
 }

@@ -7,11 +7,11 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-use super::{
-    haproxy::{configured, start, states},
-    host::Host,
+use super::haproxy::{configured, start, states};
+use crate::support::{
+    balancers::{Program, host::Host},
+    wait::until,
 };
-use crate::{programs::Program, wait::until};
 
 /// Starts an HAProxy with 3,000 servers. Returns the command lines that the agent sends it.
 async fn large_haproxy() -> Option<(Host, Arc<Mutex<Vec<String>>>)> {

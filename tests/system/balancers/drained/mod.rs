@@ -5,14 +5,13 @@
 
 mod envoy;
 mod haproxy;
-mod host;
 mod large;
 mod nginx;
 mod pools;
 mod recipes;
 mod templates;
 
-use self::host::Host;
+use crate::support::balancers::host::Host;
 
 /// Moves web-1 to the third backend's address while a request is open at the first.
 async fn change_the_address_under_a_request(host: &Host) {

@@ -1,10 +1,7 @@
 //! Drains of a backend that is in several pools. The traffic goes to pool web, which is its second.
 
-use super::{
-    haproxy::{started, states},
-    host::Host,
-};
-use crate::programs::Program;
+use super::haproxy::{started, states};
+use crate::support::balancers::{Program, host::Host};
 
 async fn list_web_2_in_both(host: &Host) {
     let address = host.backends[1].address.to_string();
@@ -32,37 +29,32 @@ async fn a_backend_gets_a_slot_in_each_of_its_pools() {
     drain_web_2_under_a_request(&host).await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn envoy_has_a_backend_in_the_file_of_each_of_its_pools() {
+    let Some(mut host) = Host::new(|desk, _| Program::envoy(desk)).await else { return };
+    let text = host.read("envoy.yaml");
+    let (_, cluster) = text.split_once("  - name: web\n").unwrap();
+    host.write(
+        "envoy.yaml",
+        &format!(
+            "{text}  - name: api\n{}",
+            cluster.replace("web.json", "api.json, watched_directory: { path: eds }")
+        ),
+    );
+    host.program.table = host.program.table.replace("pools = [", "pools = ['api', ");
+    host.start(1).await;
+    list_web_2_in_both(&host).await;
+    let api = host.program.generated.as_ref().unwrap().with_file_name("api.json");
+    assert!(std::fs::read_to_string(api).unwrap().contains("web-2"));
+    host.drain(&["api/web-2"], &[]).await;
+    drain_web_2_under_a_request(&host).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn envoy_has_a_backend_in_the_file_of_each_of_its_pools() {
-        let Some(mut host) = Host::new(|desk, _| Program::envoy(desk)).await else { return };
-        let text = host.read("envoy.yaml");
-        let (_, cluster) = text.split_once("  - name: web\n").unwrap();
-        host.write(
-            "envoy.yaml",
-            &format!(
-                "{text}  - name: api\n{}",
-                cluster.replace("web.json", "api.json, watched_directory: { path: eds }")
-            ),
-        );
-        host.program.table = host.program.table.replace("pools = [", "pools = ['api', ");
-        host.start(1).await;
-        list_web_2_in_both(&host).await;
-        let api = host.program.generated.as_ref().unwrap().with_file_name("api.json");
-        assert!(std::fs::read_to_string(api).unwrap().contains("web-2"));
-        host.drain(&["api/web-2"], &[]).await;
-        drain_web_2_under_a_request(&host).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_template_cannot_confirm_a_drain_in_only_one_of_the_pools() {
-        let Some(mut host) = Host::new(|desk, _| Program::nginx(desk)).await else { return };
-        host.start(1).await;
-        list_web_2_in_both(&host).await;
-        host.is_unknown("api/web-2", "stays in another pool");
-        drain_web_2_under_a_request(&host).await;
-    }
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_template_cannot_confirm_a_drain_in_only_one_of_the_pools() {
+    let Some(mut host) = Host::new(|desk, _| Program::nginx(desk)).await else { return };
+    host.start(1).await;
+    list_web_2_in_both(&host).await;
+    host.is_unknown("api/web-2", "stays in another pool");
+    drain_web_2_under_a_request(&host).await;
 }

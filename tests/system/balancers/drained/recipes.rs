@@ -5,8 +5,15 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::host::{Host, end_request};
-use crate::{agents::Desk, http::message, programs::Program, wait::until};
+use crate::support::{
+    agents::Desk,
+    balancers::{
+        Program,
+        host::{Host, end_request},
+        http::message,
+    },
+    wait::until,
+};
 
 type Recipe = fn(&Desk) -> Option<Program>;
 
@@ -82,52 +89,47 @@ async fn drain_beside_websockets(recipe: Recipe) {
     host.spares(&drained).await;
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn traefik_is_drained_in_quick_succession_and_of_its_last_backend() {
+    drain_one_after_the_other(Program::traefik).await;
+}
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn traefik_is_drained_in_quick_succession_and_of_its_last_backend() {
-        drain_one_after_the_other(Program::traefik).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn caddy_is_drained_in_quick_succession_and_of_its_last_backend() {
+    drain_one_after_the_other(Program::caddy).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn both_recipes_follow_weights() {
+    follow_weights(Program::traefik).await;
+    follow_weights(Program::caddy).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_drain_through_traefik_waits_for_its_own_websocket_and_closes_no_other() {
+    drain_beside_websockets(Program::traefik).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_drain_through_caddy_waits_for_its_own_websocket_and_closes_no_other() {
+    drain_beside_websockets(Program::caddy).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn traefik_without_loaded_is_unknown() {
+    let Some(mut host) = Host::new(|desk, _| Program::traefik(desk)).await else { return };
+    let correct = host.program.table.clone();
+    host.program.table = correct.replace("loaded =", "# loaded =");
+    host.start(2).await;
+    host.is_unknown("web-1", "set `loaded` or `command`");
+
+    let mut agent = host.agent.take().unwrap();
+    agent.signal("TERM");
+    agent.ended().await;
+    host.desk.configure("lb-1", "bind-port = 0", &correct);
+    host.agent = Some(host.desk.start_configured("lb-1").await);
+    for backend in &host.backends[..2] {
+        host.run(&["backends", "add", backend.name, &backend.address.to_string(), "--pool", "web"]);
     }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn caddy_is_drained_in_quick_succession_and_of_its_last_backend() {
-        drain_one_after_the_other(Program::caddy).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn both_recipes_follow_weights() {
-        follow_weights(Program::traefik).await;
-        follow_weights(Program::caddy).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_drain_through_traefik_waits_for_its_own_websocket_and_closes_no_other() {
-        drain_beside_websockets(Program::traefik).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_drain_through_caddy_waits_for_its_own_websocket_and_closes_no_other() {
-        drain_beside_websockets(Program::caddy).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn traefik_without_loaded_is_unknown() {
-        let Some(mut host) = Host::new(|desk, _| Program::traefik(desk)).await else { return };
-        let correct = host.program.table.clone();
-        host.program.table = correct.replace("loaded =", "# loaded =");
-        host.start(2).await;
-        host.is_unknown("web-1", "set `loaded` or `command`");
-
-        let mut agent = host.agent.take().unwrap();
-        agent.signal("TERM");
-        agent.ended().await;
-        host.desk.configure("lb-1", "bind-port = 0", &correct);
-        host.agent = Some(host.desk.start_configured("lb-1").await);
-        for backend in &host.backends[..2] {
-            host.run(&["backends", "add", backend.name, &backend.address.to_string(), "--pool", "web"]);
-        }
-        host.drain(&["web-1"], &[0]).await;
-    }
+    host.drain(&["web-1"], &[0]).await;
 }

@@ -4,11 +4,14 @@ use std::process::Command;
 
 use tokio::io::AsyncWriteExt as _;
 
-use super::host::{Host, REST, end_request};
-use crate::{
-    agents::{Desk, reserved_port},
-    http::{Load, message},
-    programs::Program,
+use crate::support::{
+    agents::Desk,
+    balancers::{
+        Program,
+        host::{Host, REST, end_request},
+        http::{Load, message},
+    },
+    ports::reserved_port,
     wait::until,
 };
 
@@ -35,64 +38,58 @@ impl Drop for Daemons<'_> {
     }
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_half_closed_stream_holds_a_drain() {
+    let Some(mut host) = Host::new(|desk, _| Program::new("relay", "haproxy", desk.dir.path())).await else {
+        return;
+    };
+    let loaded = reserved_port();
+    host.write("relay.tmpl", &RELAY.replace("@LOADED", &loaded.to_string()));
+    host.program.rename("relay");
+    host.program.arguments = "-W -p relay.pid -f relay.cfg".into();
+    host.program.generated = Some(host.desk.path("relay.cfg"));
+    // A master that is still reloading misses the signal, so the command's success is no evidence.
+    host.program.table = format!(
+        "[[template]]\nname = 'relay'\nprocess = 'relay'\npid-file = 'relay.pid'\n\
+         source = 'relay.tmpl'\ntarget = 'relay.cfg'\ncommand = 'kill -USR2 $(cat relay.pid)'\n\
+         loaded = 'http://{loaded}/'\n"
+    );
+    host.start(2).await;
+    host.settle().await;
+    // To a TCP relay, a client with keep-alive is one more open stream.
+    host.load = Some(Load::paced(REST, || host.client().with_header("Connection: close")));
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_half_closed_stream_holds_a_drain() {
-        let Some(mut host) = Host::new(|desk, _| Program::new("relay", "haproxy", desk.dir.path())).await
-        else {
-            return;
-        };
-        let loaded = reserved_port();
-        host.write("relay.tmpl", &RELAY.replace("@LOADED", &loaded.to_string()));
-        host.program.rename("relay");
-        host.program.arguments = "-W -p relay.pid -f relay.cfg".into();
-        host.program.generated = Some(host.desk.path("relay.cfg"));
-        // A master that is still reloading misses the signal, so the command's success is no evidence.
-        host.program.table = format!(
-            "[[template]]\nname = 'relay'\nprocess = 'relay'\npid-file = 'relay.pid'\n\
-             source = 'relay.tmpl'\ntarget = 'relay.cfg'\ncommand = 'kill -USR2 $(cat relay.pid)'\n\
-             loaded = 'http://{loaded}/'\n"
-        );
-        host.start(2).await;
-        host.settle().await;
-        // To a TCP relay, a client with keep-alive is one more open stream.
-        host.load = Some(Load::paced(REST, || host.client().with_header("Connection: close")));
-
-        let backend = &host.backends[0];
-        let gate = backend.gate.lock().await;
-        let stream = loop {
-            let mut stream = host.begin_request("GET /slow HTTP/1.1\r\n\r\n").await;
-            stream.shutdown().await.unwrap();
-            tokio::select! {
-                _ = message(&mut stream) => {} // another backend has answered
-                () = until("the request arrives", || backend.slow_requests() > 0) => break stream,
-            }
-        };
-        host.waits("web-1", &["1 open"]);
-        drop(gate);
-        assert_eq!(end_request(stream, "").await.as_deref(), Some("web-1"));
-        host.drain(&["web-1"], &[0]).await;
-    }
-
-    #[tokio::test]
-    async fn a_command_that_starts_a_daemon_is_done_at_once_and_runs_once() {
-        let desk = Desk::new();
-        let daemons = Daemons(&desk);
-        std::fs::write(desk.path("in"), "db: {% if not backends[\"db\"].down %}up{% endif %}\n").unwrap();
-        let table = "[[template]]\nsource = 'in'\ntarget = 'out'\ncommand = 'sleep 100 & echo $! >>daemons'";
-        desk.configure("lb-1", "bind-port = 0", table);
-        let agent = desk.start_configured("lb-1").await;
-        until("the command has run", || daemons.ids().len() == 1).await;
-        until("the agent reports", || desk.ok(&agent, &["balancers"]).contains("all answer, obey")).await;
-        desk.ok(&agent, &["drain", "db", "--wait", "20"]); // below a command's time limit
-        let ids = daemons.ids();
-        assert_eq!(ids.len(), 2, "one run for each file");
-        for id in ids {
-            let status = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap();
-            assert!(!status.contains(") Z "), "the daemon has ended");
+    let backend = &host.backends[0];
+    let gate = backend.gate.lock().await;
+    let stream = loop {
+        let mut stream = host.begin_request("GET /slow HTTP/1.1\r\n\r\n").await;
+        stream.shutdown().await.unwrap();
+        tokio::select! {
+            _ = message(&mut stream) => {} // another backend has answered
+            () = until("the request arrives", || backend.slow_requests() > 0) => break stream,
         }
+    };
+    host.waits("web-1", &["1 open"]);
+    drop(gate);
+    assert_eq!(end_request(stream, "").await.as_deref(), Some("web-1"));
+    host.drain(&["web-1"], &[0]).await;
+}
+
+#[tokio::test]
+async fn a_command_that_starts_a_daemon_is_done_at_once_and_runs_once() {
+    let desk = Desk::new();
+    let daemons = Daemons(&desk);
+    std::fs::write(desk.path("in"), "db: {% if not backends[\"db\"].down %}up{% endif %}\n").unwrap();
+    let table = "[[template]]\nsource = 'in'\ntarget = 'out'\ncommand = 'sleep 100 & echo $! >>daemons'";
+    desk.configure("lb-1", "bind-port = 0", table);
+    let agent = desk.start_configured("lb-1").await;
+    until("the command has run", || daemons.ids().len() == 1).await;
+    until("the agent reports", || desk.ok(&agent, &["balancers"]).contains("all answer, obey")).await;
+    desk.ok(&agent, &["drain", "db", "--wait", "20"]); // below a command's time limit
+    let ids = daemons.ids();
+    assert_eq!(ids.len(), 2, "one run for each file");
+    for id in ids {
+        let status = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap();
+        assert!(!status.contains(") Z "), "the daemon has ended");
     }
 }

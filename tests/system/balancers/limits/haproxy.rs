@@ -2,14 +2,14 @@
 
 use tokio::net::TcpStream;
 
-use super::{manual::excerpt, request::Request};
-use crate::stick_tables::Peers;
+use super::manual::excerpt;
+use crate::support::balancers::{pair::Pair, request::Request};
 
 #[tokio::test]
 async fn two_haproxies_keep_one_rate_limit() {
     let sections =
         excerpt("localpeer").replace("(1s)", "(1h)").replace("10s", "1h").replace("ge 100", "ge 7");
-    let Some(peers) = Peers::start(&sections).await else { return };
+    let Some(peers) = Pair::of_peers(&sections).await else { return };
     peers.request("/", [3, 3]).await;
     peers.both_show("phalanx/rates_others", "http_req_rate", 3).await;
     for (client, status) in [(1, 200), (1, 429), (2, 200)] {
@@ -19,7 +19,7 @@ async fn two_haproxies_keep_one_rate_limit() {
 
 #[tokio::test]
 async fn two_haproxies_keep_one_maxconn() {
-    let Some(peers) = Peers::start(&excerpt("localpeer").replace("gt 5000", "gt 6")).await else { return };
+    let Some(peers) = Pair::of_peers(&excerpt("localpeer").replace("gt 5000", "gt 6")).await else { return };
     peers.both_show("phalanx/open_others", "gpt0", 0).await; // after the connections that waited for the start
     let mut open = Vec::new();
     for program in peers.programs.iter().cycle().take(6) {

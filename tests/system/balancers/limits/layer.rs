@@ -11,7 +11,7 @@ use phalanx::{
 use tokio::net::TcpListener;
 use tower_layer::Layer as _;
 
-use super::request::Request;
+use crate::support::balancers::request::Request;
 
 /// Allows each `x-user` two requests a day.
 pub(super) fn two_a_day() -> LimitLayer {

@@ -1,13 +1,11 @@
 //! Completes the excerpts in `docs/limits.md` to configurations that listen on loopback and contact nobody else.
 
-use std::{
-    fs,
-    io::{self, Write as _},
-    net::SocketAddr,
-    path::Path,
-};
+use std::{fs, net::SocketAddr, path::Path};
 
-use crate::{agents::reserved_port, programs::Program};
+use crate::support::{
+    balancers::{Program, pair::Pair, request::Request},
+    ports::reserved_port,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Kind {
@@ -17,19 +15,27 @@ pub(crate) enum Kind {
     Envoy,
 }
 
-/// Configures a balancer in `dir` that asks `agent`. `edit` gets the complete configuration.
-pub(super) fn program(
-    kind: Kind,
-    dir: &Path,
-    agent: SocketAddr,
-    backend: SocketAddr,
-    edit: impl Fn(String) -> String,
-) -> Option<Program> {
-    if kind == Kind::Envoy && !cfg!(feature = "envoy-limits") {
-        let _ =
-            writeln!(io::stderr(), "balancers: Envoy's limits are tested only with the feature envoy-limits");
-        return None;
+impl Pair {
+    /// Starts two balancers as documented, without rules. `None` if the program is not installed.
+    pub(super) async fn documented(kind: Kind) -> Option<Self> {
+        Self::edited(kind, |configuration| configuration).await
     }
+
+    /// Like `documented`, but `edit` gets each complete configuration.
+    pub(super) async fn edited(kind: Kind, edit: impl Fn(String) -> String) -> Option<Self> {
+        let pair = Self::start(|desk, node, backend| {
+            program(kind, &desk.path(&format!("{node}-balancer")), backend.address, &edit)
+        })
+        .await?;
+        for front in pair.fronts() {
+            Request::get("/").until(front, 200).await;
+        }
+        Some(pair)
+    }
+}
+
+/// Configures a balancer in `dir` that asks its agent.
+fn program(kind: Kind, dir: &Path, backend: SocketAddr, edit: impl Fn(String) -> String) -> Option<Program> {
     let (name, file, arguments) = match kind {
         Kind::Nginx => ("nginx", "nginx.conf", "-p . -c nginx.conf -e nginx.log"),
         Kind::Traefik => (
@@ -46,6 +52,9 @@ pub(super) fn program(
     };
     let mut program = Program::new(name, name, dir)?;
     program.arguments = arguments.replace("@FRONT", &program.front.to_string());
+    let agent = reserved_port();
+    let setting = if kind == Kind::Envoy { "limits-envoy" } else { "limits-http" };
+    program.table = format!("{setting} = '{agent}'\nlimits-trusted-proxies = ['127.0.0.7']");
     let text = match kind {
         Kind::Nginx => nginx(program.front, backend),
         Kind::Traefik => traefik(backend),
@@ -65,7 +74,7 @@ pub(super) fn program(
 
 /// The code block that contains `mark`.
 pub(super) fn excerpt(mark: &str) -> &'static str {
-    let mut blocks = include_str!("../../../docs/limits.md").split("```").skip(1).step_by(2);
+    let mut blocks = include_str!("../../../../docs/limits.md").split("```").skip(1).step_by(2);
     blocks.find(|block| block.contains(mark)).expect(mark).split_once('\n').unwrap().1
 }
 

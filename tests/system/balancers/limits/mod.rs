@@ -1,27 +1,20 @@
 //! Two real balancers of each kind keep one limit, with the configurations of `docs/limits.md`.
 
-mod agent;
 mod comparison;
-#[cfg(feature = "envoy-limits")]
 mod envoy;
-#[cfg(all(feature = "envoy-limits", feature = "tower"))]
 mod envoy_tonic;
 mod haproxy;
-#[cfg(feature = "tower")]
 mod layer;
 mod manual;
-mod pair;
-mod request;
-mod rules;
 
-use self::{
-    manual::Kind,
+use self::manual::Kind;
+use crate::support::balancers::{
     pair::Pair,
     request::{Reply, Request, allowed},
 };
 
 async fn keep_one_limit(kind: Kind, without_agent: u16) {
-    let Some(mut pair) = Pair::start(kind).await else { return };
+    let Some(mut pair) = Pair::documented(kind).await else { return };
     let fronts = pair.fronts();
     pair.set(&["per-client", "edge/remote_address=*", "20/d"]).await;
     pair.set(&["blocked", "edge/remote_address=127.0.0.9", "0/s"]).await;
@@ -63,7 +56,7 @@ async fn keep_one_limit(kind: Kind, without_agent: u16) {
     let reply = Request::post("/", "a body").client(4).send(fronts[0]).await;
     assert_eq!((reply.status, reply.body.as_str()), (200, pair.backend.name));
 
-    pair.kill_agent(1);
+    pair.agents[1].kill();
     assert_eq!(blocked.send(fronts[1]).await.status, without_agent);
     assert_eq!(client.send(fronts[0]).await.status, 429, "the other balancer still limits");
     assert_eq!(Request::get("/").client(5).send(fronts[0]).await.status, 200, "and serves");
@@ -76,68 +69,62 @@ async fn keep_one_limit(kind: Kind, without_agent: u16) {
     }
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test]
+async fn two_nginx_keep_one_limit() {
+    keep_one_limit(Kind::Nginx, 200).await;
+}
 
-    #[tokio::test]
-    async fn two_nginx_keep_one_limit() {
-        keep_one_limit(Kind::Nginx, 200).await;
-    }
+#[tokio::test]
+async fn two_traefiks_keep_one_limit() {
+    keep_one_limit(Kind::Traefik, 500).await;
+}
 
-    #[tokio::test]
-    async fn two_traefiks_keep_one_limit() {
-        keep_one_limit(Kind::Traefik, 500).await;
-    }
+#[tokio::test]
+async fn two_caddies_keep_one_limit() {
+    keep_one_limit(Kind::Caddy, 200).await;
+}
 
-    #[tokio::test]
-    async fn two_caddies_keep_one_limit() {
-        keep_one_limit(Kind::Caddy, 200).await;
-    }
+#[tokio::test]
+async fn two_envoys_keep_one_limit() {
+    keep_one_limit(Kind::Envoy, 200).await;
+}
 
-    #[tokio::test]
-    async fn two_envoys_keep_one_limit() {
-        keep_one_limit(Kind::Envoy, 200).await;
-    }
+#[tokio::test]
+async fn nginx_charges_once_despite_an_internal_redirect() {
+    let redirect = "location /page { try_files /missing /; } location / {";
+    let Some(pair) = Pair::edited(Kind::Nginx, |text| text.replace("location / {", redirect)).await else {
+        return;
+    };
+    pair.set(&["per-client", "edge/remote_address=*", "12/d"]).await;
+    let page = Request::get("/page");
+    assert_eq!(page.send(pair.fronts()[0]).await.header("x-ratelimit-limit"), Some("12"));
+    assert_eq!(allowed(&page, &pair.fronts(), 11).await, 11);
+}
 
-    #[tokio::test]
-    async fn nginx_charges_once_despite_an_internal_redirect() {
-        let redirect = "location /page { try_files /missing /; } location / {";
-        let Some(pair) = Pair::start_with(Kind::Nginx, |text| text.replace("location / {", redirect)).await
-        else {
-            return;
-        };
-        pair.set(&["per-client", "edge/remote_address=*", "12/d"]).await;
-        let page = Request::get("/page");
-        assert_eq!(page.send(pair.fronts()[0]).await.header("x-ratelimit-limit"), Some("12"));
-        assert_eq!(allowed(&page, &pair.fronts(), 11).await, 11);
-    }
-
-    #[tokio::test]
-    async fn only_a_trusted_proxy_names_the_client() {
-        let caddy = "admin off\nservers {\ntrusted_proxies static 127.0.0.7\ntrusted_proxies_strict\n}";
-        for (kind, from, to) in [
-            (Kind::Nginx, "$remote_addr", "$proxy_add_x_forwarded_for"),
-            (Kind::Traefik, "trustForwardHeader: false", "trustForwardHeader: true"),
-            (Kind::Caddy, "admin off", caddy),
-            (
-                Kind::Envoy,
-                "use_remote_address: true",
-                "use_remote_address: true\n          xff_num_trusted_hops: 1",
-            ),
+#[tokio::test]
+async fn only_a_trusted_proxy_names_the_client() {
+    let caddy = "admin off\nservers {\ntrusted_proxies static 127.0.0.7\ntrusted_proxies_strict\n}";
+    for (kind, from, to) in [
+        (Kind::Nginx, "$remote_addr", "$proxy_add_x_forwarded_for"),
+        (Kind::Traefik, "trustForwardHeader: false", "trustForwardHeader: true"),
+        (Kind::Caddy, "admin off", caddy),
+        (
+            Kind::Envoy,
+            "use_remote_address: true",
+            "use_remote_address: true\n          xff_num_trusted_hops: 1",
+        ),
+    ] {
+        let Some(pair) = Pair::edited(kind, |text| text.replace(from, to)).await else { continue };
+        pair.set(&["blocked", "edge/remote_address=2001:db8::/64", "0/s"]).await;
+        // Envoy trusts any peer by the number of hops.
+        let direct = if kind == Kind::Envoy { 429 } else { 200 };
+        for (peer, list, status) in [
+            (7, "192.0.2.1, 2001:db8::5", 429),
+            (7, "2001:db8::5, 192.0.2.1", 200),
+            (2, "2001:db8::5", direct),
         ] {
-            let Some(pair) = Pair::start_with(kind, |text| text.replace(from, to)).await else { continue };
-            pair.set(&["blocked", "edge/remote_address=2001:db8::/64", "0/s"]).await;
-            // Envoy trusts any peer by the number of hops.
-            let direct = if kind == Kind::Envoy { 429 } else { 200 };
-            for (peer, list, status) in [
-                (7, "192.0.2.1, 2001:db8::5", 429),
-                (7, "2001:db8::5, 192.0.2.1", 200),
-                (2, "2001:db8::5", direct),
-            ] {
-                let request = Request::get("/").client(peer).header("X-Forwarded-For", list);
-                assert_eq!(request.send(pair.fronts()[0]).await.status, status, "{kind:?} {peer} {list}");
-            }
+            let request = Request::get("/").client(peer).header("X-Forwarded-For", list);
+            assert_eq!(request.send(pair.fronts()[0]).await.status, status, "{kind:?} {peer} {list}");
         }
     }
 }

@@ -2,26 +2,22 @@
 
 mod peers;
 
-use std::{
-    fmt::Write as _,
-    fs,
-    net::TcpListener,
-    time::{Duration, Instant},
-};
+use std::{fmt::Write as _, fs, net::TcpListener};
 
 use tokio::task::JoinSet;
 
-pub(crate) use self::peers::Peers;
-use crate::{
-    agents::{Desk, outcome},
-    wait::{LIMIT, until},
+use crate::support::{
+    agents::Desk,
+    balancers::pair::Pair,
+    process::outcome,
+    wait::{Wait, until},
 };
 
 const TABLES: &str = include_str!("tables.cfg");
 
 #[tokio::test]
 async fn counters_and_rates_are_summed_for_every_key_type() {
-    let Some(peers) = Peers::start(TABLES).await else { return };
+    let Some(peers) = Pair::of_peers(TABLES).await else { return };
     for kind in ["ip", "ipv6", "string", "integer"] {
         let (own, fleet) = (format!("phalanx/{kind}"), format!("phalanx/{kind}_fleet"));
         peers.request(&format!("/{kind}"), [5, 8]).await;
@@ -45,7 +41,7 @@ async fn counters_and_rates_are_summed_for_every_key_type() {
 
 #[tokio::test]
 async fn arrays_are_summed_and_servers_and_tags_are_not() {
-    let Some(peers) = Peers::start(TABLES).await else { return };
+    let Some(peers) = Pair::of_peers(TABLES).await else { return };
     peers.request("/sticky", [3, 4]).await;
     for (data_type, value) in [("gpc2", 7), ("gpc2_rate", 7), ("gpc1", 0), ("gpc3", 0), ("gpt1", 0)] {
         peers.both_show("sticky_fleet", data_type, value).await;
@@ -58,7 +54,7 @@ async fn open_connections_arrive_as_gpt0_and_in_a_recv_only_table_as_conn_cur() 
     let line = TABLES.lines().find(|line| line.contains("ip_fleet")).unwrap();
     let tables =
         TABLES.replace(line, &format!(".if version_atleast(3.2)\n{line} recv-only\n.else\n{line}\n.endif"));
-    let Some(peers) = Peers::start(&tables).await else { return };
+    let Some(peers) = Pair::of_peers(&tables).await else { return };
     let gate = peers.backend.gate.lock().await;
     let clients = [0, 0, 1].map(|index| peers.client(index)).into_iter();
     let requests: JoinSet<_> =
@@ -74,7 +70,7 @@ async fn open_connections_arrive_as_gpt0_and_in_a_recv_only_table_as_conn_cur() 
 #[tokio::test]
 async fn open_connections_do_not_land_in_a_gpt0_that_the_counting_table_uses_itself() {
     let line = TABLES.lines().find(|line| line.contains("table ip ")).unwrap();
-    let Some(peers) = Peers::start(&TABLES.replace(line, &format!("{line},gpt0"))).await else { return };
+    let Some(peers) = Pair::of_peers(&TABLES.replace(line, &format!("{line},gpt0"))).await else { return };
     let _gate = peers.backend.gate.lock().await;
     let mut client = peers.client(0);
     let _request: JoinSet<_> = [async move { client.get("/slow").await }].into_iter().collect();
@@ -97,96 +93,89 @@ fn a_bad_peer_setting_stops_the_agent_with_a_remedy() {
     }
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn sums_decay_and_expire_with_their_summands() {
-        let Some(peers) = Peers::start(TABLES).await else { return };
-        let begun = Instant::now();
-        while peers.value(0, "phalanx/fading_fleet", "http_req_rate") < Some(2)
-            || peers.value(0, "phalanx/brief_fleet", "http_req_cnt").is_none()
-        {
-            assert!(begun.elapsed() < LIMIT);
-            peers.request("/brief", [1, 1]).await;
-        }
-        peers.both_show("phalanx/fading_fleet", "http_req_rate", 0).await;
-        until("the sum expires", || peers.value(0, "phalanx/brief_fleet", "http_req_cnt").is_none()).await;
+#[tokio::test]
+async fn sums_decay_and_expire_with_their_summands() {
+    let Some(peers) = Pair::of_peers(TABLES).await else { return };
+    let wait = Wait::begin();
+    while peers.value(0, "phalanx/fading_fleet", "http_req_rate") < Some(2)
+        || peers.value(0, "phalanx/brief_fleet", "http_req_cnt").is_none()
+    {
+        wait.pause("both sums appear").await;
+        peers.request("/brief", [1, 1]).await;
     }
+    peers.both_show("phalanx/fading_fleet", "http_req_rate", 0).await;
+    until("the sum expires", || peers.value(0, "phalanx/brief_fleet", "http_req_cnt").is_none()).await;
+}
 
-    #[tokio::test]
-    async fn a_reload_keeps_the_counts_of_an_haproxy_and_a_restart_drops_them() {
-        let Some(mut peers) = Peers::start(TABLES).await else { return };
-        peers.request("/ip", [5, 8]).await;
-        peers.request("/string", [5, 8]).await;
-        let resyncs = || peers.desk.log("lb-2").matches("/mistyped").count();
-        until("the first resync is logged", || resyncs() > 0).await;
-        peers.programs[1].reload_haproxy().await;
-        until("the new worker has resynced", || resyncs() > 1).await;
-        peers.request("/ip", [1, 1]).await;
-        peers.both_show("phalanx/ip_fleet", "http_req_rate", 15).await;
-        peers.both_show("phalanx/string_fleet", "http_req_cnt", 13).await;
+#[tokio::test]
+async fn a_reload_keeps_the_counts_of_an_haproxy_and_a_restart_drops_them() {
+    let Some(mut peers) = Pair::of_peers(TABLES).await else { return };
+    peers.request("/ip", [5, 8]).await;
+    peers.request("/string", [5, 8]).await;
+    let resyncs = || peers.desk.log("lb-2").matches("/mistyped").count();
+    until("the first resync is logged", || resyncs() > 0).await;
+    peers.programs[1].reload_haproxy().await;
+    until("the new worker has resynced", || resyncs() > 1).await;
+    peers.request("/ip", [1, 1]).await;
+    peers.both_show("phalanx/ip_fleet", "http_req_rate", 15).await;
+    peers.both_show("phalanx/string_fleet", "http_req_cnt", 13).await;
 
-        peers.programs[1].restart().await;
-        peers.request("/ip", [0, 1]).await;
-        peers.both_show("phalanx/ip_fleet", "http_req_rate", 7).await;
-        peers.both_show("phalanx/string_fleet", "http_req_cnt", 5).await;
-    }
+    peers.programs[1].restart().await;
+    peers.request("/ip", [0, 1]).await;
+    peers.both_show("phalanx/ip_fleet", "http_req_rate", 7).await;
+    peers.both_show("phalanx/string_fleet", "http_req_cnt", 5).await;
+}
 
-    #[tokio::test]
-    async fn a_restarted_agent_counts_once_and_a_dead_one_not_at_all() {
-        let Some(mut peers) = Peers::start(TABLES).await else { return };
-        peers.request("/ip", [5, 8]).await;
-        peers.request("/string", [5, 8]).await;
-        peers.both_show("phalanx/string_fleet", "http_req_cnt", 13).await;
-        peers.kill_second_agent();
-        peers.request("/ip", [1, 1]).await;
-        peers.request("/string", [1, 0]).await;
-        peers.restart_second_agent().await;
-        peers.both_show("phalanx/ip_fleet", "http_req_rate", 15).await;
-        peers.both_show("phalanx/string_fleet", "http_req_cnt", 14).await;
+#[tokio::test]
+async fn a_restarted_agent_counts_once_and_a_dead_one_not_at_all() {
+    let Some(mut peers) = Pair::of_peers(TABLES).await else { return };
+    peers.request("/ip", [5, 8]).await;
+    peers.request("/string", [5, 8]).await;
+    peers.both_show("phalanx/string_fleet", "http_req_cnt", 13).await;
+    peers.agents[1].kill();
+    peers.request("/ip", [1, 1]).await;
+    peers.request("/string", [1, 0]).await;
+    peers.restart_agent(1).await;
+    peers.both_show("phalanx/ip_fleet", "http_req_rate", 15).await;
+    peers.both_show("phalanx/string_fleet", "http_req_cnt", 14).await;
 
-        peers.kill_second_agent();
-        until("the dead agent's counts are gone", || {
-            peers.value(0, "phalanx/ip_fleet", "http_req_cnt") == Some(6)
-        })
-        .await;
-    }
+    peers.agents[1].kill();
+    until("the dead agent's counts are gone", || {
+        peers.value(0, "phalanx/ip_fleet", "http_req_cnt") == Some(6)
+    })
+    .await;
+}
 
-    /// Prints the delay of a sum and an agent's memory. `STICK_KEYS` is the number of keys in each HAProxy.
-    #[tokio::test]
-    async fn a_large_table_is_summed() {
-        let keys: u32 = std::env::var("STICK_KEYS").map_or(3_000, |keys| keys.parse().expect("STICK_KEYS"));
-        let Some(peers) = Peers::start(TABLES).await else { return };
-        for first in (0..keys).step_by(200) {
-            let mut commands = String::new();
-            for key in first..keys.min(first + 200) {
-                write!(commands, "set table phalanx/integer key {key} data.gpc0 1;").unwrap();
-            }
-            peers.programs.iter().for_each(|program| _ = program.ask_haproxy(commands.trim_end_matches(';')));
+/// Prints the delay of a sum and an agent's memory. `STICK_KEYS` is the number of keys in each HAProxy.
+#[tokio::test]
+async fn a_large_table_is_summed() {
+    let keys: u32 = std::env::var("STICK_KEYS").map_or(3_000, |keys| keys.parse().expect("STICK_KEYS"));
+    let Some(peers) = Pair::of_peers(TABLES).await else { return };
+    for first in (0..keys).step_by(200) {
+        let mut commands = String::new();
+        for key in first..keys.min(first + 200) {
+            write!(commands, "set table phalanx/integer key {key} data.gpc0 1;").unwrap();
         }
-        for program in &peers.programs {
-            let wrong = || program.ask_haproxy("show table phalanx/integer_fleet data.gpc0 ne 2");
-            until("every key is summed", || wrong().trim_end().ends_with(&format!("used:{keys}"))).await;
-        }
-        let mut delays = Vec::new();
-        let mut polls = tokio::time::interval(Duration::from_millis(1));
-        for count in 1..=25 {
-            let begun = Instant::now();
-            peers.request("/integer", [1, 0]).await;
-            while peers.value(1, "phalanx/integer_fleet key 4294967289", "gpc0") != Some(count) {
-                assert!(begun.elapsed() < LIMIT);
-                polls.tick().await;
-            }
-            delays.push(begun.elapsed());
-        }
-        delays.sort();
-        let status = fs::read_to_string(format!("/proc/{}/status", peers.agents[0].child.id())).unwrap();
-        let memory = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap().trim();
-        let (median, worst) = (delays[delays.len() / 2], delays[delays.len() - 1]);
-        println!(
-            "balancers: {keys} stick table keys; a sum takes {median:.0?}, at most {worst:.0?}; agent: {memory}"
-        );
+        peers.programs.iter().for_each(|program| _ = program.ask_haproxy(commands.trim_end_matches(';')));
     }
+    for program in &peers.programs {
+        let wrong = || program.ask_haproxy("show table phalanx/integer_fleet data.gpc0 ne 2");
+        until("every key is summed", || wrong().trim_end().ends_with(&format!("used:{keys}"))).await;
+    }
+    let mut delays = Vec::new();
+    for count in 1..=25 {
+        let wait = Wait::begin();
+        peers.request("/integer", [1, 0]).await;
+        while peers.value(1, "phalanx/integer_fleet key 4294967289", "gpc0") != Some(count) {
+            wait.pause("the count arrives").await;
+        }
+        delays.push(wait.elapsed());
+    }
+    delays.sort();
+    let status = fs::read_to_string(format!("/proc/{}/status", peers.agents[0].process.id())).unwrap();
+    let memory = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap().trim();
+    let (median, worst) = (delays[delays.len() / 2], delays[delays.len() - 1]);
+    println!(
+        "balancers: {keys} stick table keys; a sum takes {median:.0?}, at most {worst:.0?}; agent: {memory}"
+    );
 }

@@ -1,57 +1,37 @@
 //! Two HAProxy processes in front of one backend, each the peer of its own agent.
 
-use std::{fs, net::SocketAddr};
-
-use crate::{
-    agents::{Agent, Desk, reserved_port},
-    http::{Backend, Client},
-    programs::Program,
+use crate::support::{
+    balancers::{Program, http::Client, pair::Pair},
+    ports::reserved_port,
     wait::until,
 };
 
-const NODES: [(&str, &str); 2] = [("lb-1", "haproxy-1"), ("lb-2", "haproxy-2")];
-
-pub(crate) struct Peers {
-    pub(crate) programs: Vec<Program>,
-    pub(crate) agents: Vec<Agent>,
-    pub(crate) backend: Backend,
-    pub(crate) desk: Desk,
-}
-
-impl Peers {
+impl Pair {
     /// Starts both with `sections`, whose ports are those of `docs/limits.md`. `None` if HAProxy is not installed.
-    pub(crate) async fn start(sections: &str) -> Option<Self> {
-        let backend = Backend::start("web-1").await;
-        let mut peers = Self { programs: Vec::new(), agents: Vec::new(), backend, desk: Desk::new() };
-        for (node, name) in NODES {
-            let mut program =
-                Program::haproxy(&peers.desk, name, &[peers.backend.clone(), peers.backend.clone()])?;
-            let port = reserved_port();
-            peers.configure(&program, sections, port);
-            let seeds: Vec<_> = peers.agents.iter().map(|agent| &agent.address).collect();
-            let cluster = format!("bind-port = 0\nseeds = {seeds:?}");
-            peers.desk.configure(node, &cluster, &format!("[haproxy-peer]\nlisten = {}", port.port()));
-            peers.agents.push(peers.desk.start_configured(node).await);
-            program.start().await;
-            peers.programs.push(program);
+    pub(crate) async fn of_peers(sections: &str) -> Option<Self> {
+        let pair = Self::start(|desk, node, backend| {
+            let name = if node == "lb-1" { "haproxy-1" } else { "haproxy-2" };
+            let mut program = Program::haproxy(desk, name, &[backend.clone(), backend.clone()])?;
+            let agent = reserved_port();
+            let text = format!(
+                "global\nstats socket unix@{name}.sock level admin\nmaxconn 200\n\
+                 defaults\nmode http\ntimeout connect 60s\ntimeout client 120s\ntimeout server 120s\n\
+                 backend web\nserver web-1 @WEB\n{sections}"
+            )
+            .replace(":8080", &program.front.to_string())
+            .replace("127.0.0.1:8949", &agent.to_string())
+            .replace("127.0.0.1:8950", &reserved_port().to_string())
+            .replace("@WEB", &backend.address.to_string());
+            desk.write(&format!("{name}.cfg"), text);
+            program.table = format!("[haproxy-peer]\nlisten = {}", agent.port());
+            Some(program)
+        })
+        .await?;
+        for agent in &pair.agents {
+            until("HAProxy has resynced", || pair.desk.log(&agent.name).contains("a stick table is summed"))
+                .await;
         }
-        for (node, _) in NODES {
-            until("HAProxy has resynced", || peers.desk.log(node).contains("a stick table is summed")).await;
-        }
-        Some(peers)
-    }
-
-    fn configure(&self, Program { name, front, .. }: &Program, sections: &str, agent: SocketAddr) {
-        let text = format!(
-            "global\nstats socket unix@{name}.sock level admin\nmaxconn 200\n\
-             defaults\nmode http\ntimeout connect 60s\ntimeout client 120s\ntimeout server 120s\n\
-             backend web\nserver web-1 @WEB\n{sections}"
-        )
-        .replace(":8080", &front.to_string())
-        .replace("127.0.0.1:8949", &agent.to_string())
-        .replace("127.0.0.1:8950", &reserved_port().to_string())
-        .replace("@WEB", &self.backend.address.to_string());
-        fs::write(self.desk.path(&format!("{name}.cfg")), text).unwrap();
+        Some(pair)
     }
 
     pub(super) fn client(&self, index: usize) -> Client {
@@ -81,26 +61,5 @@ impl Peers {
     pub(crate) async fn both_show(&self, table: &str, data_type: &str, value: u64) {
         let shows = |index| self.value(index, table, data_type) == Some(value);
         until(&format!("{data_type} of {table} is {value}"), || shows(0) && shows(1)).await;
-    }
-
-    pub(crate) fn kill_second_agent(&mut self) {
-        let _ = self.agents[1].child.kill();
-        let _ = self.agents[1].child.wait();
-    }
-
-    pub(super) async fn restart_second_agent(&mut self) {
-        self.kill_second_agent();
-        self.agents[1] = self.desk.start_configured(NODES[1].0).await;
-    }
-}
-
-impl Drop for Peers {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for (agent, program) in self.agents.iter().zip(&self.programs) {
-                println!("--- {}\n{}{}", agent.name, self.desk.log(&agent.name), program.log());
-                println!("{}", program.ask_haproxy("show table phalanx/ip; show table phalanx/ip_fleet"));
-            }
-        }
     }
 }

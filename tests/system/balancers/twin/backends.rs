@@ -12,7 +12,7 @@ use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
 };
 
-use crate::http::message;
+use crate::support::balancers::http::message;
 
 /// Each pool has three backends.
 const POOLS: [&str; 11] =

@@ -5,9 +5,10 @@ use std::{collections::BTreeMap, fmt::Write as _, fs, net::SocketAddr};
 use serde_json::{Value, json};
 
 use super::backends::Backends;
-use crate::{
-    agents::{Desk, reserved_port},
-    programs::Program,
+use crate::support::{
+    agents::Desk,
+    balancers::{NGINX_CONF, Program},
+    ports::reserved_port,
 };
 
 /// The name of the twin without an agent.
@@ -122,8 +123,7 @@ impl Host {
         let mut program = Program::nginx(desk)?;
         if node == ALONE {
             let upstream = "upstream web { server @AT(web,0); server @AT(web,1); server @AT(web,2); }";
-            let text =
-                include_str!("../nginx.conf").replace("include upstream.conf;", &backends.fill(upstream));
+            let text = NGINX_CONF.replace("include upstream.conf;", &backends.fill(upstream));
             let text = text
                 .replace("nginx.pid", &format!("{name}.pid"))
                 .replace("@FRONT", &program.front.to_string());

@@ -13,10 +13,9 @@ use self::{
     backends::Backends,
     hosts::{ALONE, Host},
 };
-use crate::{
+use crate::support::{
     agents::{Agent, Desk},
-    fleet::TURN,
-    http::Client,
+    balancers::{http::Client, site::TURN},
     wait::{LIMIT, until},
 };
 
@@ -195,50 +194,43 @@ fn add(total: &mut Failed, more: &Failed) {
     }
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn balancers_with_agents_fail_no_more_requests_than_alone() {
+    let _turn = TURN.lock().await;
+    let Some(mut twins) = Twins::start().await else { return };
+    twins.measure("nothing is wrong").await;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn balancers_with_agents_fail_no_more_requests_than_alone() {
-        let _turn = TURN.lock().await;
-        let Some(mut twins) = Twins::start().await else { return };
-        twins.measure("nothing is wrong").await;
+    twins.change(Some(0), &[]).await;
+    twins.measure("a backend dies").await;
+    twins.backends.faults().blind = vec!["lb-2", "lb-3"];
+    twins.measure("two checkers lose their route").await;
+    twins.change(Some(0), &[]).await;
 
-        twins.change(Some(0), &[]).await;
-        twins.measure("a backend dies").await;
-        twins.backends.faults().blind = vec!["lb-2", "lb-3"];
-        twins.measure("two checkers lose their route").await;
-        twins.change(Some(0), &[]).await;
-
-        for host in twins.hosts[..2].iter().rev() {
-            host.programs[0].reload_haproxy().await;
-            host.programs[2].signal("-HUP");
-        }
-        twins.measure("a reload").await;
-
-        twins.agents[0].signal("STOP");
-        twins.measure("the agent hangs").await;
-        twins.agents[0].signal("KILL");
-        twins.measure("the agent is killed").await;
-        twins.restart_agent().await;
-        twins.agents[0].signal("TERM");
-        twins.measure("the agent stops").await;
-        twins.restart_agent().await;
-
-        twins.change(None, &[ALONE, "lb-1", "lb-2", "lb-3"]).await;
-        twins.measure("all checks fail").await;
-        twins.change(Some(0), &[]).await;
-
-        twins.agents.truncate(1);
-        twins.hosts.truncate(2);
-        twins.measure("most of the fleet dies").await;
-        until("the survivor knows it", || {
-            twins.desk.json(&twins.agents[0], &["backends"])["current"] == false
-        })
-        .await;
-        twins.change(Some(1), &[]).await;
-        twins.measure("the dead backend recovers, and another dies").await;
-        twins.report();
+    for host in twins.hosts[..2].iter().rev() {
+        host.programs[0].reload_haproxy().await;
+        host.programs[2].signal("HUP");
     }
+    twins.measure("a reload").await;
+
+    twins.agents[0].signal("STOP");
+    twins.measure("the agent hangs").await;
+    twins.agents[0].signal("KILL");
+    twins.measure("the agent is killed").await;
+    twins.restart_agent().await;
+    twins.agents[0].signal("TERM");
+    twins.measure("the agent stops").await;
+    twins.restart_agent().await;
+
+    twins.change(None, &[ALONE, "lb-1", "lb-2", "lb-3"]).await;
+    twins.measure("all checks fail").await;
+    twins.change(Some(0), &[]).await;
+
+    twins.agents.truncate(1);
+    twins.hosts.truncate(2);
+    twins.measure("most of the fleet dies").await;
+    until("the survivor knows it", || twins.desk.json(&twins.agents[0], &["backends"])["current"] == false)
+        .await;
+    twins.change(Some(1), &[]).await;
+    twins.measure("the dead backend recovers, and another dies").await;
+    twins.report();
 }

@@ -3,11 +3,13 @@
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 #![expect(clippy::cast_precision_loss, reason = "figures are printed in round numbers")]
 
-#[path = "../../../../tests/common/flood.rs"]
+#[path = "../../../../tests/support/flood.rs"]
+#[expect(clippy::unwrap_used, reason = "this is a part of the tests' harness")]
 mod flood;
 mod floods;
 mod limits;
-#[path = "../../../../tests/common/mint.rs"]
+#[path = "../../../../tests/support/mint.rs"]
+#[expect(dead_code, clippy::unwrap_used, reason = "this is a part of the tests' harness")]
 mod mint;
 mod processes;
 mod profile;

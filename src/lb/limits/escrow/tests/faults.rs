@@ -150,7 +150,6 @@ fn leases_under_random_faults(seed: u64) {
     assert!((max * 9 / 10..=max).contains(&most) && most > 0, "seed {seed}: {most} of {max} were open");
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

@@ -110,7 +110,6 @@ fn one_node_can_take_all_leases_and_another_gets_those_that_end() {
     }
 }
 
-#[cfg(feature = "slow-tests")]
 mod slow {
     use super::*;
 

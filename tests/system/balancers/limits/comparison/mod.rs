@@ -12,7 +12,8 @@ use self::{
     setups::Setup,
     wrk::{Tally, Wrk},
 };
-use super::{manual::Kind, request::Request};
+use super::manual::Kind;
+use crate::support::balancers::request::Request;
 
 /// Requests per second.
 const LIMIT: u32 = 100;
@@ -70,24 +71,20 @@ async fn latency(wrk: &Wrk, setup: Setup, limit: Option<u32>) -> Option<i32> {
     Some(a.median_us.midpoint(b.median_us))
 }
 
-#[cfg(feature = "slow-tests")]
-mod slow {
-    use super::*;
-
-    #[test]
-    fn one_client_at_two_balancers_of_each_kind() {
-        let Some(wrk) = &Wrk::find() else { return };
-        let seconds = std::env::var("FLOOD_SECONDS").ok().map(|text| text.parse().expect("FLOOD_SECONDS"));
-        println!(
-            "\n| balancers | offered/s | allowed/s at first | then | added latency | killed | then at A | at B |"
-        );
-        println!("|---|--:|--:|--:|--:|---|---|---|");
-        for rows in ROWS.chunks(if seconds.is_some() { 1 } else { ROWS.len() }) {
-            thread::scope(|scope| {
-                for row in rows {
-                    scope.spawn(move || print_row(wrk, *row, seconds.unwrap_or(1)));
-                }
-            });
-        }
+#[test]
+#[ignore = "floods every balancer, Pingora too; `.ci/release floods` runs it"]
+fn one_client_at_two_balancers_of_each_kind() {
+    let Some(wrk) = &Wrk::find() else { return };
+    let seconds = std::env::var("FLOOD_SECONDS").ok().map(|text| text.parse().expect("FLOOD_SECONDS"));
+    println!(
+        "\n| balancers | offered/s | allowed/s at first | then | added latency | killed | then at A | at B |"
+    );
+    println!("|---|--:|--:|--:|--:|---|---|---|");
+    for rows in ROWS.chunks(if seconds.is_some() { 1 } else { ROWS.len() }) {
+        thread::scope(|scope| {
+            for row in rows {
+                scope.spawn(move || print_row(wrk, *row, seconds.unwrap_or(1)));
+            }
+        });
     }
 }

@@ -3,15 +3,11 @@
 use std::{fs, net::SocketAddr, ops::Range};
 
 use crate::{
-    agents::Desk,
-    http::Backend,
-    limits::{
-        manual::{Kind, excerpt},
-        pair::Pair,
-        request::Request,
+    balancers::limits::manual::{Kind, excerpt},
+    support::{
+        agents::Desk,
+        balancers::{Program, http::Backend, pair::Pair, request::Request},
     },
-    programs::Program,
-    stick_tables::Peers,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -49,9 +45,9 @@ async fn haproxy(limit: Option<u32>) -> Option<Running> {
         Some(limit) => documented.replace("ge 100", &format!("ge {limit}")),
         None => replace(documented, "tcp-request".."default_backend", ""),
     };
-    let mut peers = Peers::start(&sections).await?;
+    let mut peers = Pair::of_peers(&sections).await?;
     let fronts = [0, 1].map(|index| peers.programs[index].front);
-    Some(Running { fronts, kill: Box::new(move || peers.kill_second_agent()) })
+    Some(Running { fronts, kill: Box::new(move || peers.agents[1].kill()) })
 }
 
 async fn asking(kind: Kind, limit: Option<u32>) -> Option<Running> {
@@ -62,11 +58,11 @@ async fn asking(kind: Kind, limit: Option<u32>) -> Option<Running> {
         Kind::Envoy => "- name: ratelimit".."- name: router",
     };
     let edit = |text: String| if limit.is_some() { text } else { replace(&text, limiter.clone(), "") };
-    let mut pair = Pair::start_with(kind, edit).await?;
+    let mut pair = Pair::edited(kind, edit).await?;
     if let Some(limit) = limit {
         pair.set(&rule(limit).split(' ').collect::<Vec<_>>()).await;
     }
-    Some(Running { fronts: pair.fronts(), kill: Box::new(move || pair.kill_agent(1)) })
+    Some(Running { fronts: pair.fronts(), kill: Box::new(move || pair.agents[1].kill()) })
 }
 
 async fn traefik_with_redis(limit: u32) -> Option<Running> {
@@ -77,8 +73,7 @@ async fn traefik_with_redis(limit: u32) -> Option<Running> {
     let limiter =
         format!("rateLimit: {{ average: {limit}, burst: {burst}, redis: {{ endpoints: ['{address}'] }} }}");
     let mut pair =
-        Pair::start_with(Kind::Traefik, |text| replace(&text, "forwardAuth".."\n  routers", &limiter))
-            .await?;
+        Pair::edited(Kind::Traefik, |text| replace(&text, "forwardAuth".."\n  routers", &limiter)).await?;
     pair.agents.clear();
     pair.programs.push(redis);
     Some(killing_the_last_program(pair))

@@ -5,9 +5,10 @@ use std::{fmt, net::SocketAddr, path::PathBuf};
 use serde::Deserialize;
 use tokio::process::Command;
 
-use crate::{agents::outcome, programs::find};
+use crate::support::{process::outcome, skip::find};
 
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/balancers/limits/comparison/count.lua");
+const SCRIPT: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/balancers/limits/comparison/count.lua");
 
 pub(super) struct Wrk(PathBuf);
 

@@ -12,7 +12,10 @@ use phalanx::{
     StateType, Status, SyncableState, Value,
 };
 
-use crate::common::{authority, id, node, started, text, until};
+use crate::support::{
+    nodes::{authority, id, node, started, text},
+    wait::until,
+};
 
 async fn start(authority: &Authority, name: &str, seeds: &[&Cluster]) -> Cluster {
     started(node(authority, name, seeds)).await

@@ -5,22 +5,13 @@ use std::time::Duration;
 
 use phalanx::{Cluster, Error, EventKind};
 
-use crate::{
-    common::{Log, authority, id, node, started, text, until},
-    rolling::{End, Seeds, roll},
+use crate::support::{
+    nodes::{Log, authority, id, node, started, text},
+    wait::until,
 };
 
 /// Nothing that is waited for takes so long.
 const SOON: Duration = Duration::from_secs(30);
-
-#[test]
-fn a_rolling_restart_of_agents_with_one_seed_loses_nothing() {
-    for nodes in [2, 3] {
-        let figures = roll(nodes, Seeds::First, 2 * nodes, &[End::Stop, End::Kill], 50);
-        assert!(figures.acknowledged > 0, "{figures}");
-        assert_eq!(figures.lost, 0, "{figures}");
-    }
-}
 
 #[tokio::test]
 async fn a_node_without_seeds_comes_back_to_its_peers_in_the_same_process() {
