@@ -1,4 +1,4 @@
-//! Tests that every statistic reaches the recorder and `docs/metrics.md`. `tests/metrics.rs` tests real nodes.
+//! Tests that every statistic reaches the recorder and `docs/metrics.md`. `tests/api/metrics.rs` tests real nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -421,7 +421,7 @@ async fn config_is_as_in_force_and_shows_no_secret() {
     let authority = authority();
     let a = start(&authority, "a", &[]).await;
     let config = a.config();
-    assert_eq!((config.gossip_fanout, config.max_batch_size, config.suspicion_mult), (2, 100, 3));
+    assert_eq!((config.gossip_fanout, config.max_batch_size, config.suspicion_mult), (2, 100, 15));
     a.set_tags(BTreeMap::from([("role".into(), "edge".into())])).unwrap();
     assert_eq!(a.config().tags["role"], "edge");
     let shown = format!("{:?} {}", a.config(), serde_json::to_string(&a.config()).unwrap());

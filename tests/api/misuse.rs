@@ -19,6 +19,7 @@ use phalanx::{
 use crate::support::{
     lines::Lines,
     nodes::{Log, authority, config, fleet, id, node, started, still_serves, text},
+    ports::reserved_udp_port,
     process::alone,
     wait::until,
 };
@@ -27,11 +28,6 @@ const SOON: Duration = Duration::from_secs(30);
 
 fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
-}
-
-/// An address that was free a moment ago.
-fn free() -> SocketAddr {
-    UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,7 +68,7 @@ async fn a_stop_before_any_start_ends_at_once() {
 async fn a_start_that_is_given_up_takes_everything_back() {
     let authority = authority();
     let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let address = free();
+    let address = reserved_udp_port();
     let mut config = node(&authority, "a", &[]);
     config.bind_port = address.port();
     config.seeds = vec![silent.local_addr().unwrap().to_string()];
@@ -90,7 +86,7 @@ async fn a_start_that_is_given_up_takes_everything_back() {
 async fn dead_seeds_hold_no_start_up_for_long_and_are_tried_again() {
     let authority = authority();
     let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let later = free();
+    let later = reserved_udp_port();
     let mut config = node(&authority, "a", &[]);
     config.seeds =
         vec![silent.local_addr().unwrap().to_string(), later.to_string(), "lb-1.invalid:7946".into()];
@@ -119,7 +115,7 @@ async fn a_seed_that_cannot_be_resolved_is_named_with_the_reason_and_the_node_se
 #[tokio::test]
 async fn a_node_whose_seed_is_itself_serves_without_dialling_itself() {
     let authority = authority();
-    let address = free();
+    let address = reserved_udp_port();
     let mut config = node(&authority, "a", &[]);
     config.bind_port = address.port();
     let port = address.port();

@@ -23,6 +23,7 @@ use tokio::runtime::Builder;
 
 use crate::support::{
     nodes::{authority, fleet, id, node},
+    ports::reserved_udp_port,
     process::alone,
     wait::until,
 };
@@ -284,7 +285,7 @@ async fn a_node_may_be_taken_over_on_another_port() {
     let old = Cluster::new(node(&authority, "lb", &[&fleet[0]])).unwrap();
     let first = old.take_over(&socket).await.unwrap().unwrap();
     until("it is there", || fleet.iter().all(|node| node.is_alive(&id("lb")))).await;
-    let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = reserved_udp_port();
     let mut config = node(&authority, "lb", &[&fleet[0]]);
     config.bind_port = free.port();
     let new = Cluster::new(config).unwrap();
@@ -395,9 +396,7 @@ fn impatient() {
     for mut builder in [Builder::new_current_thread(), Builder::new_multi_thread()] {
         builder.enable_all().build().unwrap().block_on(async {
             let silent = UdpSocket::bind("127.0.0.1:0").unwrap(); // a seed that keeps every start pending
-            // No other test binds this address, so none takes the port while it is free.
-            let host = if cfg!(target_os = "linux") { "127.0.78.1:0" } else { "127.0.0.1:0" };
-            let address = UdpSocket::bind(host).unwrap().local_addr().unwrap();
+            let address = reserved_udp_port();
             let mut config = node(&authority(), "lb", &[]);
             config.seeds = vec![silent.local_addr().unwrap().to_string()];
             (config.bind_address, config.bind_port) = (address.ip(), address.port());

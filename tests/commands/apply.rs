@@ -180,45 +180,41 @@ async fn a_file_needs_the_grants_for_all_that_it_changes() {
     assert!(run(&desk, &agent, "apply -", &file([1], ""), 0).contains("+ web-1"));
 }
 
-mod slow {
-    use super::*;
+#[tokio::test]
+async fn an_unsynced_agent_neither_applies_nor_exports() {
+    let (desk, silent) = (Desk::new(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+    desk.configure("lb-1", &format!("bind-port = 0\nseeds = ['{}']", silent.local_addr().unwrap()), "");
+    let agent = desk.start_configured("lb-1").await;
+    let mut export = agent.connect();
+    export.say(b"{\"command\":\"export\"}\n");
+    assert!(run(&desk, &agent, "apply -", &file([1], ""), 3).contains("not in sync"));
+    assert!(export.line()["error"].as_str().unwrap().contains("not in sync"));
+}
 
-    #[tokio::test]
-    async fn an_unsynced_agent_neither_applies_nor_exports() {
-        let (desk, silent) = (Desk::new(), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
-        desk.configure("lb-1", &format!("bind-port = 0\nseeds = ['{}']", silent.local_addr().unwrap()), "");
-        let agent = desk.start_configured("lb-1").await;
-        let mut export = agent.connect();
-        export.say(b"{\"command\":\"export\"}\n");
-        assert!(run(&desk, &agent, "apply -", &file([1], ""), 3).contains("not in sync"));
-        assert!(export.line()["error"].as_str().unwrap().contains("not in sync"));
-    }
+#[tokio::test]
+async fn another_nodes_floor_counts_for_more_names_than_fit_a_question() {
+    let desk = Desk::new();
+    let balancer = alone(&desk, FLOOR).await;
+    let laptop = desk.start("ops", &[&balancer]).await;
+    run(&desk, &laptop, "apply -", &file(0..600, "pool = 'web'").replace("web-", &"w".repeat(470)), 0);
+    let has_all = || desk.json(&balancer, &["export"])["message"] == "600 backends, 0 limit rules";
+    until("the balancer has the list", has_all).await;
+    assert!(run(&desk, &laptop, "apply - --prune --allow-empty", "", 1).contains("its floor is 450"));
+}
 
-    #[tokio::test]
-    async fn another_nodes_floor_counts_for_more_names_than_fit_a_question() {
-        let desk = Desk::new();
-        let balancer = alone(&desk, FLOOR).await;
-        let laptop = desk.start("ops", &[&balancer]).await;
-        run(&desk, &laptop, "apply -", &file(0..600, "pool = 'web'").replace("web-", &"w".repeat(470)), 0);
-        let has_all = || desk.json(&balancer, &["export"])["message"] == "600 backends, 0 limit rules";
-        until("the balancer has the list", has_all).await;
-        assert!(run(&desk, &laptop, "apply - --prune --allow-empty", "", 1).contains("its floor is 450"));
+#[tokio::test]
+async fn the_list_does_not_grow_beyond_its_limits() {
+    let desk = Desk::new();
+    let agent = alone(&desk, "").await;
+    // 125 backends have 2,000 pools, whose names do not fit one request.
+    let pools: Vec<_> = (0..16).map(|n| format!("@-{n:z>600}")).collect();
+    run(&desk, &agent, "apply -", &file(0..125, &format!("pools = {pools:?}")), 0);
+    assert_eq!(run(&desk, &agent, "export", "", 0).matches("[[backend]]").count(), 125);
+    for line in ["backends add more --pool more", r#"set backend more {"pool":"more"} --json"#] {
+        assert!(run(&desk, &agent, line, "", 3).contains("2001 pools"));
     }
-
-    #[tokio::test]
-    async fn the_list_does_not_grow_beyond_its_limits() {
-        let desk = Desk::new();
-        let agent = alone(&desk, "").await;
-        // 125 backends have 2,000 pools, whose names do not fit one request.
-        let pools: Vec<_> = (0..16).map(|n| format!("@-{n:z>600}")).collect();
-        run(&desk, &agent, "apply -", &file(0..125, &format!("pools = {pools:?}")), 0);
-        assert_eq!(run(&desk, &agent, "export", "", 0).matches("[[backend]]").count(), 125);
-        for line in ["backends add more --pool more", r#"set backend more {"pool":"more"} --json"#] {
-            assert!(run(&desk, &agent, line, "", 3).contains("2001 pools"));
-        }
-        for line in ["backends remove web-1", "backends add more --pool more"] {
-            run(&desk, &agent, line, "", 0);
-        }
-        assert!(run(&desk, &agent, "apply -", &file(125..=20_000, ""), 3).contains("20001 backends"));
+    for line in ["backends remove web-1", "backends add more --pool more"] {
+        run(&desk, &agent, line, "", 0);
     }
+    assert!(run(&desk, &agent, "apply -", &file(125..=20_000, ""), 3).contains("20001 backends"));
 }

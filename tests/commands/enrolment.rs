@@ -143,117 +143,109 @@ async fn a_program_enrols_and_renews_by_the_same_setting() {
     assert_eq!(Cluster::new(Config::load(desk.path("lb.toml")).unwrap()).unwrap().node_id(), node.node_id());
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn fifty_hosts_enrol_at_once_from_one_group_token() {
-        let (desk, _issuer) = office("").await;
-        desk.line("token --group edge --uses 50 --out token", 0);
-        let hosts: Vec<_> = (0..50).map(|number| format!("host-{number}")).collect();
-        let enrol = |host: &String| {
-            let mut command = desk.command(&["enrol", "--token-file", "token", "--out", host]);
-            command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
-        };
-        for child in hosts.iter().map(enrol).collect::<Vec<_>>() {
-            let ran = outcome(&child.wait_with_output().unwrap());
-            assert_eq!(ran.code, Some(0), "{}", ran.err);
-        }
-        let ids: BTreeSet<_> = hosts.iter().map(|host| identity(&desk, host).node_id().unwrap()).collect();
-        assert_eq!(ids.len(), 50);
-        assert!(desk.line("enrol --token-file token --out one-more", 3).contains("used up"));
-        if require("openssl", "version") {
-            hosts.iter().step_by(10).for_each(|host| assert_openssl_accepts(&desk, host));
-        }
+#[tokio::test]
+async fn fifty_hosts_enrol_at_once_from_one_group_token() {
+    let (desk, _issuer) = office("").await;
+    desk.line("token --group edge --uses 50 --out token", 0);
+    let hosts: Vec<_> = (0..50).map(|number| format!("host-{number}")).collect();
+    let enrol = |host: &String| {
+        let mut command = desk.command(&["enrol", "--token-file", "token", "--out", host]);
+        command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    for child in hosts.iter().map(enrol).collect::<Vec<_>>() {
+        let ran = outcome(&child.wait_with_output().unwrap());
+        assert_eq!(ran.code, Some(0), "{}", ran.err);
     }
-
-    #[tokio::test]
-    async fn a_revoked_id_stays_out_through_renewals_and_restarts_until_it_has_a_new_token() {
-        let (desk, mut issuer) = office("lifetime = '8s'").await;
-        let (mut peer, mut bad) = (desk.enrolled("lb-1").await, desk.enrolled("lb-2").await);
-        let is_in = |agent: &Agent| desk.status(agent, &["lb-2"]) == ["alive"];
-        until("all see it", || is_in(&peer) && is_in(&issuer)).await;
-        desk.line("node revoke lb-2", 0);
-        desk.publish_at(&issuer);
-        until("it is shut out", || !is_in(&peer) && !is_in(&issuer)).await;
-        until("its renewal is refused", || desk.log("lb-2").contains("it was revoked (says the issuer"))
-            .await;
-
-        // The peer has the list only from gossip, and now nobody can send it again.
-        issuer.kill();
-        peer.kill();
-        bad.kill();
-        issuer = desk.start_in("fra", &[], &issuer.address).await;
-        peer = desk.start_in("lb-1", &[], &peer.address).await;
-        until("its certificate expires", || SystemTime::now() > identity(&desk, "lb-2").not_after()).await;
-        let ran = outcome(&desk.agent_in("lb-2", &[], "127.0.0.1:0").output().unwrap());
-        assert!(ran.code == Some(3) && ran.err.contains("it was revoked"), "{}", ran.err);
-
-        desk.line("token lb-2 --out again", 0);
-        desk.line("enrol --token-file again --out lb-2", 0);
-        let _readmitted = desk.start_in("lb-2", &[], "127.0.0.1:0").await;
-        until("a new token readmits it", || is_in(&peer) && is_in(&issuer)).await;
+    let ids: BTreeSet<_> = hosts.iter().map(|host| identity(&desk, host).node_id().unwrap()).collect();
+    assert_eq!(ids.len(), 50);
+    assert!(desk.line("enrol --token-file token --out one-more", 3).contains("used up"));
+    if require("openssl", "version") {
+        hosts.iter().step_by(10).for_each(|host| assert_openssl_accepts(&desk, host));
     }
+}
 
-    #[tokio::test]
-    async fn a_peer_that_restarts_alone_still_refuses_a_revoked_id() {
-        let (desk, mut issuer) = office("").await;
-        let (mut peer, bad) = (desk.enrolled("lb-1").await, desk.enrolled("lb-2").await);
-        desk.line("node revoke lb-2", 0);
-        desk.publish_at(&issuer);
-        until("the peer saves the list", || desk.path("lb-1/state/lb-1.lists").exists()).await;
-        issuer.kill();
-        peer.kill();
-        peer = desk.start_in("lb-1", &[], &peer.address).await;
-        assert_eq!(desk.run(&bad, &["join", &peer.address], "").code, Some(1));
-        assert_ne!(desk.status(&peer, &["lb-2"]), ["alive"]);
-    }
+#[tokio::test]
+async fn a_revoked_id_stays_out_through_renewals_and_restarts_until_it_has_a_new_token() {
+    let (desk, mut issuer) = office("lifetime = '8s'").await;
+    let (mut peer, mut bad) = (desk.enrolled("lb-1").await, desk.enrolled("lb-2").await);
+    let is_in = |agent: &Agent| desk.status(agent, &["lb-2"]) == ["alive"];
+    until("all see it", || is_in(&peer) && is_in(&issuer)).await;
+    desk.line("node revoke lb-2", 0);
+    desk.publish_at(&issuer);
+    until("it is shut out", || !is_in(&peer) && !is_in(&issuer)).await;
+    until("its renewal is refused", || desk.log("lb-2").contains("it was revoked (says the issuer")).await;
 
-    #[tokio::test]
-    async fn a_node_that_was_off_past_its_expiry_returns_through_an_issuer_that_is_younger_than_its_token() {
-        let (desk, mut first) = office("lifetime = '6s'").await;
-        let mut node = desk.enrolled("lb-1").await;
-        let second = desk.issuer("lon", &[&first], "").await;
-        let issuers =
-            || fs::read_to_string(desk.path("lb-1/cert.contacts")).unwrap().matches("\nissuer ").count();
-        until("the node saves the new address", || issuers() == 2).await;
-        node.kill();
-        first.kill();
-        until("its certificate expires", || SystemTime::now() > identity(&desk, "lb-1").not_after()).await;
-        let _node = desk.start_in("lb-1", &[], "127.0.0.1:0").await;
-        assert!(identity(&desk, "lb-1").not_after() > SystemTime::now() + Duration::from_secs(29 * 86_400));
-        until("it is back", || desk.status(&second, &["lb-1"]) == ["alive"]).await;
-    }
+    // The peer has the list only from gossip, and now nobody can send it again.
+    issuer.kill();
+    peer.kill();
+    bad.kill();
+    issuer = desk.start_in("fra", &[], &issuer.address).await;
+    peer = desk.start_in("lb-1", &[], &peer.address).await;
+    until("its certificate expires", || SystemTime::now() > identity(&desk, "lb-2").not_after()).await;
+    let ran = outcome(&desk.agent_in("lb-2", &[], "127.0.0.1:0").output().unwrap());
+    assert!(ran.code == Some(3) && ran.err.contains("it was revoked"), "{}", ran.err);
 
-    #[tokio::test]
-    async fn a_member_that_requires_lists_admits_enrolled_nodes() {
-        let (desk, issuer) = office("").await;
-        desk.line("node issue strict --out strict", 0);
-        desk.line("crl publish --with-issuers --out crl.pem", 0);
-        let settings = format!(
-            "bind-port = 0\nseeds = ['{}']\ntls.crl = 'crl.pem'\ntls.crl-required = true",
-            issuer.address
-        );
-        desk.configure("strict", &settings, "");
-        let (strict, node) = (desk.start_configured("strict").await, desk.enrolled("lb-1").await);
-        desk.ok(&node, &["join", &strict.address]);
-        assert!(!desk.log("strict").contains("unknown issuer"), "{}", desk.log("strict"));
-    }
+    desk.line("token lb-2 --out again", 0);
+    desk.line("enrol --token-file again --out lb-2", 0);
+    let _readmitted = desk.start_in("lb-2", &[], "127.0.0.1:0").await;
+    until("a new token readmits it", || is_in(&peer) && is_in(&issuer)).await;
+}
 
-    #[tokio::test]
-    async fn without_an_issuer_the_command_names_its_address_and_leaves_nothing() {
-        let (desk, address) = (Desk::new(), reserved_udp_port().to_string());
-        for line in [
-            "ca init edge",
-            &format!("issuer create fra --address {address} --out fra"),
-            "token lb-1 --out token",
-        ] {
-            desk.line(line, 0);
-        }
-        let said = desk.line("enrol --token-file token --out host", 3);
-        assert!(
-            said.contains(&format!("{address} cannot be reached")) && !desk.path("host").exists(),
-            "{said}"
-        );
+#[tokio::test]
+async fn a_peer_that_restarts_alone_still_refuses_a_revoked_id() {
+    let (desk, mut issuer) = office("").await;
+    let (mut peer, bad) = (desk.enrolled("lb-1").await, desk.enrolled("lb-2").await);
+    desk.line("node revoke lb-2", 0);
+    desk.publish_at(&issuer);
+    until("the peer saves the list", || desk.path("lb-1/state/lb-1.lists").exists()).await;
+    issuer.kill();
+    peer.kill();
+    peer = desk.start_in("lb-1", &[], &peer.address).await;
+    assert_eq!(desk.run(&bad, &["join", &peer.address], "").code, Some(1));
+    assert_ne!(desk.status(&peer, &["lb-2"]), ["alive"]);
+}
+
+#[tokio::test]
+async fn a_node_that_was_off_past_its_expiry_returns_through_an_issuer_that_is_younger_than_its_token() {
+    let (desk, mut first) = office("lifetime = '6s'").await;
+    let mut node = desk.enrolled("lb-1").await;
+    let second = desk.issuer("lon", &[&first], "").await;
+    let issuers =
+        || fs::read_to_string(desk.path("lb-1/cert.contacts")).unwrap().matches("\nissuer ").count();
+    until("the node saves the new address", || issuers() == 2).await;
+    node.kill();
+    first.kill();
+    until("its certificate expires", || SystemTime::now() > identity(&desk, "lb-1").not_after()).await;
+    let _node = desk.start_in("lb-1", &[], "127.0.0.1:0").await;
+    assert!(identity(&desk, "lb-1").not_after() > SystemTime::now() + Duration::from_secs(29 * 86_400));
+    until("it is back", || desk.status(&second, &["lb-1"]) == ["alive"]).await;
+}
+
+#[tokio::test]
+async fn a_member_that_requires_lists_admits_enrolled_nodes() {
+    let (desk, issuer) = office("").await;
+    desk.line("node issue strict --out strict", 0);
+    desk.line("crl publish --with-issuers --out crl.pem", 0);
+    let settings = format!(
+        "bind-port = 0\nseeds = ['{}']\ntls.crl = 'crl.pem'\ntls.crl-required = true",
+        issuer.address
+    );
+    desk.configure("strict", &settings, "");
+    let (strict, node) = (desk.start_configured("strict").await, desk.enrolled("lb-1").await);
+    desk.ok(&node, &["join", &strict.address]);
+    assert!(!desk.log("strict").contains("unknown issuer"), "{}", desk.log("strict"));
+}
+
+#[tokio::test]
+async fn without_an_issuer_the_command_names_its_address_and_leaves_nothing() {
+    let (desk, address) = (Desk::new(), reserved_udp_port().to_string());
+    for line in [
+        "ca init edge",
+        &format!("issuer create fra --address {address} --out fra"),
+        "token lb-1 --out token",
+    ] {
+        desk.line(line, 0);
     }
+    let said = desk.line("enrol --token-file token --out host", 3);
+    assert!(said.contains(&format!("{address} cannot be reached")) && !desk.path("host").exists(), "{said}");
 }

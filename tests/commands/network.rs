@@ -1,6 +1,6 @@
-//! Diagnostics for unreachable addresses. Cases that need their own networks are in `tests/netns`.
+//! Diagnostics for unreachable addresses. Cases that need their own networks are in `tests/system/netns`.
 
-use crate::support::{agents::Desk, process::outcome, wait::until};
+use crate::support::{agents::Desk, ports::reserved_udp_port, process::outcome, wait::until};
 
 #[test]
 fn doctor_names_a_seed_of_a_family_that_the_node_does_not_speak() {
@@ -16,7 +16,7 @@ fn doctor_names_a_seed_of_a_family_that_the_node_does_not_speak() {
 #[tokio::test]
 async fn a_seed_that_cannot_be_reached_is_logged_with_the_reason_on_one_line() {
     let desk = Desk::new();
-    let closed = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let closed = reserved_udp_port();
     let more = format!(
         "bind-port = 0\nseeds = [\"[2001:db8::1]:7946\", \"{closed}\"]\nseeds-file = \"of\\nthe fleet\""
     );

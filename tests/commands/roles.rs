@@ -232,103 +232,99 @@ async fn roles_lists_obstacles_and_adopted_orders_and_a_reload_does_not_change_t
     assert!(["roles", "guard-types", "socket-readers"].iter().all(|key| waiting.contains(key)), "{waiting}");
 }
 
-mod slow {
-    use super::*;
+async fn no_obstacles(agent: &Agent) {
+    until("nothing is in the way", || list(agent, "roles", "obstacles").is_empty()).await;
+}
 
-    async fn no_obstacles(agent: &Agent) {
-        until("nothing is in the way", || list(agent, "roles", "obstacles").is_empty()).await;
-    }
-
-    #[tokio::test]
-    async fn a_running_cluster_goes_from_off_to_enforce_and_loses_no_order() {
-        let desk = Desk::new();
-        let plain = start(&desk, "lb-1", "off", &[]).await;
-        let operator = join(&desk, "ops-1", "off", &[&plain]).await;
-        let saving = join(&desk, "lb-disk", "off", &[&plain]).await;
-        let mut agents = [plain, operator, saving];
-        give_orders(&desk, &agents[0], "plain-");
-        let (mut batches, mut orders) = (1, agreed(&agents.each_ref(), 1).await);
-        for (roles, verdict) in [("report", "nothing is in the way"), ("enforce", "all members enforce")] {
-            for at in 0..3 {
-                stop(&mut agents[at]).await;
-                agents[at] = join(&desk, &agents[at].name, roles, &[&agents[(at + 1) % 3]]).await;
-                assert_eq!(agreed(&agents.each_ref(), batches).await, orders, "{roles} at {at}");
-                give_orders(&desk, &agents[1], &format!("{roles}-{at}-"));
-                batches += 1;
-                let before = std::mem::replace(&mut orders, agreed(&agents.each_ref(), batches).await);
-                assert!(before.iter().all(|order| orders.contains(order)));
-            }
-            until(verdict, || run(&desk, &agents[1], "roles", 0).contains(verdict)).await;
-            run(&desk, &agents[1], "roles --check", 0);
+#[tokio::test]
+async fn a_running_cluster_goes_from_off_to_enforce_and_loses_no_order() {
+    let desk = Desk::new();
+    let plain = start(&desk, "lb-1", "off", &[]).await;
+    let operator = join(&desk, "ops-1", "off", &[&plain]).await;
+    let saving = join(&desk, "lb-disk", "off", &[&plain]).await;
+    let mut agents = [plain, operator, saving];
+    give_orders(&desk, &agents[0], "plain-");
+    let (mut batches, mut orders) = (1, agreed(&agents.each_ref(), 1).await);
+    for (roles, verdict) in [("report", "nothing is in the way"), ("enforce", "all members enforce")] {
+        for at in 0..3 {
+            stop(&mut agents[at]).await;
+            agents[at] = join(&desk, &agents[at].name, roles, &[&agents[(at + 1) % 3]]).await;
+            assert_eq!(agreed(&agents.each_ref(), batches).await, orders, "{roles} at {at}");
+            give_orders(&desk, &agents[1], &format!("{roles}-{at}-"));
+            batches += 1;
+            let before = std::mem::replace(&mut orders, agreed(&agents.each_ref(), batches).await);
+            assert!(before.iter().all(|order| orders.contains(order)));
         }
-        let fresh = join(&desk, "lb-3", "enforce", &[&agents[2]]).await;
-        assert_eq!(agreed(&[&fresh], batches).await, orders);
-        for agent in &agents {
-            assert_eq!(desk.counter(agent, "gossip", "orders_refused"), 0, "{}", agent.name);
-        }
+        until(verdict, || run(&desk, &agents[1], "roles", 0).contains(verdict)).await;
+        run(&desk, &agents[1], "roles --check", 0);
     }
-
-    #[tokio::test]
-    async fn revoking_one_of_two_operators_changes_no_view_and_logs_no_order() {
-        let desk = Desk::new();
-        let plain = start(&desk, "lb-1", "enforce", &[]).await;
-        let revoked = join(&desk, "ops-1", "enforce", &[&plain]).await;
-        let kept = join(&desk, "ops-2", "enforce", &[&plain]).await;
-        give_orders(&desk, &revoked, "web-");
-        let orders = agreed(&[&revoked, &plain, &kept], 1).await;
-        run(&desk, &revoked, "drain brief --force --for 5s", 0);
-        logged(&plain, "drain brief --for 5s").await;
-        run(&desk, &revoked, "limits reset web-/key", 0);
-        logged(&plain, "limits reset web-/key").await;
-        let lines = logged_orders(&plain).len();
-
-        revoke(&desk, "ops-1", &[&plain]);
-        let is_listed = |order: &Value| order["key"] == "web-1" && order["writer"] == "ops-1";
-        until("the orders are adopted", || list(&kept, "roles", "adopted").iter().any(is_listed)).await;
-        no_obstacles(&kept).await;
-        assert_eq!(logged(&plain, "undrain brief").await["why"], "its time is over");
-        let fresh = join(&desk, "lb-2", "enforce", &[&plain]).await;
-        assert_eq!(agreed(&[&plain, &kept, &fresh], 1).await, orders);
-        assert_eq!(logged_orders(&plain).len(), lines + 1, "{}", desk.log("lb-1"));
+    let fresh = join(&desk, "lb-3", "enforce", &[&agents[2]]).await;
+    assert_eq!(agreed(&[&fresh], batches).await, orders);
+    for agent in &agents {
+        assert_eq!(desk.counter(agent, "gossip", "orders_refused"), 0, "{}", agent.name);
     }
+}
 
-    /// Gives orders through an operator, which then leaves and is revoked. Returns the orders.
-    async fn orphaned_orders(desk: &Desk, members: &[&Agent]) -> Vec<Value> {
-        let mut revoked = join(desk, "ops-1", "enforce", members).await;
-        give_orders(desk, &revoked, "web-");
-        let orders = agreed(&[&[&revoked], members].concat(), 1).await;
-        stop(&mut revoked).await;
-        desk.grant("ops-2", "operator");
-        revoke(desk, "ops-1", members);
-        orders
-    }
+#[tokio::test]
+async fn revoking_one_of_two_operators_changes_no_view_and_logs_no_order() {
+    let desk = Desk::new();
+    let plain = start(&desk, "lb-1", "enforce", &[]).await;
+    let revoked = join(&desk, "ops-1", "enforce", &[&plain]).await;
+    let kept = join(&desk, "ops-2", "enforce", &[&plain]).await;
+    give_orders(&desk, &revoked, "web-");
+    let orders = agreed(&[&revoked, &plain, &kept], 1).await;
+    run(&desk, &revoked, "drain brief --force --for 5s", 0);
+    logged(&plain, "drain brief --for 5s").await;
+    run(&desk, &revoked, "limits reset web-/key", 0);
+    logged(&plain, "limits reset web-/key").await;
+    let lines = logged_orders(&plain).len();
 
-    #[tokio::test]
-    async fn an_operator_that_starts_after_a_revocation_adopts_what_most_members_hold() {
-        let desk = Desk::new();
-        let one = start(&desk, "lb-1", "enforce", &[]).await;
-        let two = join(&desk, "lb-2", "enforce", &[&one]).await;
-        let orders = orphaned_orders(&desk, &[&one, &two]).await;
-        let operator = join(&desk, "ops-2", "enforce", &[&one]).await;
-        assert_eq!(agreed(&[&one, &two, &operator], 1).await, orders);
-        no_obstacles(&operator).await;
-    }
+    revoke(&desk, "ops-1", &[&plain]);
+    let is_listed = |order: &Value| order["key"] == "web-1" && order["writer"] == "ops-1";
+    until("the orders are adopted", || list(&kept, "roles", "adopted").iter().any(is_listed)).await;
+    no_obstacles(&kept).await;
+    assert_eq!(logged(&plain, "undrain brief").await["why"], "its time is over");
+    let fresh = join(&desk, "lb-2", "enforce", &[&plain]).await;
+    assert_eq!(agreed(&[&plain, &kept, &fresh], 1).await, orders);
+    assert_eq!(logged_orders(&plain).len(), lines + 1, "{}", desk.log("lb-1"));
+}
 
-    #[tokio::test]
-    async fn the_orders_that_one_member_holds_are_disputed_until_they_are_adopted_from_it() {
-        let desk = Desk::new();
-        let holder = start(&desk, "lb-1", "enforce", &[]).await;
-        let orders = orphaned_orders(&desk, &[&holder]).await;
-        let operator = start(&desk, "ops-2", "enforce", &[&holder]).await;
-        until("the orders are disputed", || list(&operator, "roles", "disputed").len() >= 8).await;
-        assert!(!is_synced(&operator) && view(&operator).is_empty());
-        assert!(run(&desk, &operator, "roles --check", 1).contains("--adopt-from"));
-        assert!(run(&desk, &operator, "roles --adopt-from lb-1", 0).contains("orders from lb-1"));
-        assert_eq!(agreed(&[&holder, &operator], 1).await, orders);
-        no_obstacles(&operator).await;
-        assert!(run(&desk, &operator, "roles --adopt-from lb-1", 1).contains("no disputed order"));
-        run(&desk, &operator, "weight web-2 9", 0);
-        let line = logged(&operator, "weight web-2 9").await;
-        assert_eq!(logged_orders(&operator), [line], "an adoption is no order");
-    }
+/// Gives orders through an operator, which then leaves and is revoked. Returns the orders.
+async fn orphaned_orders(desk: &Desk, members: &[&Agent]) -> Vec<Value> {
+    let mut revoked = join(desk, "ops-1", "enforce", members).await;
+    give_orders(desk, &revoked, "web-");
+    let orders = agreed(&[&[&revoked], members].concat(), 1).await;
+    stop(&mut revoked).await;
+    desk.grant("ops-2", "operator");
+    revoke(desk, "ops-1", members);
+    orders
+}
+
+#[tokio::test]
+async fn an_operator_that_starts_after_a_revocation_adopts_what_most_members_hold() {
+    let desk = Desk::new();
+    let one = start(&desk, "lb-1", "enforce", &[]).await;
+    let two = join(&desk, "lb-2", "enforce", &[&one]).await;
+    let orders = orphaned_orders(&desk, &[&one, &two]).await;
+    let operator = join(&desk, "ops-2", "enforce", &[&one]).await;
+    assert_eq!(agreed(&[&one, &two, &operator], 1).await, orders);
+    no_obstacles(&operator).await;
+}
+
+#[tokio::test]
+async fn the_orders_that_one_member_holds_are_disputed_until_they_are_adopted_from_it() {
+    let desk = Desk::new();
+    let holder = start(&desk, "lb-1", "enforce", &[]).await;
+    let orders = orphaned_orders(&desk, &[&holder]).await;
+    let operator = start(&desk, "ops-2", "enforce", &[&holder]).await;
+    until("the orders are disputed", || list(&operator, "roles", "disputed").len() >= 8).await;
+    assert!(!is_synced(&operator) && view(&operator).is_empty());
+    assert!(run(&desk, &operator, "roles --check", 1).contains("--adopt-from"));
+    assert!(run(&desk, &operator, "roles --adopt-from lb-1", 0).contains("orders from lb-1"));
+    assert_eq!(agreed(&[&holder, &operator], 1).await, orders);
+    no_obstacles(&operator).await;
+    assert!(run(&desk, &operator, "roles --adopt-from lb-1", 1).contains("no disputed order"));
+    run(&desk, &operator, "weight web-2 9", 0);
+    let line = logged(&operator, "weight web-2 9").await;
+    assert_eq!(logged_orders(&operator), [line], "an adoption is no order");
 }

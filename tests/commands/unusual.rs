@@ -174,25 +174,16 @@ async fn a_reload_prints_changes_in_toml_syntax() {
     }
 }
 
-mod slow {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_command_gives_up_on_an_agent_that_stands_still_and_says_so() {
-        let desk = Desk::new();
-        let one = desk.start("lb-1", &[]).await;
-        let stopped = Stopped::new(&one);
-        for command in
-            [&["members"][..], &["set", "routes", "web", "x", "--wait", "600"], &["watch"], &["top"]]
-        {
-            let output = desk.fails(&one, command, 4);
-            assert!(
-                output.contains("has not answered within 5 s") && output.contains("kill -CONT"),
-                "{output}"
-            );
-            assert!(output.contains(&format!("process {}", one.process.id())), "{output}");
-        }
-        drop(stopped);
-        desk.ok(&one, &["members"]);
+#[tokio::test]
+async fn a_command_gives_up_on_an_agent_that_stands_still_and_says_so() {
+    let desk = Desk::new();
+    let one = desk.start("lb-1", &[]).await;
+    let stopped = Stopped::new(&one);
+    for command in [&["members"][..], &["set", "routes", "web", "x", "--wait", "600"], &["watch"], &["top"]] {
+        let output = desk.fails(&one, command, 4);
+        assert!(output.contains("has not answered within 5 s") && output.contains("kill -CONT"), "{output}");
+        assert!(output.contains(&format!("process {}", one.process.id())), "{output}");
     }
+    drop(stopped);
+    desk.ok(&one, &["members"]);
 }

@@ -6,7 +6,7 @@ use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::{SocketAddr, TcpListener, TcpStream},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use crate::support::{
@@ -215,6 +215,16 @@ async fn one_host_cannot_keep_another_from_the_numbers() {
     assert_eq!(waits.kind(), std::io::ErrorKind::WouldBlock, "the first of the others has its place still");
 }
 
+/// The link by which `/proc` names a connection that the server at `site` has accepted.
+fn accepted_at(site: SocketAddr) -> Option<PathBuf> {
+    const ESTABLISHED: &str = "01";
+    let local = format!("0100007F:{:04X}", site.port());
+    let table = fs::read_to_string("/proc/net/tcp").unwrap();
+    let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let row = rows.find(|row| row[1] == local && row[3] == ESTABLISHED && row[9] != "0")?;
+    Some(format!("socket:[{}]", row[9]).into())
+}
+
 #[tokio::test]
 async fn a_stalled_stream_is_disconnected() {
     let desk = Desk::new();
@@ -225,21 +235,23 @@ async fn a_stalled_stream_is_disconnected() {
     socket.connect(&site.into()).unwrap();
     let mut stream = TcpStream::from(socket);
     stream.write_all(format!("GET /live HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes()).unwrap();
-    let ports = || {
-        let connections = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-        let at = format!("0100007F:{:04X}", site.port());
-        connections
-            .lines()
-            .filter(|line| line.split_whitespace().nth(1) == Some(&at) && line.contains(" 01 "))
-            .count()
-    };
     if !Path::new("/proc/net/tcp").exists() {
-        return skip("only /proc/net/tcp shows whether the agent has closed its end");
+        return skip("only /proc shows whether the agent has closed its end");
     }
-    until("it is connected", || ports() == 1).await;
+    // A reading of /proc/net/tcp may miss or repeat rows while other sockets come and go, so it only finds the socket.
+    let mut link = None;
+    until("the agent has accepted the connection", || {
+        link = accepted_at(site);
+        link.is_some()
+    })
+    .await;
+    let is_open = || {
+        let files = fs::read_dir(format!("/proc/{}/fd", agent.process.id())).unwrap();
+        files.flatten().any(|file| fs::read_link(file.path()).ok() == link)
+    };
     let key = "\u{1}".repeat(500); // long once it is written down
     let output = (0..5_000)
-        .take_while(|_| ports() == 1)
+        .take_while(|_| is_open())
         .inspect(|_| _ = desk.ok(&agent, &["set", "orders", &key, "x"]))
         .count();
     assert!((50..5_000).contains(&output), "let go after {output} changes");

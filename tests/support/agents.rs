@@ -88,10 +88,12 @@ impl Desk {
     }
 
     /// Certificates and a configuration for a node; `cluster` is added to its settings, `agent` to the agent's.
+    /// The timers are those of `nodes::config`.
     pub(crate) fn configure(&self, name: &str, cluster: &str, agent: &str) {
         self.certify(name);
         let text = format!(
             "[cluster]\nenabled = true\nbind-address = \"127.0.0.1\"\nping-interval-ms = 200\nping-timeout-ms = 100\n\
+             suspicion-mult = 15\n\
              tls.ca = \"{name}/ca.pem\"\ntls.cert = \"{name}/cert.pem\"\ntls.key = \"{name}/key.pem\"\n{cluster}\n\
              [agent]\nsocket = \"{name}.sock\"\nready-file = \"{name}.ready\"\n{agent}\n"
         );

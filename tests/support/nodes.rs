@@ -18,7 +18,10 @@ pub(crate) fn authority() -> Authority {
     Authority::generate("test").unwrap()
 }
 
-/// A node's configuration, quick enough at finding the dead for a test.
+/// A node's configuration, with quick probes.
+///
+/// A suspicion lasts three seconds, as by default. With the default multiplier it would last 0.6 s, and a process that a busy
+/// machine stalls for so long would be declared dead.
 pub(crate) fn config(identity: Identity, seeds: &[&Cluster]) -> Config {
     let mut config = Config::default();
     config.enabled = true;
@@ -26,6 +29,7 @@ pub(crate) fn config(identity: Identity, seeds: &[&Cluster]) -> Config {
     config.bind_port = 0;
     config.ping_interval = Duration::from_millis(200);
     config.ping_timeout = Duration::from_millis(100);
+    config.suspicion_mult = 15;
     config.push_pull_interval = Duration::from_secs(2);
     config.seeds = seeds.iter().map(|seed| seed.local_node().address.to_string()).collect();
     config.identity = Some(identity);

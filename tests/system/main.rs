@@ -9,6 +9,7 @@
 mod abuse;
 mod balancers;
 mod checks;
+mod lost_nodes;
 mod netns;
 mod releases;
 mod skipping;

@@ -325,7 +325,7 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
     };
     let Some((_, allowed)) = MAY_USE.iter().rfind(|(room, _)| is_in(room)) else {
         return vec![format!(
-            "{}: {part} is no part on the map; say in tests/tidy.rs what it may use",
+            "{}: {part} is no part on the map; say in tests/tidy what it may use",
             source.path
         )];
     };

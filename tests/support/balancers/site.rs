@@ -126,7 +126,7 @@ impl Site {
             self.desk.certify(name);
             let mut text = format!(
                 "[cluster]\nenabled = true\nroles = '{roles}'\nzone = {zone:?}\nseeds = {seeds:?}\nping-interval-ms = 400\n\
-                 ping-timeout-ms = 200\nbind-address = {HIDDEN:?}\nbind-port = {port}\n\
+                 ping-timeout-ms = 200\nsuspicion-mult = 8\nbind-address = {HIDDEN:?}\nbind-port = {port}\n\
                  advertise-address = '127.0.0.1:{port}'\n\
                  tls = {{ ca = '{name}/ca.pem', cert = '{name}/cert.pem', key = '{name}/key.pem' }}\n"
             );

@@ -21,6 +21,7 @@ use crate::{
     abuse::{process::Victim, world::World},
     support::{
         nodes::{Log, authority, fleet, id, node, started, still_serves},
+        ports::reserved_udp_port,
         wait::until,
     },
 };
@@ -43,7 +44,7 @@ async fn given_up_after<F: Future>(waits: usize, future: F) -> Option<F::Output>
 async fn a06_a_start_given_up_at_any_of_its_waits_takes_everything_back() {
     let authority = authority();
     let seed = started(node(&authority, "seed", &[])).await;
-    let address = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
+    let address = reserved_udp_port();
     let mut config = node(&authority, "a", &[&seed]);
     config.bind_port = address.port();
     let cluster = Cluster::new(config).unwrap();

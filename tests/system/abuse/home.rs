@@ -9,6 +9,7 @@ use crate::{
     support::{
         mint::{Mint, server},
         nodes::{authority, id, node, started, still_serves, text},
+        ports::reserved_udp_port,
         skip::skip,
         wait::until,
     },
@@ -51,7 +52,7 @@ async fn c11_seeds_that_are_no_nodes_keep_nobody_from_serving() {
     )
     .unwrap();
     let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
-    let free = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = reserved_udp_port();
     let mut config = node(&authority, "a", &[]);
     let address = web.local_addr().unwrap().to_string();
     config.seeds = vec![

@@ -386,19 +386,24 @@ async fn q04_handshakes_that_are_never_ended_are_given_up_after_five_seconds() {
     let (mask, door) = (world.mask("x"), world.door());
     let before = world.stats().net;
     let sources: Vec<_> = (0..20).map(|number| socket(2_000 + number)).collect();
+    let handshakes: Vec<_> = (0..200).map(|_| initials(&mask.config(), door)).collect();
     let begun = Instant::now();
-    for _ in 0..10 {
-        for source in &sources {
-            pour(source, door, initials(&mask.config(), door).into_iter()).await;
-        }
+    for (source, packets) in sources.iter().cycle().zip(handshakes) {
+        pour(source, door, packets.into_iter()).await;
     }
-    until("they are seen", || world.stats().net.handshakes_seen >= before.handshakes_seen + 200).await;
-    let net = world.stats().net;
-    let retried = net.handshakes_retried - before.handshakes_retried;
-    let held = net.handshakes_seen - before.handshakes_seen - retried - net.handshakes_ignored
-        + before.handshakes_ignored;
-    assert!((1..=64).contains(&held) && retried > 0, "{held} held, {retried} sent away");
-    until("all are given up", || world.refused("too-slow") == held).await;
+    // Each look counts anew: on a busy machine the first handshakes are given up before the last ones arrive.
+    until("all are seen and given up", || {
+        let net = world.stats().net;
+        let seen = net.handshakes_seen - before.handshakes_seen;
+        let retried = net.handshakes_retried - before.handshakes_retried;
+        let ignored = net.handshakes_ignored - before.handshakes_ignored;
+        let held = seen - retried - ignored - world.refused("too-slow");
+        assert!(held <= 64, "{held} are held at once");
+        seen >= 200 && held == 0
+    })
+    .await;
+    assert!(world.refused("too-slow") > 0);
+    assert!(world.stats().net.handshakes_retried > before.handshakes_retried);
     assert!(begun.elapsed() >= Duration::from_secs(5), "a slow peer has its time");
     world.is_unharmed().await;
 }

@@ -1,4 +1,4 @@
-//! TLS and certificate cases that need a bare peer. See also `tests/library/strangers.rs` and `tests/library/security.rs`.
+//! TLS and certificate cases that need a bare peer. See also `tests/api/strangers.rs` and `tests/api/security.rs`.
 
 use std::{sync::Arc, time::Duration};
 

@@ -9,16 +9,18 @@ use crate::support::{
     wait::until,
 };
 
-/// `RENEWAL_LIFETIME=60s` takes three minutes. The default has the same steps in half a minute.
+/// A renewal begins with a third of the lifetime left. One whose issuer is killed under it ends after the 5 s that a
+/// handshake or a request may take, and must still succeed at the other issuer before the warning of expiry.
+const LIFETIME: &str = "lifetime = '30s'";
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thirty_renewals_at_issuers_that_are_killed_in_turn_cost_no_request_and_no_suspicion() {
     let backends = [Backend::start("web-1").await, Backend::start("web-2").await];
     let desk = Desk::new();
     let Some(mut haproxy) = Program::haproxy(&desk, "haproxy-1", &backends) else { return };
-    let lifetime = format!("lifetime = '{}'", std::env::var("RENEWAL_LIFETIME").unwrap_or("10s".into()));
     desk.line("ca init edge", 0);
-    let first = desk.issuer("fra", &[], &lifetime).await;
-    let mut issuers = [desk.issuer("lon", &[&first], &lifetime).await, first];
+    let first = desk.issuer("fra", &[], LIFETIME).await;
+    let mut issuers = [desk.issuer("lon", &[&first], LIFETIME).await, first];
     haproxy.start().await;
     desk.line("token lb-0 --out token", 0);
     desk.line("enrol --token-file token --out lb-0", 0);

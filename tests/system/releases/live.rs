@@ -1,5 +1,5 @@
-//! This build next to a release, whose program `RELEASED_PHALANX` names. `.ci/run released` builds each release from the
-//! repository's history, and runs these tests against it.
+//! This build next to a release, whose program `RELEASED_PHALANX` names. `.ci/run` builds the first release from the
+//! repository's history, and `.ci/release releases` the later ones.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -24,7 +24,7 @@ const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
 /// The released program and this one.
 fn programs() -> Option<[OsString; 2]> {
     let Some(released) = std::env::var_os("RELEASED_PHALANX") else {
-        skip("RELEASED_PHALANX does not name a released program; `.ci/run released` builds them");
+        skip("RELEASED_PHALANX does not name a released program; `.ci/run system` builds one");
         return None;
     };
     Some([fs::canonicalize(released).unwrap().into(), PHALANX.into()])
@@ -107,7 +107,6 @@ fn steps(desk: &Desk, agent: &Agent) -> Vec<Value> {
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn a_cluster_stays_whole_through_a_rolling_upgrade_and_back() {
     let Some([old, new]) = programs() else { return };
     let (desk, mut agents) = (Desk::new(), Vec::new());
@@ -126,7 +125,6 @@ async fn a_cluster_stays_whole_through_a_rolling_upgrade_and_back() {
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn a_lone_node_has_its_latest_state_after_each_upgrade_and_downgrade() {
     let Some([old, new]) = programs() else { return };
     let desk = Desk::new();
@@ -139,7 +137,6 @@ async fn a_lone_node_has_its_latest_state_after_each_upgrade_and_downgrade() {
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn each_command_works_with_the_agent_of_the_other_version() {
     let Some([old, new]) = programs() else { return };
     for (client, server) in [(&new, &old), (&old, &new)] {
@@ -180,7 +177,6 @@ async fn each_command_works_with_the_agent_of_the_other_version() {
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn a_command_that_came_later_works_with_the_other_version_or_says_that_the_agent_is_older() {
     let Some([old, new]) = programs() else { return };
     for (client, server) in [(&new, &old), (&old, &new)] {
@@ -216,7 +212,6 @@ async fn a_command_that_came_later_works_with_the_other_version_or_says_that_the
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn orders_outlast_an_upgrade_and_reach_the_other_version() {
     let Some([old, new]) = programs() else { return };
     let desk = Desk::new();
@@ -238,7 +233,6 @@ async fn orders_outlast_an_upgrade_and_reach_the_other_version() {
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
     let Some([old, new]) = programs() else { return };
     let orders = ["disable web-1 --why disk", "weight web-1 7", "backends add web-1 10.0.0.2:80"];
@@ -268,7 +262,6 @@ async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn a_released_node_shares_orders_under_report_and_receives_them_under_enforce() {
     let Some([old, new]) = programs() else { return };
     let desk = Desk::new();
@@ -307,7 +300,6 @@ async fn a_released_node_shares_orders_under_report_and_receives_them_under_enfo
 }
 
 #[test]
-#[ignore = "needs the released program"]
 fn both_versions_take_turns_at_one_authority() {
     let Some([old, new]) = programs() else { return };
     for (first, second) in [(&new, &old), (&old, &new)] {
@@ -333,7 +325,6 @@ fn is_allowed(port: SocketAddr, client: u32) -> bool {
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
     let Some([old, new]) = programs() else { return };
     let (desk, mut agents, ports) = (Desk::new(), Vec::new(), NODES.map(|_| reserved_port()));
@@ -366,7 +357,6 @@ async fn a_strict_limit_holds_at_each_step_of_a_rolling_upgrade() {
 }
 
 #[tokio::test]
-#[ignore = "needs the released program"]
 async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolled_ones() {
     let Some([old, new]) = programs() else { return };
     let desk = Desk::new();
