@@ -94,10 +94,16 @@ impl Template {
     /// Renders a file. The rows of one backend must be adjacent.
     pub(super) fn render(
         &self,
-        rows: Vec<TemplateRow>,
+        mut rows: Vec<TemplateRow>,
         node: &str,
         zone: &str,
     ) -> Result<String, RenderFault> {
+        // A backend that the template names has that name, listed or not.
+        let mut unlisted = self.facts.named.clone();
+        for row in &rows {
+            unlisted.remove(&row.name);
+        }
+        rows.extend(unlisted.into_iter().map(|name| TemplateRow { name, ..TemplateRow::default() }));
         let backends = Arc::new(TemplateBackends::new(rows, self.facts.reads_pools));
         let contents = self.run(&backends, [node, zone, ""])?;
         if !self.facts.reads_revision {

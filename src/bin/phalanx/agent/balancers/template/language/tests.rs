@@ -54,7 +54,7 @@ const UNCHANGED: &[(&str, &str)] = &[
         r#"{{ backends["db"].state }} {{ backends["no"].state }} {{ backends["no"].weight }}"#,
         "drained ready 1",
     ),
-    (r#"<{{ backends["no"].name }}{{ backends["db"].port }}>"#, "<>"),
+    (r#"<{{ backends["no"].name }}{{ backends["db"].port }}{{ backends[node].name }}>"#, "<no>"),
     ("{% for b in backends if b.down %}{{ b.name | json }}{% endfor %}", r#""x;\u000a\u0024""#),
 ];
 
@@ -68,7 +68,7 @@ const CLASSIC: &[(&str, &str)] = &[
     (r#"{{ zone or "none" }} {{ 007 }} {{ 1 == 01 }}{{ not zone | json }}"#, r#"true 007 """#),
     ("{% if 0 %}a{% else %}b{% else %}c{% elif 1 %}d{% endif %}", "a"),
     ("{% for loop in backendsif loop.down %}{{ loop.port }}{% endfor %}", "81"),
-    ("a {#- c -#} b{{ backends[0].name }}", "a  b"),
+    ("a {#- c -#} b{{ backends[0].zone }}", "a  b"),
     ("\u{feff}{# c #}\na", "\u{feff}\na"),
 ];
 
