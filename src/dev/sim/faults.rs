@@ -162,20 +162,6 @@ impl World {
         self.at(span, Step::Resume(pid));
     }
 
-    /// Blocks or unblocks the node's sending and receiving while its timers run, as in the Lifeguard paper.
-    pub(crate) fn block(&mut self, node: &NodeId, blocked: bool) {
-        let pid = self.pid_of(node);
-        if blocked {
-            self.procs[pid].held.get_or_insert_default();
-            self.fault(FaultKind::Pause);
-        } else if let Some(held) = self.procs[pid].held.take() {
-            for (to, bytes) in held {
-                self.send(pid, &to, bytes);
-            }
-            self.work_on(pid);
-        }
-    }
-
     /// Makes the node leave. Its process stops once the core reports that the leave has spread.
     pub(crate) fn leave(&mut self, node: &NodeId) {
         let pid = self.pid_of(node);

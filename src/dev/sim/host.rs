@@ -80,7 +80,6 @@ impl World {
             record: OutputLog::default(),
             running: true,
             paused: false,
-            held: None,
             leaving: false,
             clock: DriftClock::started(self.now),
             cost: Duration::ZERO,
@@ -143,7 +142,7 @@ impl World {
     /// Schedules a slow process's next step.
     pub(super) fn work_on(&mut self, pid: Pid) {
         let process = &mut self.procs[pid];
-        let may = process.running && !process.paused && process.held.is_none() && !process.inbox.is_empty();
+        let may = process.running && !process.paused && !process.inbox.is_empty();
         if may && !std::mem::replace(&mut process.working, true) {
             let cost = process.cost;
             self.at(cost, Step::Work(pid));

@@ -239,7 +239,7 @@ impl World {
                 let process = &mut self.procs[pid];
                 process.wake_at = None;
                 // A slow process handles its timers with its next input.
-                if process.inbox.is_empty() || process.held.is_some() {
+                if process.inbox.is_empty() {
                     self.wake(pid);
                 }
             }

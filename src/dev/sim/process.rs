@@ -97,8 +97,6 @@ pub(crate) struct Process {
     pub(crate) record: OutputLog,
     pub(crate) running: bool,
     pub(crate) paused: bool,
-    /// Outgoing messages, queued while the process is blocked. Its timers still run.
-    pub(super) held: Option<Vec<(NodeId, Bytes)>>,
     pub(crate) leaving: bool,
     pub(super) clock: DriftClock,
     /// Processing time per input; zero unless the process lags.
@@ -130,6 +128,6 @@ impl Process {
 
     /// Whether inputs must be queued.
     pub(super) fn is_behind(&self) -> bool {
-        self.paused || self.held.is_some() || !self.cost.is_zero() || !self.inbox.is_empty()
+        self.paused || !self.cost.is_zero() || !self.inbox.is_empty()
     }
 }

@@ -35,7 +35,6 @@ const SPAN_MIN: Duration = Duration::from_secs(1);
 
 /// The result and cost of one seed.
 struct Run {
-    seed: u64,
     outcome: Result<storm::StormOutcome, String>,
     taken: Duration,
     lived: Duration,
@@ -87,7 +86,6 @@ fn run_seed(
     #[expect(clippy::cast_precision_loss, reason = "a cluster has few nodes")]
     let node_seconds = lived.as_secs_f64() * nodes as f64;
     Run {
-        seed,
         outcome,
         taken: begun.elapsed(),
         lived,
