@@ -1,4 +1,4 @@
-//! Sizes exhaustive tests: `cargo test` runs a sample of cases, and all with `PHALANX_ALL_CASES=1`, as in `.ci/run`.
+//! Sizes exhaustive tests: `cargo test` runs a sample of cases, and all with `PHALANX_ALL_CASES=1`, as in `.ci/release`.
 
 /// Whether every case is asked for.
 pub(crate) fn all() -> bool {

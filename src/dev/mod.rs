@@ -15,3 +15,9 @@ pub mod fuzzing;
 )]
 #[doc(hidden)]
 pub mod sim;
+
+/// Writes bytes as tests compare them with those of a release.
+#[cfg(test)]
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+}

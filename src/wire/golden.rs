@@ -1,5 +1,6 @@
-//! Compares the encoding of wire version 1 with `golden.txt`. A build that differs cannot join older nodes, and needs a
-//! new wire version. `PHALANX_GOLDEN=write cargo test --lib golden` rewrites the file.
+//! Compares the encoding of each message with the bytes of the releases: `golden.txt` has those of wire version 1, and
+//! `golden-3d93a36e.txt` all others of that release. A build that differs cannot join older nodes, and needs a new wire version.
+//! `PHALANX_GOLDEN=write cargo test --lib golden` rewrites the files.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -12,7 +13,7 @@ use super::{
     hello::Introduction,
     message::*,
 };
-use crate::NodeId;
+use crate::{NodeId, dev::hex};
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -112,21 +113,120 @@ fn all() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
+/// A sample of each message that `all` lacks, and of the other forms of claims and records.
+fn others() -> Vec<(&'static str, Vec<u8>)> {
+    let of = TypeName { name: "routes".into(), per_node: true };
+    let node_id = id("lb-1");
+    let epoch = 1_767_225_600_000;
+    let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
+    let dots = Dots { state_type: of.clone(), source: node_id.clone(), epoch, ranges: vec![(1, 5)] };
+    let ask = AskHeld { ticket: 1, state_type: of.clone(), source: node_id.clone(), epoch, seq: 2 };
+    let address = ([10, 0, 0, 1], 7_946).into();
+    let tags = BTreeMap::new();
+    let body =
+        ClaimBody { node_id: node_id.clone(), epoch, incarnation: 3, left: true, address, zone: None, tags };
+    let claim =
+        SignedClaim { body: body.encode(2), signature: bytes("s"), chain_hash: 9, chain: Some(bytes("c")) };
+    let signed = Signed::Types(["routes".into()].into());
+    let hello = CoreHello { claim: claim.clone(), clock: 1, disabled: vec![of.clone()], signed };
+    let proof =
+        Proof { chain_hash: 9, lease: Some(Lease { ends_ms: 5, value: bytes("v") }), signature: bytes("s") };
+    let record: WireRecord = WireRecord {
+        seq: 5,
+        key: "k".into(),
+        version: 6,
+        timestamp_ms: 7,
+        deleted: true,
+        ttl_ms: None,
+        value: Bytes::new(),
+        proof: codec::encode(&proof).into(),
+    };
+    let batch = RecordBatch::new(&(&of).into(), &node_id, epoch, vec![record]);
+    let row = MemberRow {
+        node_id: node_id.clone(),
+        epoch,
+        incarnation: 3,
+        claim: 4,
+        standing: RowStatus::Closed,
+        since_ms: 5,
+    };
+    let wants = Wants {
+        types: vec![of.clone()],
+        digests: vec![1],
+        compared: Vec::new(),
+        held: vec![dots.clone()],
+        sums: vec![DotSums { state_type: of.clone(), source: node_id.clone(), epoch, blocks: vec![(2, 3)] }],
+        vectors: Vec::new(),
+        stays: vec![4],
+        members: Some(vec![row]),
+        last: true,
+    };
+    let piece = ListPiece { issuer: 1, age: bytes("a"), index: 2, last: true, bytes: bytes("b") };
+    let retired = Retired { types: vec![(of.clone(), vec![(1, 2)])], as_of_ms: (3, 4), is_unchecked: true };
+    vec![
+        ("claim-2", packet(kind::CLAIM, &claim)),
+        ("core-hello", codec::encode(&hello)),
+        ("pull", packet(kind::PULL, &DotList { dots: vec![dots.clone()] })),
+        ("ask-held", packet(kind::ASK_HELD, &ask)),
+        ("held", packet(kind::HELD, &Held { ticket: 1 })),
+        ("need-chain", packet(kind::NEED_CHAIN, &NeedChain { node_id: node_id.clone(), chain_hash: 9 })),
+        ("chain", packet(kind::CHAIN, &Chain { node_id: node_id.clone(), chain: bytes("c") })),
+        ("wants", packet(kind::WANTS, &wants)),
+        ("bygone", packet(kind::BYGONE, &Bygone { dots: vec![dots.clone()] })),
+        ("anew", packet(kind::ANEW, &batch)),
+        ("lists", packet(kind::LISTS, &ListHeads { heads: vec![ListHead { issuer: 1, age: bytes("a") }] })),
+        ("need-list", packet(kind::NEED_LIST, &NeedList { issuer: 1 })),
+        ("list", packet(kind::LIST, &TheList { issuer: 1, list: bytes("l") })),
+        ("conflict", packet(kind::CONFLICT, &Conflict { node_id: node_id.clone() })),
+        ("seen-at", packet(kind::SEEN_AT, &SeenAt { address })),
+        ("synced", packet(kind::SYNCED, &SyncStatus { synced: true })),
+        ("lacked", packet(kind::LACKED, &Held { ticket: 1 })),
+        (
+            "port-closed",
+            packet(kind::PORT_CLOSED, &Solicit { node_id: node_id.clone(), epoch, incarnation: 3 }),
+        ),
+        ("spent", packet(kind::SPENT, &SpentDates { wall_ms: vec![Some(1), None] })),
+        ("absence", packet(kind::ABSENCE, &Absence { wall_ms: 1, now_ms: 2 })),
+        ("ask-held-of", packet(kind::ASK_HELD_OF, &AskHeldOf { target: id("lb-2"), ask })),
+        ("held-by", packet(kind::HELD_BY, &HeldBy { ticket: 1, node_id, holds: true })),
+        ("collected", packet(kind::COLLECTED, &Collected { buckets: vec![(1, 2)] })),
+        ("need-piece", packet(kind::NEED_PIECE, &NeedPiece { issuer: 1, index: 2 })),
+        ("list-piece", packet(kind::LIST_PIECE, &piece)),
+        ("retired", packet(kind::RETIRED, &retired)),
+        ("wall-clock", packet(kind::WALL_CLOCK, &WallClock { wall_ms: epoch })),
+        ("lapsed", packet(kind::LAPSED, &batch)),
+        ("leases", packet(kind::LEASES, &LeaseHashes { types: vec![(of, 8)] })),
+        ("overrule", packet(kind::OVERRULE, &dots)),
+    ]
+}
+
 #[test]
 fn the_bytes_of_version_1_are_what_they_were() {
+    assert_golden(&all(), "golden.txt", include_str!("golden.txt"));
+}
+
+#[test]
+fn the_other_bytes_of_3d93a36e_are_what_they_were() {
+    assert_golden(&others(), "golden-3d93a36e.txt", include_str!("golden-3d93a36e.txt"));
+}
+
+#[test]
+fn the_messages_without_a_body_keep_their_kinds() {
+    let kinds =
+        [kind::GONE, kind::DONE, kind::HANDING_OVER, kind::BACKLOG, kind::ACK_LATER, kind::NEEDS_HELP];
+    assert_eq!(kinds, [18, 35, 137, 138, 139, 142]);
+}
+
+fn assert_golden(samples: &[(&str, Vec<u8>)], file: &str, golden: &str) {
     let mut text = String::new();
-    for (name, bytes) in all() {
-        let _ = write!(text, "{name} ");
-        for byte in &bytes {
-            let _ = write!(text, "{byte:02x}");
-        }
-        text.push('\n');
+    for (name, bytes) in samples {
+        let _ = writeln!(text, "{name} {}", hex(bytes));
     }
     if std::env::var_os("PHALANX_GOLDEN").is_some() {
-        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/src/wire/golden.txt"), &text).unwrap();
+        std::fs::write(format!("{}/src/wire/{file}", env!("CARGO_MANIFEST_DIR")), &text).unwrap();
     }
-    for (now, before) in text.lines().zip(include_str!("golden.txt").lines()) {
+    for (now, before) in text.lines().zip(golden.lines()) {
         assert_eq!(now, before);
     }
-    assert_eq!(text.lines().count(), include_str!("golden.txt").lines().count());
+    assert_eq!(text.lines().count(), golden.lines().count());
 }

@@ -186,3 +186,45 @@ pub(crate) struct LoanGrants(pub(super) Vec<Option<LoanGrant>>);
 fn is_amount(amount: f64) -> bool {
     (0.0..1e40).contains(&amount)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{dev::hex, lb::limits::rate::LimitMode};
+
+    #[test]
+    fn the_bytes_of_3d93a36e_stay() {
+        let urgency = Urgency::Denying;
+        let position = Position {
+            home: 0.5,
+            level: 1.0,
+            floor: 2.0,
+            demand: 3.0,
+            urgency,
+            is_saving: true,
+            revision: 4,
+        };
+        let request = LoanRequest {
+            key: "k".into(),
+            limit: Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Fair },
+            position,
+            kept: Portion { rate: 0.25, size: 0.5 },
+            returned: 4.0,
+            wanted: Portion::even(0.125),
+            tokens: 8.0,
+            draw: Draw::Even,
+        };
+        let requests = LoanRequests { from: 1, to: 2, sequence: 3, items: vec![request] };
+        let grants =
+            LoanGrants(vec![None, Some(LoanGrant { position, loan: Portion::even(0.25), tokens: 6.0 })]);
+        let sent = [rmp_serde::to_vec(&requests), rmp_serde::to_vec(&grants)];
+        let released = [
+            "940102039198a16b9405cd03e807a46661697297cb3fe0000000000000cb3ff0000000000000cb4000000000000000cb\
+             4008000000000000a744656e79696e67c30492cb3fd0000000000000cb3fe0000000000000cb401000000000000092cb\
+             3fc0000000000000cb3fc0000000000000cb4020000000000000a44576656e",
+            "92c09397cb3fe0000000000000cb3ff0000000000000cb4000000000000000cb4008000000000000a744656e79696e67\
+             c30492cb3fd0000000000000cb3fd0000000000000cb4018000000000000",
+        ];
+        assert_eq!(sent.map(|bytes| hex(&bytes.unwrap())), released);
+    }
+}

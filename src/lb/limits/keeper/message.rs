@@ -159,3 +159,33 @@ impl TokenReply {
 fn is_amount(amount: f64) -> bool {
     (0.0..=AMOUNT_MAX).contains(&amount)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{dev::hex, lb::limits::rate::LimitMode};
+
+    #[test]
+    fn the_bytes_of_3d93a36e_stay() {
+        let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
+        let name = BucketName::new("login/alice", limit, true);
+        let requests = vec![TokenRequest { name, spent: 1.0, age: 2.0, cost: Some(3) }];
+        let snapshots = vec![BucketSnapshot { name, used: 4.0, is_lowered: false }];
+        let sent = [
+            KeeperMessage::Requests(requests).encode(),
+            KeeperMessage::Snapshots { snapshots, shares: vec![(9, StrictShare::Half)], seeded: Some(8) }
+                .encode(),
+            KeeperMessage::Inspect { name, resets: false }.encode(),
+            TokenReply::encode_all(&[TokenReply { grant: Grant::Withheld, used: 6.0 }]),
+        ];
+        let released = [
+            "81a6447261667473919493cf51124b847ce238b29405cd03e807a6737472696374c3cb3ff0000000000000ca40000000\
+             03",
+            "81a852656164696e677393919393cf51124b847ce238b29405cd03e807a6737472696374c3cb4010000000000000c291\
+             9209a448616c6608",
+            "81a7496e73706563749293cf51124b847ce238b29405cd03e807a6737472696374c3c2",
+            "9192a85769746868656c64cb4018000000000000",
+        ];
+        assert_eq!(sent.map(|bytes| hex(&bytes)), released);
+    }
+}

@@ -1,0 +1,214 @@
+//! This build starts from the files that each release has stored, and answers as that release did.
+//!
+//! `record.py` has made the recordings. The programs run in a network namespace, since the files name fixed ports. They run on
+//! the clock of the recording, since certificates, tokens and state files age.
+
+use std::{
+    fs,
+    io::{self, Write as _},
+    os::unix::{fs::PermissionsExt as _, net::UnixStream},
+    path::PathBuf,
+    process::Command,
+    time::SystemTime,
+};
+
+use serde_json::{Value, json};
+
+use crate::support::{
+    agents::{Desk, PHALANX},
+    namespaces::{Host, Net},
+    process::{Process, outcome, without_settings},
+    skip::{find, skip},
+    wait::{Wait, until},
+};
+
+/// PKCS #8 of a P-256 key: before its scalar, and between that and its point.
+const KEY_HEAD: &str = "308187020100301306072a8648ce3d020106082a8648ce3d030107046d306b0201010420";
+const KEY_MIDDLE: &str = "a144034200";
+
+#[tokio::test]
+async fn the_files_answers_and_flags_of_a471d00_hold() {
+    replay(include_str!("a471d00.json")).await;
+}
+
+#[tokio::test]
+async fn the_files_answers_and_flags_of_4dc66b9_hold() {
+    replay(include_str!("4dc66b9.json")).await;
+}
+
+#[tokio::test]
+async fn the_files_answers_and_flags_of_3d93a36e_hold() {
+    replay(include_str!("3d93a36e.json")).await;
+}
+
+#[test]
+fn an_answer_may_gain_fields_but_neither_lose_nor_change_one() {
+    let recorded = json!({ "name": "web-1", "pools": ["web"], "age": { "@like": 0 } });
+    let differs = |now: Value| difference(&recorded, &now, "").is_some();
+    assert!(!differs(json!({ "name": "web-1", "pools": ["web"], "age": 7, "new": true })));
+    assert!(differs(json!({ "name": "web-2", "pools": ["web"], "age": 7 })));
+    assert!(differs(json!({ "name": "web-1", "pools": [], "age": 7 })));
+    assert!(differs(json!({ "name": "web-1", "pools": ["web"], "age": "7 s" })));
+    assert!(differs(json!({ "name": "web-1", "pools": ["web"] })));
+}
+
+async fn replay(recording: &str) {
+    let recording: Value = serde_json::from_str(recording).unwrap();
+    let Some(mut net) = Net::new(&["ip"]) else { return };
+    let Some(faketime) = faketime() else { return skip("libfaketime is not installed") };
+    let Some(haproxy) = find("haproxy") else { return };
+    let age = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed()
+        - recording["time"].as_i64().unwrap();
+    let mut past =
+        Past { processes: Vec::new(), host: net.host("past"), desk: Desk::new(), faketime, haproxy, age };
+
+    for (name, file) in recording["files"].as_object().unwrap() {
+        unpack(&past.desk, name, file);
+    }
+    for (command, flags) in recording["flags"].as_object().unwrap() {
+        let help = past.desk.line(&format!("{command} --help"), 0);
+        for flag in flags.as_array().unwrap() {
+            assert!(help.split([' ', '\n', '[', '.']).any(|word| word == flag), "{command} has lost {flag}");
+        }
+    }
+    for step in recording["steps"].as_array().unwrap() {
+        let (kind, line) = step.as_object().unwrap().iter().find(|(key, _)| *key != "answer").unwrap();
+        past.take_step(kind, line.as_str().unwrap(), &step["answer"]).await;
+    }
+}
+
+/// The host on which a recording is replayed.
+struct Past {
+    processes: Vec<Process>,
+    host: Host,
+    desk: Desk,
+    faketime: PathBuf,
+    haproxy: PathBuf,
+    /// The seconds since the recording.
+    age: i64,
+}
+
+impl Past {
+    async fn take_step(&mut self, kind: &str, line: &str, recorded: &Value) {
+        if kind == "start" {
+            return self.start(line).await;
+        }
+        if kind == "stop" {
+            let mut process = self.processes.pop().unwrap();
+            process.signal("TERM");
+            return assert_eq!(process.ended().await, Some(0));
+        }
+        let wait = Wait::begin();
+        loop {
+            let now = self.answer(kind, line);
+            let Some(difference) = difference(recorded, &now, "") else { return };
+            assert!(kind != "do", "{line}: {difference}\n{now}");
+            wait.pause(&format!("{line}: {difference}\n{now}")).await;
+        }
+    }
+
+    async fn start(&mut self, name: &str) {
+        let mut command = if name == "haproxy" {
+            let mut haproxy = self.host.command(&self.haproxy);
+            haproxy.args(["-db", "-f", "haproxy.cfg"]).current_dir(self.desk.dir.path());
+            haproxy
+        } else {
+            self.phalanx(&format!(
+                "agent --config {name}/agent.toml --socket {name}.sock --ready-file {name}.ready"
+            ))
+        };
+        let mut process = self.desk.logged(name, &mut command);
+        let sign = self.desk.path(&format!("{name}.{}", if name == "haproxy" { "sock" } else { "ready" }));
+        until(&format!("{name} serves"), || {
+            assert!(!process.has_ended(), "{name} has ended");
+            sign.exists()
+        })
+        .await;
+        self.processes.push(process);
+    }
+
+    fn answer(&self, kind: &str, line: &str) -> Value {
+        match kind {
+            "file" => fs::read_to_string(self.desk.path(line)).unwrap_or_default().into(),
+            "haproxy" => self.servers(line).into(),
+            "lists" => self.run(&format!("stats --socket {line}.sock"))["out"]["stats"]["identity"]["revocation_lists"].take(),
+            _ => self.run(line),
+        }
+    }
+
+    fn run(&self, line: &str) -> Value {
+        let ran = outcome(&self.phalanx(&format!("{line} --json")).output().unwrap());
+        let out = ran.out.replace(self.desk.dir.path().to_str().unwrap(), "@DIR");
+        let out: Value = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{line}: {out}{}", ran.err));
+        json!({ "code": ran.code, "out": out })
+    }
+
+    fn phalanx(&self, line: &str) -> Command {
+        let mut command = self.host.command(PHALANX);
+        without_settings(&mut command).args(line.split(' ')).current_dir(self.desk.dir.path());
+        command.env("LD_PRELOAD", &self.faketime).env("FAKETIME", format!("{:+}", 1 - self.age));
+        command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1").env("USER", "ops");
+        command
+    }
+
+    /// The name, administrative state, weight and port of each server.
+    fn servers(&self, command: &str) -> Vec<String> {
+        let mut stream = UnixStream::connect(self.desk.path("haproxy.sock")).unwrap();
+        writeln!(stream, "{command}").unwrap();
+        let reply = io::read_to_string(stream).unwrap();
+        let rows = reply.trim().lines().skip(2).map(|row| row.split(' ').collect::<Vec<_>>());
+        rows.map(|row| [row[3], row[6], row[7], row[18]].join(" ")).collect()
+    }
+}
+
+fn faketime() -> Option<PathBuf> {
+    let folders = fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
+    let mut libraries =
+        folders.chain(["/usr/lib".into()]).map(|folder| folder.join("faketime/libfaketimeMT.so.1"));
+    libraries.find(|library| library.exists())
+}
+
+/// Writes a recorded file. A key is recorded as its private scalar, which is a small number, and its public point.
+fn unpack(desk: &Desk, name: &str, file: &Value) {
+    let contents = if let Some(scalar) = file["key"].as_u64() {
+        let key =
+            from_hex(&format!("{KEY_HEAD}{scalar:064x}{KEY_MIDDLE}{}", file["point"].as_str().unwrap()));
+        rcgen::KeyPair::try_from(key).unwrap().serialize_pem().into_bytes()
+    } else if let Some(hex) = file["hex"].as_str() {
+        from_hex(hex)
+    } else {
+        file["text"].as_str().unwrap().into()
+    };
+    let path = desk.path(name);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, contents).unwrap();
+    let mode = u32::try_from(file["mode"].as_u64().unwrap()).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+fn from_hex(hex: &str) -> Vec<u8> {
+    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+}
+
+/// Names the first recorded value that an answer lacks. `{"@like": …}` asks only for a type, and for none if it has `null`.
+fn difference(recorded: &Value, now: &Value, path: &str) -> Option<String> {
+    let is_same = match (recorded, now) {
+        (Value::Object(fields), _) if fields.contains_key("@like") => {
+            let like = &fields["@like"];
+            like.is_null() || std::mem::discriminant(like) == std::mem::discriminant(now)
+        }
+        (Value::Object(fields), Value::Object(now)) => {
+            return fields.iter().find_map(|(name, recorded)| match now.get(name) {
+                Some(now) => difference(recorded, now, &format!("{path}/{name}")),
+                None => Some(format!("{path}/{name} is missing")),
+            });
+        }
+        (Value::Array(items), Value::Array(now)) if items.len() == now.len() => {
+            let mut pairs = items.iter().zip(now).enumerate();
+            return pairs
+                .find_map(|(at, (recorded, now))| difference(recorded, now, &format!("{path}/{at}")));
+        }
+        _ => recorded == now,
+    };
+    (!is_same).then(|| format!("{path} is {now}, not {recorded}"))
+}
