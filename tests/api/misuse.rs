@@ -1,7 +1,7 @@
 //! Concurrent, misordered and re-entrant calls, and configurations from files and the environment. Nothing may hang.
 
 use std::{
-    net::{Ipv4Addr, SocketAddr, UdpSocket},
+    net::{Ipv4Addr, UdpSocket},
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicUsize, Ordering::SeqCst},

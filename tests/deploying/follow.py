@@ -151,7 +151,7 @@ def inside(packages: Path, home: Path, group: Path) -> None:
 
 def main() -> int:
     if missing := [program for program in PROGRAMS if not shutil.which(program)]:
-        sys.exit(f"these programs are missing: {', '.join(missing)}; `.ci/run deploy` installs them")
+        sys.exit(f"these programs are missing: {', '.join(missing)}; `.ci/release deploy` installs them")
     with tempfile.TemporaryDirectory(prefix="phalanx-packages-") as packages:
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda revision: package.build(Path(packages), revision), [1, 2]))

@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     future::poll_fn,
-    net::{Ipv4Addr, UdpSocket},
+    net::UdpSocket,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},

@@ -1,4 +1,4 @@
-//! Each checker fires on the fault that it looks for, and only then. These run with `cargo test --test netns`.
+//! Each checker fires on the fault that it looks for, and only then. `.ci/release tools` runs these.
 
 use super::*;
 
