@@ -17,5 +17,5 @@ fn a_skipped_test_is_shown_and_fails_where_all_are_required() {
 
     let strict = outcome(&harness.env(REQUIRE_ALL, "1").output().unwrap());
     assert_eq!(strict.code, Some(101), "{}", strict.out);
-    assert!(strict.out.contains("no test may be skipped: RELEASED_PHALANX"), "{}", strict.out);
+    assert!(strict.err.contains("no test may be skipped: RELEASED_PHALANX"), "{}", strict.err);
 }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use crate::{
     Options, StateType, Value,
     dev::cases,
-    proto::{Signed, testing::lockstep::Lockstep},
+    proto::{Signed, store::Vector, testing::lockstep::Lockstep},
     wire::message::{Absence, Dots, SpentDates},
 };
 
@@ -117,6 +117,25 @@ fn a_deletion_reaches_a_node_that_was_away_while_the_deleting_epoch_came_and_wen
             cluster.reunite();
             cluster.assert_keys(&of, &["kept", "unsent"]);
         }
+    }
+}
+
+#[test]
+fn a_sentinel_has_a_floor_only_if_a_tombstone_was_collected() {
+    for has_deleted in [false, true] {
+        let mut cluster = cluster(2);
+        for value in 1..=2 {
+            cluster.rejoin(1, 0);
+            cluster.write(1, &routes(), "overwritten", Some(value));
+            cluster.agree(&[0, 1]);
+        }
+        if has_deleted {
+            cluster.write(1, &routes(), "deleted", Some(1));
+            cluster.write(1, &routes(), "deleted", None);
+        }
+        cluster.live(3, &[&[0, 1]]);
+        assert_eq!(cluster.entries(0), 2, "the current epoch, and the sentinel");
+        assert_eq!(cluster.cores[0].store.is_below_floor(&routes(), &Vector::default()), has_deleted);
     }
 }
 

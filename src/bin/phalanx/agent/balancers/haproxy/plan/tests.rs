@@ -198,6 +198,18 @@ fn backends_that_come_get_a_free_slot_and_give_it_back_once_nothing_is_open() {
 }
 
 #[test]
+fn a_removed_backend_keeps_its_slot_until_haproxy_has_closed_it() {
+    let mut haproxy = Model::new();
+    let listed = |name: &str, address| DesiredBackend { address, ..target(name, BackendState::Ready) };
+    haproxy.settle(&[listed("web-3", haproxy.report.rows[2].address())]);
+    // The report shows no request, but one may have begun since it was read. So the slot is closed before it is used again.
+    let others = [1, 2].map(|port| listed(&format!("new-{port}"), Some(([10, 0, 0, 9], port).into())));
+    let closing = commands(&["slot1 state maint", "slot2 addr 10.0.0.9 port 1", "slot2 state ready"]);
+    assert_eq!(haproxy.settle(&others).0, closing.0);
+    assert_eq!(haproxy.settle(&others), commands(&["slot1 addr 10.0.0.9 port 2", "slot1 state ready"]));
+}
+
+#[test]
 fn an_undrain_that_races_with_a_reload_is_repeated() {
     let mut haproxy = Model::new();
     haproxy.settle(&[target("web-1", BackendState::Drained)]);
