@@ -11,13 +11,9 @@ mod fleet;
 mod machine;
 mod options;
 mod plan;
-// As the library's own experiments write them.
-#[path = "../../../src/dev/sim/lab/plot.rs"]
-mod plot;
 mod pressure;
 mod report;
 mod systems;
-#[path = "../../../src/dev/sim/lab/table.rs"]
 mod table;
 mod works;
 
@@ -51,5 +47,5 @@ fn main() -> ExitCode {
 
 fn pressure(words: &[String]) -> Result<(), Failure> {
     let rate = words.first().map_or(Ok(50_000), |rate| rate.parse())?;
-    pressure::run(rate, concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs").as_ref())
+    pressure::run(rate)
 }

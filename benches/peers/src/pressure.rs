@@ -1,9 +1,8 @@
 //! What becomes of a node that is given more to write than its cluster can follow: it is to be slowed, and nothing else.
-//! Draws that for `phalanx`; compares it with nobody.
+//! Shows that for `phalanx`; compares it with nobody.
 
 use std::{
     collections::VecDeque,
-    path::Path,
     sync::atomic::{AtomicU64, Ordering::SeqCst},
     time::{Duration, Instant},
 };
@@ -12,7 +11,6 @@ use crate::{
     Failure,
     fleet::{Fleet, Shape},
     machine,
-    plot::{Figure, Line},
     systems::{Listens, Node, System},
     works::rate::NODES,
 };
@@ -38,7 +36,7 @@ struct Seen {
 }
 
 /// Runs it, with the rate that is kept up with.
-pub fn run(sustained: u64, out: &Path) -> Result<(), Failure> {
+pub fn run(sustained: u64) -> Result<(), Failure> {
     let shape = Shape { nodes: NODES, apart: 0, at_once: false, quiet: false, listens: Listens::Counts };
     let fleet = Fleet::formed(System::ALL[0], shape)?;
     fleet.rest(Duration::from_secs(5));
@@ -74,23 +72,6 @@ pub fn run(sustained: u64, out: &Path) -> Result<(), Failure> {
             of.iter().map(|seen| seen.missing).max().unwrap_or_default(),
         );
         from = until;
-    }
-    let line = |of: fn(&Seen) -> f64| -> Vec<Line> {
-        vec![("phalanx".into(), seen.iter().map(|seen| (seen.at, of(seen))).collect(), false)]
-    };
-    for (name, title, y, lines) in [
-        (
-            "rate",
-            "Written, from 5 to 15 s with twice as much offered as can be",
-            "updates a second",
-            line(|s| s.rate),
-        ),
-        ("behind", "How far the slowest of eight others is behind", "ms", line(|s| s.behind)),
-        ("memory", "Memory of all nine nodes", "MiB", line(|s| s.memory)),
-    ] {
-        let figure = Figure { title, x: ("seconds", false), y: (y, false), lines };
-        let path = out.join(format!("performance/pressure-{name}.svg"));
-        figure.write(&path).map_err(|fault| fault.to_string())?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What was measured, as a page: one table with the ratios first, the same as CSV, and figures. Knows what each figure
+//! What was measured, as a page: one table with the ratios first, and the same as CSV. Knows what each figure
 //! means, and not how it was come by.
 
 use std::{cmp::Ordering, collections::BTreeMap, fmt::Write as _, fs, path::Path};
@@ -6,7 +6,6 @@ use std::{cmp::Ordering, collections::BTreeMap, fmt::Write as _, fs, path::Path}
 use crate::{
     Failure, machine,
     options::Options,
-    plot::{self, Line},
     systems::System,
     table::{self, Table},
     works::Work,
@@ -68,16 +67,6 @@ const MEASURES: [(&str, Better, &str); 23] = [
     ("idle-memory", Better::Less, "Idle, {} nodes: memory of each, MiB"),
     ("idle-bytes", Better::Less, "Idle, {} nodes: sent by each, B/s"),
     ("idle-packets", Better::Less, "Idle, {} nodes: packets of each, 1/s"),
-];
-
-/// What is drawn by size: the measure, its title, both axes.
-const FIGURES: [(&str, &str, &str, &str); 6] = [
-    ("update-p50", "One update to all nodes, median", "nodes", "ms"),
-    ("crash", "All others know of a crash", "nodes", "s"),
-    ("start", "Nodes that start at once see one another", "nodes", "ms"),
-    ("idle-bytes", "Sent by an idle node", "nodes", "bytes a second"),
-    ("idle-processor", "Processor time of an idle node", "nodes", "ms a second"),
-    ("join", "A newcomer has everything", "keys", "s"),
 ];
 
 /// A number, or that it would have been greater than this limit.
@@ -145,13 +134,11 @@ impl Results {
         self.rows.push((round, system, measure.into(), size, figure));
     }
 
-    /// Writes the page, the numbers and the figures, and shows the table.
+    /// Writes the page and the numbers, and shows the table.
     pub fn write(&self, out: &Path) -> Result<(), Failure> {
         println!("{}", self.table(|_, _| true));
         let table = self.table(|measure, size| HEADLINES.iter().any(|row| row.0 == measure && row.1 == size));
-        let figures = self.draw(&out.join("performance"))?;
-        let section =
-            format!("{BEGIN}\n\nMeasured on {}\n\n{table}\n{}\n{figures}{END}", self.about, self.notes());
+        let section = format!("{BEGIN}\n\nMeasured on {}\n\n{table}\n{}\n{END}", self.about, self.notes());
         let path = out.join("performance.md");
         let page = fs::read_to_string(&path).unwrap_or_else(|_| format!("# Performance\n\n{BEGIN}{END}\n"));
         let (before, rest) = page.split_once(BEGIN).ok_or(format!("{}: no {BEGIN}", path.display()))?;
@@ -240,30 +227,6 @@ impl Results {
             say(&format!("Not finished: {fault}."));
         }
         notes
-    }
-
-    /// Draws what was measured at more than one size, and names the figures as the page shows them.
-    fn draw(&self, directory: &Path) -> Result<String, Failure> {
-        let mut shown = String::new();
-        for (measure, title, x, y) in FIGURES {
-            let measured = self.measured(measure, Better::Less);
-            if measured.len() < 2 {
-                continue;
-            }
-            let point = |system: &System, size: usize, row: &Row| Some((size as f64, row.get(system)?.value));
-            let line = |system: &System| -> Line {
-                let points = measured.iter().filter_map(|(size, row)| point(system, *size, row));
-                (system.name(), points.collect(), false)
-            };
-            // One line a product: those with settings alike, and Serf.
-            let drawn = self.systems.iter().filter(|system| system.aligned || system.name() == "serf");
-            let lines: Vec<_> = drawn.map(line).filter(|(_, points, _)| !points.is_empty()).collect();
-            let file = format!("peers-{measure}.svg");
-            let figure = plot::Figure { title, x: (x, true), y: (y, true), lines };
-            figure.write(&directory.join(&file)).map_err(|fault| fault.to_string())?;
-            let _ = writeln!(shown, "![{title}](performance/{file})\n");
-        }
-        Ok(shown)
     }
 }
 
