@@ -13,7 +13,7 @@ use super::{
     hello::Introduction,
     message::*,
 };
-use crate::{NodeId, dev::hex};
+use crate::NodeId;
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -220,7 +220,11 @@ fn the_messages_without_a_body_keep_their_kinds() {
 fn assert_golden(samples: &[(&str, Vec<u8>)], file: &str, golden: &str) {
     let mut text = String::new();
     for (name, bytes) in samples {
-        let _ = writeln!(text, "{name} {}", hex(bytes));
+        let _ = write!(text, "{name} ");
+        for byte in bytes {
+            let _ = write!(text, "{byte:02x}");
+        }
+        text.push('\n');
     }
     if std::env::var_os("PHALANX_GOLDEN").is_some() {
         std::fs::write(format!("{}/src/wire/{file}", env!("CARGO_MANIFEST_DIR")), &text).unwrap();
