@@ -56,7 +56,7 @@ fn program(kind: Kind, dir: &Path, backend: SocketAddr, edit: impl Fn(String) ->
     let setting = if kind == Kind::Envoy { "limits-envoy" } else { "limits-http" };
     // An agent whose keeper does not answer within the wait allows its own share, beyond the fleet's count.
     program.table =
-        format!("{setting} = '{agent}'\nlimits-wait = '30s'\nlimits-trusted-proxies = ['127.0.0.7']");
+        format!("{setting} = '{agent}'\nlimits-wait = '5s'\nlimits-trusted-proxies = ['127.0.0.7']");
     let text = match kind {
         Kind::Nginx => nginx(program.front, backend),
         Kind::Traefik => traefik(backend),
