@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::process::CommandExt as _,
     path::Path,
     process::{Command, Stdio},
 };
@@ -14,7 +15,7 @@ use serde_json::Value;
 use crate::support::{
     agents::Desk,
     nodes::{self, started},
-    process::Outcome,
+    process::{Outcome, outcome},
     wait::until,
 };
 
@@ -160,6 +161,14 @@ fn nothing_that_is_there_is_written_over() {
         "{error}"
     );
     assert_eq!(desk.read("lb-1/key.pem"), key);
+}
+
+#[test]
+fn a_program_whose_path_looks_like_a_key_still_shows_its_help() {
+    let desk = Desk::new();
+    let mut help = desk.command(&["ca", "--help"]);
+    let ran = outcome(&help.arg0("/opt/C/releases/3d93a36e/Linux/bin/phalanx").output().unwrap());
+    assert_eq!(ran.code, Some(0), "{}", ran.err);
 }
 
 #[test]

@@ -44,14 +44,16 @@ fn options() -> Result<(Cli, String), ExitCode> {
         default_config::check(&matches)?;
         Ok((options, command_name(&matches)))
     });
+    // The program's own path is no argument, and a hash in it may look like a key.
+    let arguments: Vec<_> =
+        env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
     let is_about_key = match &parsed {
         Ok((options, _)) => {
-            !options.names_state()
-                && env::args_os().any(|argument| shown::is_pem(&argument.to_string_lossy()))
+            !options.names_state() && arguments.iter().any(|argument| shown::is_pem(argument))
         }
-        Err(_) => env::args_os().any(|argument| shown::may_be_key(&argument.to_string_lossy())),
+        Err(_) => arguments.iter().any(|argument| shown::may_be_key(argument)),
     };
-    if is_about_key && env::args_os().any(|argument| shown::is_token(&argument.to_string_lossy())) {
+    if is_about_key && arguments.iter().any(|argument| shown::is_token(argument)) {
         eprintln!(
             "error: an argument is a token, which other users can see there; put it in a file or in PHALANX_TOKEN"
         );
