@@ -6,6 +6,7 @@ use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
     net::{Ipv4Addr, SocketAddr, TcpStream},
+    os::unix::process::CommandExt as _,
     process::{Command, Stdio},
 };
 
@@ -47,7 +48,9 @@ fn run(desk: &Desk, program: &OsStr, line: &str, code: i32) -> String {
 /// Whether a program has the command of this line.
 fn knows(desk: &Desk, program: &OsStr, line: &str) -> bool {
     let name = line.split(' ').next().unwrap();
-    command(desk, program, &format!("{name} --help")).output().unwrap().status.success()
+    let mut help = command(desk, program, &format!("{name} --help"));
+    help.arg0("phalanx"); // 3d93a36e shows no help if its path looks like a key
+    help.output().unwrap().status.success()
 }
 
 /// Starts an agent without seeds, at the address of its previous process if there was one.
@@ -363,12 +366,13 @@ async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolle
     run(&desk, &old, "ca init edge", 0);
     run(&desk, &old, "node issue lb-1 --out lb-1", 0);
     let released = start(&desk, &old, "lb-1", None).await;
-    assert!(
-        run(&desk, &new, "issuer create fra --address a.example:1 --out fra", 3).contains("ca allow-issuers")
-    );
-    run(&desk, &new, "ca allow-issuers", 0);
-    fs::copy(desk.path("ca/ca.pem"), desk.path("lb-1/ca.pem")).unwrap();
-    run(&desk, &old, "reload", 0);
+    if !knows(&desk, &old, "issuer") {
+        let refusal = run(&desk, &new, "issuer create fra --address a.example:1 --out fra", 3);
+        assert!(refusal.contains("ca allow-issuers"), "{refusal}");
+        run(&desk, &new, "ca allow-issuers", 0);
+        fs::copy(desk.path("ca/ca.pem"), desk.path("lb-1/ca.pem")).unwrap();
+        run(&desk, &old, "reload", 0);
+    }
 
     let issuer = desk.issuer("fra", &[&released], "lifetime = '8s'").await;
     let enrolled = desk.enrolled("lb-4").await;
@@ -386,4 +390,29 @@ async fn released_nodes_with_their_old_certificates_share_a_cluster_with_enrolle
     desk.ok(&issuer, &["reload"]);
     until("the list spreads", || desk.counter(&released, "gossip", "lists_taken") > 0).await;
     until("the revoked node ends everywhere", || desk.status(&released, &["lb-4"]) != ["alive"]).await;
+}
+
+#[tokio::test]
+async fn a_node_of_each_version_enrols_and_renews_at_an_issuer_of_the_other() {
+    let Some([old, new]) = programs() else { return };
+    if !knows(&Desk::new(), &old, "issuer") {
+        return; // this release has no enrolment
+    }
+    for (of_issuer, of_node) in [(&old, &new), (&new, &old)] {
+        let desk = Desk::new();
+        run(&desk, of_issuer, "ca init edge", 0);
+        run(&desk, of_issuer, &format!("issuer create fra --address {} --out fra", reserved_udp_port()), 0);
+        desk.append("fra/agent.toml", "lifetime = '8s'");
+        run(&desk, of_issuer, "token lb-4 --out token", 0);
+        let start = async |program, name: &str, more: &str| {
+            let files = format!("--config {name}/agent.toml --socket {name}.sock --ready-file {name}.ready");
+            let mut agent = command(&desk, program, &format!("agent {files}{more}"));
+            agent.env("PHALANX_BIND_ADDRESS", "127.0.0.1").env("PHALANX_BIND_PORT", "0");
+            desk.serving(name, || desk.agent(name, desk.logged(name, &mut agent))).await
+        };
+        let issuer = start(of_issuer, "fra", "").await;
+        let node = start(of_node, "lb-4", " --token-file token").await;
+        until("the node has renewed", || desk.counter(&node, "identity", "renewals") > 0).await;
+        until("the issuer sees it", || desk.status(&issuer, &["lb-4"]) == ["alive"]).await;
+    }
 }
