@@ -56,6 +56,11 @@ impl Pair {
         until("both agents have the rule", || rules(0) == rules(1)).await;
     }
 
+    /// A closure that calls this owns the whole pair. With `agents` alone, the balancers would end at once.
+    pub(crate) fn kill_agent(&mut self, index: usize) {
+        self.agents[index].kill();
+    }
+
     pub(crate) async fn restart_agent(&mut self, index: usize) {
         self.desk.restart(&mut self.agents[index]).await;
     }

@@ -47,7 +47,7 @@ async fn haproxy(limit: Option<u32>) -> Option<Running> {
     };
     let mut peers = Pair::of_peers(&sections).await?;
     let fronts = [0, 1].map(|index| peers.programs[index].front);
-    Some(Running { fronts, kill: Box::new(move || peers.agents[1].kill()) })
+    Some(Running { fronts, kill: Box::new(move || peers.kill_agent(1)) })
 }
 
 async fn asking(kind: Kind, limit: Option<u32>) -> Option<Running> {
@@ -62,7 +62,7 @@ async fn asking(kind: Kind, limit: Option<u32>) -> Option<Running> {
     if let Some(limit) = limit {
         pair.set(&rule(limit).split(' ').collect::<Vec<_>>()).await;
     }
-    Some(Running { fronts: pair.fronts(), kill: Box::new(move || pair.agents[1].kill()) })
+    Some(Running { fronts: pair.fronts(), kill: Box::new(move || pair.kill_agent(1)) })
 }
 
 async fn traefik_with_redis(limit: u32) -> Option<Running> {
