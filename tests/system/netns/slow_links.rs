@@ -1,4 +1,7 @@
 //! A node behind a slow or lossy link, with two peers beyond it. The cases run at the same time, since they mostly wait.
+//!
+//! Times are printed for the manual, and not asserted. They depend on the packets that the link drops: a trial of a second
+//! peer may restart a value, and so double a short transfer. `src/dev/sim/tests/slow_links.rs` bounds them in virtual time.
 
 use std::{
     sync::OnceLock,
@@ -141,8 +144,9 @@ impl Site {
 
 async fn joins(link: Link, len: u32) {
     let mut site = Site::new(link).await;
-    let total = if is_full_size() { 1_000_000 } else { 160_000 };
-    let (count, len) = (total / len.min(total), len.min(total));
+    // The warning needs a dozen reports of progress, and behind a policer the bytes become readable in few, large steps.
+    let total = if is_full_size() { 1_000_000 } else { 500_000 };
+    let count = total / len;
     site.write(0, count, len).await;
     site.start_far().await;
     let took = until_says(&mut site.nodes[2], "synced", true).await;
@@ -153,14 +157,12 @@ async fn joins(link: Link, len: u32) {
         "{link:?} to 128 kbit/s: a joiner has {count} values of {len} bytes after {took:.1?}, \
          {useful:.0} % of the rate; {suspicions} suspicions"
     ));
-    // Generous limits, for busy machines. The start weighs more in a short transfer.
-    assert!(useful >= if is_full_size() { 60.0 } else { 30.0 });
     assert!(site.nodes[2].look().await.warned(&["the link to a peer is slow", "bytes_per_second="]));
 }
 
 async fn joins_and_is_drained() {
     let mut site = Site::new(Link::Lossy).await;
-    let count = if is_full_size() { 4 } else { 1 };
+    let count = if is_full_size() { 4 } else { 2 };
     site.write(0, count, 250_000).await;
     site.start_far().await;
     let begun = Instant::now();
@@ -182,7 +184,7 @@ async fn joins_and_is_drained() {
          {median:.2?} in the median, {longest:.2?} at most; {suspicions} suspicions",
         delays.len()
     ));
-    assert!(median < Duration::from_secs(2));
+    assert!(delays.len() > 1, "the first drain has waited for all the values");
 }
 
 async fn is_written(writer: usize) {
