@@ -61,6 +61,20 @@ async fn a_drain_ends_though_a_balancer_restarts_in_its_middle() -> Result<(), E
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_drain_waits_a_minute_for_a_program_that_leaves_with_a_request_open() -> Result<(), Error> {
+    let nodes = TestCluster::start(3).await?;
+    let fleets = attached(&nodes, Fleet::attach);
+    let _download = fleets[2].opened("web-1");
+    fleets[0].drains().start("web-1", order())?;
+    nodes.until("it waits", |_| fleets[0].drains().status("web-1").open == 1).await;
+    nodes[2].stop().await?;
+    sleep(secs(55)).await;
+    assert_eq!(fleets[0].drains().status("web-1").waiting_for, [nodes[2].node_id()].into());
+    fleets[0].drains().wait_drained("web-1", secs(10)).await?;
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_drain_waits_a_minute_for_connections_that_outlast_a_leave() -> Result<(), Error> {
     for comes_back in [true, false] {
         let nodes = TestCluster::start(3).await?;

@@ -8,6 +8,14 @@ use phalanx::lb::{Charge, Concurrency, Decision, Limits, Rate};
 use super::fleet::{Balancers, pause};
 
 #[tokio::test(start_paused = true)]
+async fn the_nodes_of_a_new_cluster_keep_one_fair_limit_before_they_are_synced() {
+    let fleet = Balancers::unsynced(3).await;
+    pause(1_500).await;
+    assert_eq!(fleet.in_turn(15, 1, "ann", Rate::per_minute(5)).await, 5);
+    assert!(!fleet.is_any_synced().await, "the requests came too late to show it");
+}
+
+#[tokio::test(start_paused = true)]
 async fn requests_that_wait_get_exactly_the_burst_wherever_they_arrive() {
     let fleet = Balancers::start(6).await;
     for rate in [Rate::per_second(10), Rate::per_minute(5), Rate::per_day(40)] {

@@ -56,6 +56,27 @@ impl Balancers {
         fleet
     }
 
+    /// Starts the first nodes of a new cluster, and does not wait until they are synced.
+    pub(super) async fn unsynced(count: usize) -> Self {
+        // Its one node belongs to another cluster. It provides the network, and has the address of place 0.
+        let network = TestCluster::start(1).await.unwrap();
+        let authority = Authority::generate("test").unwrap();
+        let mut nodes = Vec::new();
+        for place in 1..=count {
+            let seeds = vec!["10.0.0.2:7946".into()];
+            let node = Cluster::new(config(&authority, place, &format!("n{place}"), seeds)).unwrap();
+            let limits = Limits::attach(&node).unwrap();
+            node.start().await.unwrap();
+            nodes.push(Some((node, limits)));
+        }
+        Self { network, authority, nodes, wait: None }
+    }
+
+    pub(super) async fn is_any_synced(&self) -> bool {
+        let waits = self.nodes.iter().flatten().map(|(node, _)| node.wait_synced(Duration::from_millis(1)));
+        join_all(waits).await.iter().any(Result::is_ok)
+    }
+
     pub(super) fn all(&self) -> Vec<&Limits> {
         self.nodes.iter().flatten().map(|(_, limits)| limits).collect()
     }
