@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::StreamExt;
 use phalanx::{
-    Applied, Cluster, Error, StateProvider, StateType, SyncableState, Value,
+    Applied, Cluster, Config, Error, StateProvider, StateType, SyncableState, Value,
     lb::{
         Change, CircuitBreakers, CircuitRule, CircuitState, Conntrack, ConntrackRules, Counters, Drain,
         DrainState, Drains, Flow, FlowKey, Health, HealthRule, HealthRules, HealthStatus, HealthTable,
@@ -19,7 +19,7 @@ use phalanx::{
 };
 
 use crate::support::{
-    nodes::{authority, fleet, id, node, started},
+    nodes::{authority, fleet, fleet_of, id, node, started},
     wait::{LIMIT, until},
 };
 
@@ -223,8 +223,13 @@ async fn nothing_falls_to_a_node_without_tables() {
 #[tokio::test]
 async fn flows_pass_from_a_dead_node_each_to_one_survivor_that_is_told() {
     const FLOWS: u16 = 100;
-    let authority = authority();
-    let mut fleet = fleet(&authority, 3).await;
+    // Both survivors must learn of the death together, or the first rightly takes over the other's share too. Only one
+    // of them may trust the closed port of a node that has just joined, and would be a whole suspicion ahead.
+    let without_port_probes = |mut config: Config| {
+        config.port_probes = false;
+        config
+    };
+    let mut fleet = fleet_of(&authority(), 3, without_port_probes).await;
     let mut rules = ConntrackRules::default();
     rules.min_age = Duration::ZERO;
     let mut tables = attached(&fleet, |node| Conntrack::attach_with(node, rules));
