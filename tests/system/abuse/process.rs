@@ -65,10 +65,12 @@ impl Victim {
         std::fs::read_to_string(format!("/proc/{}/{name}", self.worker.id())).unwrap()
     }
 
-    /// Resident memory, in bytes.
+    /// Resident memory in bytes, without the pages of the program's file, which the system maps and drops at will.
     pub(crate) fn memory(&self) -> u64 {
-        let pages: u64 = self.file("statm").split(' ').nth(1).unwrap().parse().unwrap();
-        pages * 4_096
+        let status = self.file("status");
+        let line = status.lines().find(|line| line.starts_with("RssAnon:")).unwrap();
+        let kibibytes: u64 = line.split_whitespace().nth(1).unwrap().parse().unwrap();
+        kibibytes * 1_024
     }
 
     /// Processor time used, in hundredths of a second.
