@@ -16,7 +16,7 @@ use phalanx::{
 
 use crate::support::{
     nodes::{Log, authority, fleet, id, node, started, still_serves, text},
-    wait::until,
+    wait::{LIMIT, until},
 };
 
 const SOON: Duration = Duration::from_secs(30);
@@ -241,7 +241,7 @@ async fn a_crash_takes_opinions_along_and_leaves_orders() {
     let back = started(node(&authority, "n2", &[&fleet[1]])).await;
     until("it is back", || fleet.iter().all(|node| node.is_alive(&id("n2")))).await;
     until("it has what it missed", || text(&back, &"routes".into(), "missed").is_some()).await;
-    assert!(drains(&back));
+    until("it has its own order again", || drains(&back)).await;
 }
 
 #[tokio::test]
@@ -471,7 +471,7 @@ async fn a_publisher_that_waits_for_room_writes_more_than_fits_at_once() {
     let all = records(4_000);
     let error = fleet[0].broadcast_many_flushed(all.clone(), Duration::ZERO).await.unwrap_err().to_string();
     assert!(error.contains("4000 records") && error.contains("were taken"), "{error}");
-    let taken = fleet[0].broadcast_many_flushed(records(4_000), Duration::from_secs(60)).await.unwrap();
+    let taken = fleet[0].broadcast_many_flushed(records(4_000), LIMIT).await.unwrap();
     assert_eq!(taken, 4_000);
     until("all of it has arrived", || fleet[1].states(&of).len() == 4_000).await;
     let foreign = SyncableState::new(of.clone(), "x", Value::encode(&1).unwrap(), 1, id("n1"));

@@ -269,6 +269,11 @@ async fn a_message_dials_a_connection_and_reports_its_loss() {
         assert_eq!(messages.next().await.unwrap().from(), &id("a"));
     }
 
+    // Otherwise their connections could displace the one that carries the request, before that arrives.
+    for other in &others[1..] {
+        other.stop().await.unwrap();
+    }
+    until("only b is left", || a.cluster_size() == 2).await;
     let messages = others[0].messages("gone").unwrap();
     let (gone, before) = (id("b"), others[0].stats().net.directs_received);
     let asked = a.request(&gone, "gone", "", SOON);

@@ -154,15 +154,22 @@ async fn requests_that_fail_at_one_node_keep_the_others_from_the_backend() {
     until("the circuit is open at both", || !fleets[1].takes_requests("web-1")).await;
     assert_eq!(fleets[1].view("web-1").state, BackendState::Broken);
 
-    // Once it is closed, the first failure opens it again, unless requests have succeeded meanwhile.
+    // Once it is closed, the first failure opens it again.
     fleets[0].circuits().close("web-1");
     until("it is closed", || fleets.iter().all(|fleet| fleet.takes_requests("web-1"))).await;
     fleets[0].opened("web-1").failed();
     assert!(!fleets[0].takes_requests("web-1"));
-    fleets[0].circuits().close("web-1");
-    (0..20).for_each(|_| fleets[0].opened("web-1").succeeded());
-    fleets[0].opened("web-1").failed();
-    assert!(fleets[0].takes_requests("web-1"));
+}
+
+#[tokio::test]
+async fn after_requests_have_succeeded_one_failure_does_not_reopen_a_circuit() {
+    let nodes = fleet(&authority(), 1).await;
+    let fleet = Fleet::attach(&nodes[0]).unwrap();
+    (0..4).for_each(|_| fleet.opened("web-1").failed());
+    assert!(fleet.circuits().close("web-1"));
+    (0..20).for_each(|_| fleet.opened("web-1").succeeded());
+    fleet.opened("web-1").failed();
+    assert!(fleet.takes_requests("web-1"));
 }
 
 #[tokio::test]
