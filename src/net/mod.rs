@@ -67,7 +67,7 @@ use self::{
     budget::{HandshakeGate, PeerBudgets, Penalties},
     conn::Conn,
     own_dials::OwnDials,
-    pool::Pool,
+    pool::ConnectionPool,
     serve::HostEvents,
     sessions::Sessions,
     socket::ClosableSocket,
@@ -188,7 +188,7 @@ pub(crate) struct Shared {
     socket: Option<Arc<ClosableSocket>>,
     /// `None` once the transport has stopped: nothing starts any more.
     tasks: Mutex<Option<JoinSet<()>>>,
-    pool: Mutex<Pool>,
+    pool: Mutex<ConnectionPool>,
     own_dials: OwnDials,
     connections_max: AtomicUsize,
     events: HostEvents,

@@ -23,7 +23,7 @@ const WAITING_BYTES_MAX: usize = 256 * 1024;
 const DIAL_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
-pub(crate) struct Pool {
+pub(crate) struct ConnectionPool {
     slots: BTreeMap<NodeId, Slot>,
     /// Every admitted connection, those that are being closed included.
     all: BTreeMap<u64, Arc<Conn>>,
@@ -88,7 +88,7 @@ pub(super) enum Inserted {
     Duplicate(Arc<Conn>),
 }
 
-impl Pool {
+impl ConnectionPool {
     /// Adds a connection. Of two simultaneous dials, this node's stays if `we_keep_ours`.
     pub(super) fn insert(&mut self, conn: &Arc<Conn>, we_keep_ours: bool) -> Result<Inserted, Closed> {
         if self.stopped {
