@@ -62,6 +62,8 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 /// Needs a current-thread runtime, the default of `#[tokio::test]`, and paused time to be fast. Network faults come
 /// from a fixed seed, so tests repeat, apart from the randomness of QUIC and TLS.
 ///
+/// Until it is dropped, every node that starts on its thread is on its network, and has no real socket.
+///
 /// The wall clock is the machine's and barely advances during a test. All nodes therefore look freshly started, and
 /// compare their state more often than they later would.
 pub struct TestCluster {
@@ -98,9 +100,9 @@ impl TestCluster {
         let single =
             Handle::try_current().is_ok_and(|of| of.runtime_flavor() == RuntimeFlavor::CurrentThread);
         assert!(single, "a test cluster needs a tokio runtime with one thread, as #[tokio::test] makes it");
+        let authority = Authority::generate("test")?;
         let network = Network::new(7, Weather::default());
         memory::enter(&network);
-        let authority = Authority::generate("test")?;
         let mut cluster = Self { network, nodes: Vec::new(), parts: Mutex::default() };
         for number in 0..nodes {
             let config = Config {
@@ -198,6 +200,12 @@ impl TestCluster {
     }
 }
 
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        memory::leave(&self.network);
+    }
+}
+
 impl Deref for TestCluster {
     type Target = [Cluster];
 
@@ -226,6 +234,16 @@ mod tests {
                 node.wait_synced(Duration::ZERO).await.unwrap();
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_starts_after_a_test_cluster_has_a_real_socket() {
+        let cluster = TestCluster::start(1).await.unwrap();
+        let config = Config { bind_address: Ipv4Addr::LOCALHOST.into(), bind_port: 0, ..cluster[0].config() };
+        drop(cluster);
+        let node = Cluster::new(config).unwrap();
+        let address = node.start().await.unwrap().unwrap().address;
+        assert!(address.port() != 0 && std::net::UdpSocket::bind(address).is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -22,17 +22,23 @@ use tokio::time::{Instant, Sleep};
 use crate::util::{clock, sync::lock};
 
 thread_local! {
-    /// The network that transports of this thread bind to, instead of the machine's.
-    static CURRENT: RefCell<Option<Arc<Network>>> = const { RefCell::new(None) };
+    /// The networks that this thread has entered. Its transports bind to the last one, instead of the machine's.
+    static ENTERED: RefCell<Vec<Arc<Network>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Makes transports created on this thread bind to `network`.
 pub(crate) fn enter(network: &Arc<Network>) {
-    CURRENT.set(Some(Arc::clone(network)));
+    leave(network);
+    ENTERED.with_borrow_mut(|entered| entered.push(Arc::clone(network)));
+}
+
+pub(crate) fn leave(network: &Arc<Network>) {
+    // A thread that is ending has no list any more.
+    let _ = ENTERED.try_with(|entered| entered.borrow_mut().retain(|other| !Arc::ptr_eq(other, network)));
 }
 
 pub(crate) fn current() -> Option<Arc<Network>> {
-    CURRENT.with_borrow(Clone::clone)
+    ENTERED.with_borrow(|entered| entered.last().cloned())
 }
 
 pub(crate) struct Network(Mutex<State>);
