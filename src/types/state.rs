@@ -1,6 +1,7 @@
 //! The public types of shared state: types, keys, values and records. Conflicts are resolved in `proto::store`.
 
 use std::{
+    any::type_name,
     fmt,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -207,8 +208,13 @@ pub struct StateKey {
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value(Bytes);
 
+/// Whether `T` is `Value`, or a reference to one. Serde cannot tell, and a `TypeId` would need `T: 'static`.
+fn is_value<T: ?Sized>() -> bool {
+    type_name::<T>().trim_start_matches('&') == type_name::<Value>()
+}
+
 impl Value {
-    /// Encodes `value` as MessagePack with named fields.
+    /// Encodes `value` as MessagePack with named fields. A `Value` is encoded already, and stays as it is.
     ///
     /// # Errors
     /// [`Error::Encode`] if `value` cannot be encoded, [`Error::ValueTooLarge`] over 256 KiB,
@@ -224,7 +230,22 @@ impl Value {
             return Err(error);
         }
         result.map_err(|source| Error::Encode { source: source.into() })?;
-        Self::from_bytes(sink.into_bytes())
+        let encoded = Self::from_bytes(sink.into_bytes())?;
+        match encoded.byte_string() {
+            Some(inner) if is_value::<T>() => Self::from_bytes(inner),
+            _ => Ok(encoded),
+        }
+    }
+
+    /// The contents, if the value is a MessagePack `bin`.
+    fn byte_string(&self) -> Option<Bytes> {
+        let head = match self.0.first()? {
+            0xc4 => 2,
+            0xc5 => 3,
+            0xc6 => 5,
+            _ => return None,
+        };
+        Some(self.0.slice(head..))
     }
 
     /// Wraps bytes that must be one whole MessagePack value.
@@ -255,7 +276,16 @@ impl Value {
     /// # Errors
     /// [`Error::Decode`] if the bytes are not a `T`.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        rmp_serde::from_slice(&self.0).map_err(|source| Error::Decode { source: source.into() })
+        // Releases up to 0.1.1 wrap a `Value` in a byte string, and their programs decode it as a `Value` again.
+        let is_wrapped = || self.byte_string().is_some_and(|inner| limits::check_value(&inner).is_ok());
+        let decoded = if is_value::<T>() && !is_wrapped() {
+            let wrapped =
+                rmp_serde::to_vec(self).map_err(|source| Error::Encode { source: source.into() })?;
+            rmp_serde::from_slice(&wrapped)
+        } else {
+            rmp_serde::from_slice(&self.0)
+        };
+        decoded.map_err(|source| Error::Decode { source: source.into() })
     }
 
     /// The MessagePack bytes.
