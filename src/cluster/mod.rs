@@ -103,9 +103,12 @@ impl Cluster {
     ///
     /// `socket` is the path of a Unix socket that only the processes' user can open. The old process passes on all
     /// state, so no write is lost. It then refuses writes as if stopped, while reads and [tables](crate::lb) keep the
-    /// last state so that it can finish its requests. It receives
-    /// [`EventKind::ClusterHandedOver`](crate::EventKind::ClusterHandedOver) and should call [`stop`](Self::stop)
-    /// before it exits. If the new process fails to start, the old one resumes.
+    /// last state so that it can finish its requests. It learns of that from
+    /// [`handed_over`](Self::handed_over), and should call [`stop`](Self::stop) before it exits. If the new process fails
+    /// to start, the old one resumes.
+    ///
+    /// If both processes have a [`Fleet`](crate::lb::Fleet), the old one goes on obeying drains, and they wait for its
+    /// open requests. For that it listens at `socket` with the suffix `.old-` and six digits.
     ///
     /// # Errors
     /// The errors of [`start`](Self::start); [`Error::System`] if the socket cannot be opened or the old process
@@ -122,6 +125,23 @@ impl Cluster {
     #[cfg(unix)]
     pub async fn take_over(&self, socket: impl Into<std::path::PathBuf>) -> Result<Option<Started>, Error> {
         self.driver().upgrade(socket.into()).await
+    }
+
+    /// Waits until another process has [taken the node over](Self::take_over). Returns at once if that has happened since
+    /// the last start, and never if the node stops without it. Can be awaited on any executor.
+    ///
+    /// # Examples
+    /// ```
+    /// # async fn run(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
+    /// cluster.handed_over().await;
+    /// // Stop accepting, and finish the open requests.
+    /// cluster.stop().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[cfg(unix)]
+    pub async fn handed_over(&self) {
+        self.driver().handed_over().await;
     }
 
     /// Announces the leave, flushes pending broadcasts and closes every connection. Takes at most about 4 s.
@@ -421,8 +441,8 @@ impl Cluster {
     }
 
     /// Calls `callback` with every event, in order, on its own thread, so blocking or panicking affects nothing else.
-    /// Up to 1,024 events are buffered; further ones are dropped and reported by a `Lagged` event. Events from before
-    /// the first [`start`](Self::start) are delivered at that start.
+    /// Up to 1,024 events are buffered; further ones are dropped and reported by a `Lagged` event. Events about records
+    /// never take the places of others. Events from before the first [`start`](Self::start) are delivered at that start.
     ///
     /// The callback may call any method, including [`Subscription::unsubscribe`]. It stays subscribed across restarts.
     ///
@@ -438,7 +458,7 @@ impl Cluster {
     }
 
     /// Returns a stream of all future events. Up to 1,024 are buffered; a slower reader gets `Lagged` with the number
-    /// dropped. Ends when the last handle is dropped.
+    /// dropped. Events about records never take the places of others. Ends when the last handle is dropped.
     ///
     /// # Examples
     /// ```

@@ -17,13 +17,14 @@ use crate::{
 impl Cluster {
     /// Writes a record with the next version and starts to spread it. Returns it, or `None` if the node is not running.
     ///
-    /// If `value`'s `Serialize` panics, the panic reaches the caller and nothing is written.
+    /// A [`Value`] is written as it is. If `value`'s `Serialize` panics, the panic reaches the caller and nothing is written.
     ///
     /// # Errors
     /// [`Error::InvalidStateType`] unless the type's name has 1 to 64 bytes without control characters;
     /// [`Error::TypeDisabled`]; [`Error::InvalidKey`] unless the key has 1 to 512 bytes; those of
     /// [`Value::encode`]; [`Error::Unreadable`] if this node has a [table](crate::lb) and no provider for the type, and
-    /// the table cannot read the value; [`Error::TooManyTypes`] if its type would be the 257th; [`Error::Overloaded`] if
+    /// the table cannot read the value; [`Error::WrongKind`] if this node's provider of that name is per-node and the
+    /// type is shared, or the reverse; [`Error::TooManyTypes`] if its type would be the 257th; [`Error::Overloaded`] if
     /// more than 16 MiB wait to be spread (12 MiB for `conntrack`).
     ///
     /// # Examples
@@ -279,6 +280,7 @@ impl Cluster {
                 return Err(Error::ForeignSource { index, key, source_node, node_id });
             }
             if !record.deleted {
+                self.check_kind(&record.state_type)?;
                 self.check_value(&record.state_type, &record.key, &record.value)?;
             }
         }
@@ -374,7 +376,8 @@ impl Cluster {
     /// the stream gives the same result as [`states`](Self::states).
     ///
     /// Up to 1,024 changes are buffered. A slower reader gets `Lagged` and should call `watch` again. The stream lasts
-    /// across restarts, each of which yields all records again, and ends when the last handle is dropped.
+    /// across restarts, and ends when the last handle is dropped. Each restart yields all records again, and after its
+    /// sync a `Removed` for each record that has vanished meanwhile.
     ///
     /// # Examples
     /// ```
@@ -443,10 +446,22 @@ impl Cluster {
         value: &(impl Serialize + ?Sized),
     ) -> Result<(StateType, String, Value), Error> {
         self.check_key(&state_type, &key)?;
+        self.check_kind(&state_type)?;
         // Before any lock: it runs the caller's code.
         let value = Value::encode(value)?;
         self.check_value(&state_type, &key, &value)?;
         Ok((state_type, key, value))
+    }
+
+    /// Refuses a type that differs from a provider's only in its kind. A plain name always means a shared type.
+    fn check_kind(&self, state_type: &StateType) -> Result<(), Error> {
+        match self.driver().provided_type(state_type.as_str()) {
+            Some(provided) if provided != *state_type => Err(Error::WrongKind {
+                state_type: provided.to_string(),
+                is_per_node: provided.is_per_node(),
+            }),
+            _ => Ok(()),
+        }
     }
 
     /// Refuses a value that a table attached to this node could not read. Without a table, or with a provider of its

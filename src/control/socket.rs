@@ -31,7 +31,7 @@ use super::{
     path_lock::PathLock,
     protocol::me,
 };
-use crate::{Error, types::error::OneLine};
+use crate::{Error, driver::for_operator, types::error::OneLine};
 
 const CLIENTS_MAX: usize = 64;
 /// Readers are counted apart, so that they cannot lock the owner out.
@@ -293,7 +293,9 @@ async fn serve_client(mut client: ControlClient, access: ClientAccess, service: 
             return client.send(&failure(&fault)).await;
         };
         match request? {
-            Ok(request) => answer::answer(request, access, service, &mut client, &mut unapplied).await?,
+            Ok(request) => {
+                for_operator(answer::answer(request, access, service, &mut client, &mut unapplied)).await?;
+            }
             Err(fault) => client.send(&failure(&fault)).await?,
         }
     }

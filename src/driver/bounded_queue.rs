@@ -19,6 +19,17 @@ pub(super) enum Item<T> {
     Lagged(u64),
 }
 
+/// An item's claim to a place in the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rank {
+    /// The item comes in bursts. It is dropped while the queue is full of any items.
+    Bulk,
+    /// The item is dropped while the queue is full of items that are not bulk.
+    Usual,
+    /// The item is rare, and never dropped.
+    Vital,
+}
+
 pub(super) struct BoundedQueue<T> {
     capacity: usize,
     state: Mutex<State<T>>,
@@ -27,45 +38,48 @@ pub(super) struct BoundedQueue<T> {
 }
 
 struct State<T> {
-    /// Invariant: at most `capacity` are `Next`, apart from `push_always`, and no two `Lagged` are adjacent.
-    items: VecDeque<Item<T>>,
+    /// Invariant: at most `capacity` are bulk, at most `capacity` are usual, and no two `Lagged` are adjacent.
+    items: VecDeque<(Item<T>, Rank)>,
     /// How many `items` are `Next`.
     waiting: usize,
+    /// How many `items` are bulk.
+    bulk: usize,
     closed: bool,
     waker: Option<Waker>,
 }
 
 impl<T> BoundedQueue<T> {
     pub(super) fn with_capacity(capacity: usize) -> Self {
-        let state = State { items: VecDeque::new(), waiting: 0, closed: false, waker: None };
+        let state = State { items: VecDeque::new(), waiting: 0, bulk: 0, closed: false, waker: None };
         Self { capacity, state: Mutex::new(state), arrived: Condvar::new(), longest: Peak::default() }
     }
 
     pub(super) fn push(&self, item: T) {
-        self.push_within(self.capacity, item);
+        self.push_as(Rank::Usual, item);
     }
 
-    /// Pushes regardless of the capacity, for rare items that must not be dropped.
-    pub(super) fn push_always(&self, item: T) {
-        self.push_within(usize::MAX, item);
-    }
-
-    fn push_within(&self, capacity: usize, item: T) {
+    pub(super) fn push_as(&self, rank: Rank, item: T) {
         let mut state = lock(&self.state);
         if state.closed {
             return;
         }
-        if state.waiting >= capacity {
+        let is_full = match rank {
+            Rank::Bulk => state.waiting >= self.capacity,
+            Rank::Usual => state.waiting - state.bulk >= self.capacity,
+            Rank::Vital => false,
+        };
+        if is_full {
             match state.items.back_mut() {
-                Some(Item::Lagged(missed)) => *missed += 1,
-                _ => state.items.push_back(Item::Lagged(1)),
+                Some((Item::Lagged(missed), _)) => *missed += 1,
+                _ => state.items.push_back((Item::Lagged(1), Rank::Vital)),
             }
             return;
         }
         // The reader only sleeps on an empty queue, and a notification costs even when nobody sleeps.
         let was_empty = state.items.is_empty();
-        state.items.push_back(Item::Next(item));
+        state.items.push_back((Item::Next(item), rank));
         state.waiting += 1;
+        state.bulk += usize::from(rank == Rank::Bulk);
         self.longest.note(state.waiting);
         let waker = state.waker.take();
         drop(state);
@@ -95,6 +109,7 @@ impl<T> BoundedQueue<T> {
             let mut state = lock(&self.state);
             state.closed = true;
             state.waiting = 0;
+            state.bulk = 0;
             std::mem::take(&mut state.items)
         };
         self.arrived.notify_all();
@@ -136,7 +151,8 @@ impl<T> BoundedQueue<T> {
 
 impl<T> State<T> {
     fn pop(&mut self) -> Option<Item<T>> {
-        let item = self.items.pop_front()?;
+        let (item, rank) = self.items.pop_front()?;
+        self.bulk -= usize::from(rank == Rank::Bulk);
         self.waiting -= usize::from(matches!(item, Item::Next(_)));
         Some(item)
     }
@@ -159,6 +175,20 @@ mod tests {
         assert_eq!(rest.len(), 1_023 + 1 + 1 + 1);
         assert_eq!(rest[1_023..], [Item::Lagged(6), Item::Next(5_000), Item::Lagged(1)]);
         assert_eq!(queue.drain(), []);
+    }
+
+    #[test]
+    fn bulk_items_leave_the_others_their_places_and_a_vital_one_is_never_dropped() {
+        let queue = BoundedQueue::with_capacity(2);
+        let ranks = [Rank::Bulk, Rank::Bulk, Rank::Bulk, Rank::Usual, Rank::Usual, Rank::Usual, Rank::Vital];
+        for (number, rank) in ranks.into_iter().enumerate() {
+            queue.push_as(rank, number);
+        }
+        let next = Item::Next;
+        assert_eq!(
+            queue.drain(),
+            [next(0), next(1), Item::Lagged(1), next(3), next(4), Item::Lagged(1), next(6)]
+        );
     }
 
     #[test]

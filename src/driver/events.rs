@@ -2,7 +2,7 @@
 //! own thread, so a slow or panicking reader affects no other.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt, io,
     pin::Pin,
     sync::{
@@ -19,7 +19,7 @@ use crate::{
     ClusterEvent, EventData, EventKind, StateChange, StateType,
     driver::{
         Driver,
-        bounded_queue::{BoundedQueue, FEED_LEN_MAX, Item},
+        bounded_queue::{BoundedQueue, FEED_LEN_MAX, Item, Rank},
         threads::Threads,
     },
     types::error::OneLine,
@@ -33,6 +33,10 @@ use crate::{
 pub(crate) trait Publishable: Clone + Send + Sync + 'static {
     /// The item that stands for `missed` dropped ones.
     fn lagged(missed: u64) -> Self;
+
+    fn rank(&self) -> Rank {
+        Rank::Usual
+    }
 }
 
 type Callback<T> = dyn Fn(&T) + Send + Sync;
@@ -89,14 +93,15 @@ impl<T: Publishable> Subscribers<T> {
         if readers.is_empty() {
             return;
         }
+        let rank = event.rank();
         let event = Arc::new(event);
         for reader in readers.values() {
             match reader {
                 Reader::Callback(subscriber) => {
-                    subscriber.queue.push(Arc::clone(&event));
+                    subscriber.queue.push_as(rank, Arc::clone(&event));
                     let _ = self.start_thread(subscriber); // `subscribe` has logged a failure
                 }
-                Reader::Stream { queue, wants } if wants(&event) => queue.push(Arc::clone(&event)),
+                Reader::Stream { queue, wants } if wants(&event) => queue.push_as(rank, Arc::clone(&event)),
                 Reader::Stream { .. } => {}
             }
         }
@@ -201,6 +206,14 @@ impl Publishable for ClusterEvent {
     fn lagged(missed: u64) -> Self {
         Self::new(EventKind::Lagged, None, clock::wall_now(), EventData::Lagged { missed })
     }
+
+    fn rank(&self) -> Rank {
+        match self.kind {
+            EventKind::StateChanged | EventKind::RecordQuarantined => Rank::Bulk,
+            EventKind::ClusterHandedOver => Rank::Vital,
+            _ => Rank::Usual,
+        }
+    }
 }
 
 /// The registration of a callback or message handler. Dropping it leaves the callback registered for as long as the
@@ -282,6 +295,7 @@ impl fmt::Debug for EventStream {
 pub(crate) enum TableInput {
     /// A record change and, for types that are hidden when their source dies, the epoch of the write.
     Record(StateChange, u64),
+    /// The members have changed, or the node has begun to serve from saved state.
     Members,
     /// The first sync with the peers is complete.
     Synced,
@@ -317,6 +331,17 @@ impl Watchers {
         self.publish_to(change, epoch, |_, watcher| watcher.by_table);
     }
 
+    /// Publishes a change to the program's streams alone.
+    pub(super) fn publish_to_streams(&self, change: &StateChange) {
+        self.publish_to(change, 0, |_, watcher| !watcher.by_table);
+    }
+
+    /// The types that the program's streams follow.
+    pub(super) fn streamed_types(&self) -> BTreeSet<StateType> {
+        let queues = read(&self.queues);
+        queues.iter().filter(|(_, watcher)| !watcher.by_table).map(|((of, _), _)| of.clone()).collect()
+    }
+
     fn publish_to(&self, change: &StateChange, epoch: u64, hears: impl Fn(&StateType, &Watcher) -> bool) {
         let queues = read(&self.queues);
         if queues.is_empty() {
@@ -336,7 +361,7 @@ impl Watchers {
     pub(crate) fn notify_tables_of(&self, news: &TableInput, is_meant: impl Fn(&StateType) -> bool) {
         let queues = read(&self.queues);
         for (_, watcher) in queues.iter().filter(|((of, _), watcher)| watcher.by_table && is_meant(of)) {
-            watcher.queue.push_always(news.clone());
+            watcher.queue.push_as(Rank::Vital, news.clone());
         }
     }
 

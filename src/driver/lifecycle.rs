@@ -14,6 +14,8 @@ pub(super) struct Lifecycle {
     stage: Mutex<Stage>,
     /// Mirrors the run id and status, for waiters.
     progress: watch::Sender<(u64, Status)>,
+    /// True from a completed hand-over until the next start.
+    is_handed_over: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -70,6 +72,7 @@ impl Lifecycle {
             Status::Stopped => {
                 *stage = Stage { run_id: stage.run_id + 1, ..Stage::default() };
                 self.enter(&mut stage, Status::Starting);
+                self.is_handed_over.send_replace(false);
                 StartClaim::Granted(stage.run_id)
             }
             Status::Starting | Status::Running => StartClaim::Refused,
@@ -187,7 +190,15 @@ impl Lifecycle {
     /// Returns whether a stop is waiting, in which case the caller must end the run.
     pub(super) fn finish_hand_over(&self, run_id: u64) -> bool {
         let mut stage = lock(&self.stage);
-        stage.run_id == run_id && std::mem::replace(&mut stage.hand_over, HandOver::Done) == HandOver::Awaited
+        if stage.run_id != run_id {
+            return false;
+        }
+        self.is_handed_over.send_replace(true);
+        std::mem::replace(&mut stage.hand_over, HandOver::Done) == HandOver::Awaited
+    }
+
+    pub(super) async fn handed_over(&self) {
+        let _ = self.is_handed_over.subscribe().wait_for(|is_so| *is_so).await; // `self` owns the sender
     }
 
     pub(super) fn is_stop_waiting(&self) -> bool {

@@ -11,7 +11,8 @@
 //! 4. `settings`
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
-//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `contacts` and the other fields of `Running`
+//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `contacts`, `last_seen`,
+//!    `transitions` and the other fields of `Running`
 
 mod advertise;
 mod background;
@@ -24,6 +25,7 @@ mod direct;
 mod enrolment;
 mod events;
 mod explain;
+mod fallback;
 mod host;
 mod identity_files;
 mod identity_reload;
@@ -31,6 +33,7 @@ mod known_peers;
 mod lifecycle;
 mod link_history;
 mod log;
+mod operator;
 mod providers;
 mod reconfigure;
 #[cfg(feature = "metrics")]
@@ -48,8 +51,10 @@ mod stats;
 #[cfg(test)]
 mod tests;
 mod threads;
+mod transitions;
 #[cfg(unix)]
 mod upgrade;
+mod vanished;
 mod view;
 mod waits;
 mod writes;
@@ -71,6 +76,8 @@ use tokio::{
 };
 
 pub(crate) use self::direct::Work;
+#[cfg(all(feature = "control", unix))]
+pub(crate) use self::operator::for_operator;
 use self::{
     background::BackgroundTasks,
     direct::Channels,
@@ -84,11 +91,15 @@ use self::{
     running::Running,
     seeds::{SeedOrigin, SeedOutcome},
     state_file::{InitialState, ReadFault},
+    transitions::Transitions,
+    vanished::LastSeen,
 };
 pub(crate) use self::{
     bounded_queue::FEED_LEN_MAX,
     events::{Listening, Publishable, Subscribers, TableInput},
+    running::Fallback,
     threads::Threads,
+    transitions::Transition,
 };
 pub use self::{
     direct::{DirectMessage, DirectMessages},
@@ -140,6 +151,8 @@ pub(crate) struct Driver {
     tables: Mutex<BTreeSet<StateType>>,
     watchers: Arc<Watchers>,
     providers: Arc<Providers>,
+    last_seen: Mutex<LastSeen>,
+    transitions: Mutex<Transitions>,
     channels: Arc<Channels>,
     settings: Mutex<Settings>,
     lifecycle: Lifecycle,
@@ -219,6 +232,8 @@ impl Driver {
             tables: Mutex::default(),
             watchers: Arc::default(),
             providers: Arc::default(),
+            last_seen: Mutex::default(),
+            transitions: Mutex::default(),
             channels: Arc::new(Channels::new(Arc::clone(&threads))),
             threads,
             settings: Mutex::new(settings),
@@ -244,9 +259,11 @@ impl Driver {
             runtime::check()?;
         }
         self.begin_threads()?; // tables work without a running node
+        self.announce(Transition::Start(tokio::runtime::Handle::try_current().ok().as_ref()));
         if !enabled {
             return Ok(None);
         }
+        let is_inherited = initial.is_some();
         let is_taken_back = initial.as_ref().is_some_and(|initial| initial.is_taken_back);
         let run_id = loop {
             match self.lifecycle.begin_start(is_taken_back) {
@@ -297,7 +314,12 @@ impl Driver {
         #[cfg(feature = "metrics")]
         run.spawn(report::report_periodically(Arc::downgrade(self)));
         self.providers.offer_if(|_| true);
+        let fallback = saved.fallback(is_inherited);
+        run.saving.was_whole.store(fallback.is_some(), SeqCst);
         self.restore(&run, saved, fault).await;
+        if let Some(fallback) = fallback {
+            run.spawn(fallback::await_silence(Arc::downgrade(&run), fallback));
+        }
         tokio::select! {
             biased;
             () = self.lifecycle.stopping(run_id) => {}
@@ -317,6 +339,7 @@ impl Driver {
     pub(crate) async fn stop(self: &Arc<Self>) {
         #[cfg(feature = "metrics")]
         self.report_metrics(); // the counters end with the run
+        self.announce(Transition::Leave);
         let (run_id, duty) = self.lifecycle.begin_stop();
         match duty {
             StopDuty::Leave(run) => self.close_down(run_id, run),
@@ -340,6 +363,7 @@ impl Driver {
 
     /// Called when the last handle is dropped: peers see a crash, and readers' streams end.
     pub(crate) fn abandon(&self) {
+        lock(&self.last_seen).close();
         self.end(self.lifecycle.run_id());
         self.subscribers.close();
         self.watchers.close();
@@ -489,7 +513,8 @@ impl Driver {
             let writing = state_file::lock_within(&driver.writing, QUIESCE_MAX);
             run.kill();
             drop(writing);
-            driver.providers.rest(QUIESCE_MAX);
+            let removals = driver.providers.rest(QUIESCE_MAX);
+            lock(&driver.last_seen).extend(removals);
             driver.end(run_id);
         });
         if let Err(error) = thread {
@@ -515,6 +540,15 @@ impl Driver {
 
     pub(crate) fn status(&self) -> Status {
         self.lifecycle.status()
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.setup().config.enabled
+    }
+
+    /// Whether the node runs by its status, but its runtime does not run its tasks.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.run().is_some_and(|run| run.is_stalled())
     }
 
     pub(crate) fn node_id(&self) -> NodeId {
@@ -620,9 +654,11 @@ impl Driver {
     fn audience(&self) -> RecordListeners {
         let (subscribers, watchers) = (Arc::clone(&self.subscribers), Arc::clone(&self.watchers));
         let providers = Arc::clone(&self.providers);
-        RecordListeners::new(move |of| Heard {
-            changes: subscribers.has_readers() || watchers.watch(of),
-            records: providers.has(of),
+        RecordListeners::new(move |of| {
+            let records = providers.has(of);
+            let changes =
+                subscribers.has_readers() || watchers.watch(of) || (records && operator::is_operator());
+            Heard { changes, records }
         })
     }
 
@@ -682,6 +718,11 @@ impl Driver {
 
     pub(crate) fn has_provider(&self, state_type: &StateType) -> bool {
         self.providers.has(state_type)
+    }
+
+    /// The type of the provider that has this name, if there is one of only one kind.
+    pub(crate) fn provided_type(&self, name: &str) -> Option<StateType> {
+        self.providers.only_named(name)
     }
 
     pub(crate) fn unregister_provider(&self, state_type: &StateType) -> bool {

@@ -64,6 +64,24 @@ impl Providers {
         read(&self.workers).contains_key(state_type)
     }
 
+    pub(super) fn only_named(&self, name: &str) -> Option<StateType> {
+        let workers = read(&self.workers);
+        let mut named = workers.keys().filter(|of| of.as_str() == name);
+        let first = named.next()?;
+        named.next().is_none().then(|| first.clone())
+    }
+
+    pub(super) fn types(&self) -> Vec<StateType> {
+        read(&self.workers).keys().cloned().collect()
+    }
+
+    /// Queues the removal of a record that vanished while the node was stopped.
+    pub(super) fn vanished(&self, removal: SyncableState) {
+        if let Some(worker) = read(&self.workers).get(&removal.state_type) {
+            worker.submit(|queue| queue.vanished.push(removal));
+        }
+    }
+
     /// Queues a record. Returns its worker if the caller must wake it.
     #[must_use]
     pub(super) fn apply(&self, record: SyncableState) -> Option<Arc<Worker>> {
@@ -102,16 +120,20 @@ impl Providers {
         }
     }
 
-    /// Discards queued work and waits for calls in progress, for at most `limit` in total.
-    pub(super) fn rest(&self, limit: Duration) {
+    /// Discards queued work and waits for calls in progress, for at most `limit` in total. Returns the removals that
+    /// were not delivered.
+    pub(super) fn rest(&self, limit: Duration) -> Vec<SyncableState> {
         let workers: Vec<_> = read(&self.workers).values().cloned().collect();
         let end = clock::monotonic() + limit;
+        let mut removals = Vec::new();
         for worker in workers {
+            removals.extend(worker.discard_records());
             if !worker.rest(end.saturating_duration_since(clock::monotonic())) {
                 let state_type = &worker.state_type;
                 tracing::warn!(%state_type, "a provider is still in a call; stopping without waiting for it");
             }
         }
+        removals
     }
 
     /// Ends each thread after its current call.
@@ -174,6 +196,8 @@ impl Quarantine {
 #[derive(Default)]
 struct Queue {
     records: Pending,
+    /// Removals that are due unless the store has the key by the time of their delivery.
+    vanished: Vec<SyncableState>,
     failed: BTreeSet<NodeId>,
     ask: Option<Ask>,
     /// Barriers, dropped when the queue is empty.
@@ -204,6 +228,7 @@ struct Counters {
 
 struct Work {
     batch: Vec<SyncableState>,
+    vanished: Vec<SyncableState>,
     failed: BTreeSet<NodeId>,
     ask: Option<Ask>,
 }
@@ -268,9 +293,17 @@ impl Worker {
         self.enqueue(|queue| queue.closed = true);
     }
 
+    /// Empties the queue of records, and returns the removals among them.
+    fn discard_records(&self) -> Vec<SyncableState> {
+        let mut queue = lock(&self.queue);
+        let mut removals = std::mem::take(&mut queue.vanished);
+        removals
+            .extend(std::mem::take(&mut queue.records).records.into_iter().filter(|record| record.deleted));
+        removals
+    }
+
     fn rest(&self, limit: Duration) -> bool {
         let mut queue = lock(&self.queue);
-        queue.records = Pending::default();
         queue.failed.clear();
         queue.ask = None;
         queue.is_awaited = true;
@@ -306,6 +339,19 @@ impl Worker {
             if let Some(ask) = work.ask {
                 self.ask(ask, &mut digest);
             }
+            // After the offer, so that the provider's own records are in the store again.
+            self.remove_vanished(&work.vanished);
+        }
+    }
+
+    /// Delivers the removals of the keys that the store knows nothing of. It has delivered a record or a tombstone for
+    /// each of the others.
+    fn remove_vanished(&self, removals: &[SyncableState]) {
+        for page in removals.chunks(OFFER_LEN) {
+            let unknown = |core: &Protocol| {
+                page.iter().filter(|removal| core.place_of(removal).is_none()).cloned().collect::<Vec<_>>()
+            };
+            self.apply_all(&self.read(unknown).unwrap_or_default());
         }
     }
 
@@ -320,7 +366,7 @@ impl Worker {
                 queue.records.retain(|record| {
                     let is_to_come = protocol.place_of(record).is_some_and(|place| place >= first);
                     // No page reports a deletion, so keep it unless the key was written again.
-                    !is_to_come || record.deleted && !protocol.is_live(record)
+                    !is_to_come || record.deleted && !protocol.is_shown(record)
                 });
                 let (page, next) = protocol.states_from(&self.state_type, first);
                 (page, next.filter(|_| !queue.closed))
@@ -394,7 +440,7 @@ impl Worker {
         // A node's records are delivered before its failure.
         let failed =
             if queue.records.is_empty() { std::mem::take(&mut queue.failed) } else { BTreeSet::new() };
-        Some(Work { batch, failed, ask: queue.ask.take() })
+        Some(Work { batch, vanished: std::mem::take(&mut queue.vanished), failed, ask: queue.ask.take() })
     }
 
     fn call<R>(&self, call: impl FnOnce(&dyn StateProvider) -> R) -> Option<R> {
@@ -537,7 +583,7 @@ impl Worker {
 
 impl Queue {
     fn is_idle(&self) -> bool {
-        self.records.is_empty() && self.failed.is_empty() && self.ask.is_none()
+        self.records.is_empty() && self.vanished.is_empty() && self.failed.is_empty() && self.ask.is_none()
     }
 }
 

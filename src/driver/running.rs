@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     pin::Pin,
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     task::Poll,
@@ -33,7 +33,7 @@ use crate::{
         identity_reload,
         known_peers::KnownPeers,
         link_history::LinkHistory,
-        log,
+        log, operator,
         routes::{self, AddressHints},
         saved_lists::UnsavedLists,
     },
@@ -57,14 +57,27 @@ const LEAVE_MAX: Duration = Duration::from_millis(2_500);
 const APPLY_MAX: Duration = Duration::from_secs(10);
 /// The sleep of the timer task if the core has no deadline.
 const ALARM_MAX: Duration = Duration::from_secs(3_600);
+/// A node whose timer is this late does not run. By default its peers declare it dead after that time.
+const STALLED: Duration = Duration::from_secs(3);
 /// Revocation lists from peers that may wait for verification, at most 16 MiB each.
 const LISTS_WAITING_MAX: usize = 4;
+
+/// The state that an unsynced node serves from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fallback {
+    /// The state was whole when it was saved or handed over. The cluster may have changed since.
+    Saved,
+    /// The process that handed the state over was synced, and all of its peers had left.
+    Latest,
+}
 
 /// A run's progress in saving.
 #[derive(Default)]
 pub(super) struct Saving {
     /// The saved state is loaded, so a new file would lack nothing.
     pub(super) is_restored: AtomicBool,
+    /// The saved state had all of the cluster's records.
+    pub(super) was_whole: AtomicBool,
     /// A state file exists that this run could not read.
     pub(super) is_unread: AtomicBool,
     pub(super) lists: UnsavedLists,
@@ -80,6 +93,7 @@ pub(crate) struct Running {
     pub(super) peers: Arc<KnownPeers>,
     pub(super) asked: Mutex<SeedWakers>,
     pub(super) saving: Saving,
+    pub(super) fallback: OnceLock<Fallback>,
     pub(super) runtime: Handle,
     /// Another process has taken over the node.
     has_retired: AtomicBool,
@@ -198,6 +212,7 @@ impl Running {
             peers: Arc::clone(&driver.peers),
             asked: Mutex::default(),
             saving: Saving::default(),
+            fallback: OnceLock::new(),
             runtime,
             has_retired: AtomicBool::new(false),
             tasks: Mutex::new(Some(Vec::new())),
@@ -338,10 +353,21 @@ impl Running {
         let (mark, mut taken_over) = mpsc::channel::<()>(1);
         driver.watchers.notify_tables(&TableInput::Synced);
         driver.watchers.notify_tables(&TableInput::Mark(mark.clone()));
-        driver.providers.mark(&mark);
-        drop(mark); // tables and providers drop the clones
+        let must_compare = driver.has_records_to_compare();
+        let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
+        let run = self.this.clone();
         self.spawn(async move {
+            let report_page = || {
+                let run = run.upgrade()?;
+                let driver = run.driver()?;
+                run.read(|core| driver.report_vanished_page(core, peers))
+            };
+            while must_compare && report_page() == Some(true) {
+                tokio::task::yield_now().await;
+            }
+            providers.mark(&mark);
+            drop(mark); // tables and providers drop the clones
             if core_clock::paused().is_some() {
                 // A blocking task keeps paused time from advancing while a provider's thread works.
                 let _ = spawn_blocking(move || taken_over.blocking_recv()).await;
@@ -352,6 +378,12 @@ impl Running {
             }
             synced.send_replace(Some(peers));
         });
+    }
+
+    /// Whether the runtime has stopped running the node's tasks.
+    pub(super) fn is_stalled(&self) -> bool {
+        let due = self.read(Protocol::poll_timeout).flatten();
+        due.is_some_and(|due| self.clock.now().time.since(due) > STALLED)
     }
 
     pub(super) fn presences(
@@ -412,7 +444,14 @@ impl Running {
                     lines.push_first(move || worker.wake());
                 }
             }
-            Output::Change(change) => driver.publish_change(&change),
+            Output::Change(change) => {
+                driver.publish_change(&change);
+                if let Some(record) = operator::written(&core.protocol, &change)
+                    && let Some(worker) = driver.providers.apply(record)
+                {
+                    lines.push_first(move || worker.wake());
+                }
+            }
             Output::Stored(change, epoch) => driver.watchers.publish_stored(&change, epoch),
             Output::NodeFailed(node) => driver.providers.node_failed(&node),
             Output::Forgotten(node) => lines.push(move || drop(lock(&self.history).remove(&node))),
@@ -586,6 +625,9 @@ impl Running {
         }
         if let Some(core) = core {
             core.transport.halt(); // a task may still hold it
+            if let Some(driver) = self.driver() {
+                driver.remember_records(&core.protocol);
+            }
             drop(core); // outside the lock: freeing a large store is slow
         }
     }

@@ -18,11 +18,14 @@ use std::{
 
 use tokio::{task::spawn_blocking, time::timeout};
 
+use self::format::{Basis, StateSummary, StateWriter};
 pub(super) use self::format::{SavedState, parse};
-use self::format::{StateSummary, StateWriter};
 use crate::{
     EventData, EventKind, NodeId,
-    driver::{Driver, core_clock, running::Running},
+    driver::{
+        Driver, core_clock,
+        running::{Fallback, Running},
+    },
     proto::{
         self, Now, Protocol,
         snapshot::{Refused, Slice, Written},
@@ -185,6 +188,7 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     let over = || io::Error::other("the node has stopped");
     let mut out = StateWriter::new(out)?;
     let written_ms = proto::time::wall_ms(clock::wall_now());
+    let basis = if with_records { run.basis() } else { Basis::Synced };
     let types = if with_records { run.read(Protocol::kept_types).ok_or_else(over)? } else { vec![] };
     for of in types {
         let mut written = Written::default();
@@ -204,12 +208,22 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
     let (epoch, clock) = run.read(Protocol::epoch_and_clock).ok_or_else(over)?;
     let seen = |absence: Duration| written_ms.saturating_sub(absence.as_secs().saturating_mul(1_000));
     let peers = run.peers.all().into_iter().map(|(peer, absence)| (peer, seen(absence))).collect();
-    out.finish(&StateSummary { cluster: run.cluster.clone(), epoch, clock, written_ms, peers })
+    out.finish(&StateSummary { cluster: run.cluster.clone(), epoch, clock, written_ms, peers }, basis)
 }
 
 impl SavedState {
     pub(super) fn is_empty(&self) -> bool {
         self.slices.is_empty() && self.summary.peers.is_empty()
+    }
+
+    /// The use of this state while no peer answers; `None` if it has no records, or only a part of the cluster's.
+    pub(super) fn fallback(&self, is_inherited: bool) -> Option<Fallback> {
+        match self.basis {
+            _ if self.slices.is_empty() => None,
+            Basis::Partial => None,
+            Basis::Synced if is_inherited && self.summary.peers.is_empty() => Some(Fallback::Latest),
+            Basis::Synced | Basis::Restored => Some(Fallback::Saved),
+        }
     }
 
     pub(super) fn restore(&self, run: &Running) {
@@ -239,6 +253,16 @@ impl Running {
         self.peers.see(&peers, self.run_id, self.uptime());
     }
 
+    fn basis(&self) -> Basis {
+        if self.read(Protocol::is_synced) == Some(true) {
+            Basis::Synced
+        } else if self.saving.was_whole.load(SeqCst) {
+            Basis::Restored
+        } else {
+            Basis::Partial
+        }
+    }
+
     fn uptime(&self) -> Duration {
         self.clock.now().time.since(proto::Time::ZERO)
     }
@@ -263,7 +287,7 @@ pub(super) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>)
         if is_clock_set(std::mem::replace(&mut looked, now), now) {
             alive.step(Protocol::handle_clock_step);
         }
-        let contents = (hashes.0, if file.with_records { hashes.1 } else { 0 });
+        let contents = (hashes.0, file.with_records.then(|| (hashes.1, alive.basis())));
         let is_saved = written.is_some_and(|(saved, at)| saved == contents && !is_outdated(at, now));
         if is_saved && alive.saving.lists.is_empty() && !alive.saving.is_unread.load(SeqCst) {
             continue;

@@ -32,7 +32,7 @@ use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
 use crate::{
     Error, EventData, EventKind, NodeId, Status,
     driver::{
-        Driver, QUIESCE_MAX, Started,
+        Driver, QUIESCE_MAX, Started, Transition,
         running::Running,
         runtime,
         state_file::{self, InitialState, SavedState},
@@ -244,6 +244,10 @@ impl Driver {
         Ok(started)
     }
 
+    pub(crate) async fn handed_over(&self) {
+        self.lifecycle.handed_over().await;
+    }
+
     async fn serve_until_asked(
         self: &Arc<Self>,
         socket: PathBuf,
@@ -251,6 +255,7 @@ impl Driver {
     ) -> Result<Option<Started>, Error> {
         let listener = UpgradeSocket::open(&socket, initial.is_some())
             .map_err(|source| Error::System { action: "listen on the upgrade socket", source })?;
+        self.announce(Transition::TakeOver(&socket));
         let started = self.start_with(initial).await?;
         if let Some(run) = self.run() {
             run.spawn(accept_successors(listener, Arc::downgrade(&run), Arc::downgrade(self)));
@@ -277,6 +282,7 @@ impl Driver {
         };
         tracing::info!(target: "phalanx::node", "another process takes the node over");
         is_passed_on.store(true, SeqCst);
+        self.announce(Transition::HandOver(&socket));
         match self.pass_on(run, &mut next, port) {
             Ok(()) => {
                 tracing::info!(target: "phalanx::node", "hand-over complete; the last state stays readable");

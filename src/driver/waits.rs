@@ -1,13 +1,16 @@
 //! Runs a caller's waits on the node's runtime, and ends them when the node stops.
 
 use std::{
-    future::poll_fn,
+    future::{pending, poll_fn},
     sync::{Arc, Mutex},
     task::Poll,
     time::Duration,
 };
 
-use tokio::time::timeout;
+use tokio::{
+    runtime::Handle,
+    time::{sleep, timeout},
+};
 
 use crate::{
     Error,
@@ -60,6 +63,21 @@ impl Driver {
         // An abort does not wait for a poll on another thread; this lock does.
         *lock(&slot) = None;
         result
+    }
+
+    /// A timer for a caller that may be on any executor. It runs on the node's runtime, or else on the caller's; without
+    /// either it never ends.
+    pub(crate) fn expiry(driver: Option<&Self>, limit: Duration) -> impl Future<Output = ()> + use<> {
+        let of_node = driver.and_then(Self::run).map(|run| run.runtime.clone());
+        async move {
+            if let Some(runtime) = of_node.or_else(|| Handle::try_current().ok()) {
+                let mut timer = AbortOnDrop(runtime.spawn(async move { sleep(limit).await }));
+                if (&mut timer.0).await.is_ok() {
+                    return;
+                }
+            }
+            pending::<()>().await;
+        }
     }
 
     pub(crate) async fn join(&self, seeds: Vec<Seed>) -> Result<usize, Error> {

@@ -408,6 +408,20 @@ pub enum Error {
         /// The peer.
         node_id: NodeId,
     },
+    /// A write names a provider's type, but with the other kind: shared in place of per-node, or the reverse. Nothing was
+    /// written.
+    #[error(
+        "the provider of {state_type:?} would never receive this write, because its type is {}; write with StateType::{}({state_type:?})",
+        if *is_per_node { "per-node" } else { "shared" },
+        if *is_per_node { "per_node" } else { "shared" }
+    )]
+    #[non_exhaustive]
+    WrongKind {
+        /// The name of the type.
+        state_type: String,
+        /// Whether the provider's type is per-node.
+        is_per_node: bool,
+    },
 }
 
 fn where_to_order(operators: &[NodeId]) -> String {

@@ -115,7 +115,10 @@ pub trait StateProvider: Send + Sync + 'static {
     /// record has `deleted` set and a nil value. Expiry is reported for this node's own records too, with the version
     /// under which the record was written.
     ///
-    /// This node's own writes are delivered in three cases only: at registration, if newer than in
+    /// An operator's writes through this node's control socket count as another node's. After a restart that syncs with a
+    /// peer, a record that has vanished meanwhile is delivered as removed.
+    ///
+    /// The program's own writes are delivered in three cases only: at registration, if newer than in
     /// [`state_digest`](Self::state_digest); after a restart, if an earlier run wrote them; and if an older version was
     /// still queued for the provider, which would otherwise keep that.
     ///

@@ -50,6 +50,29 @@ struct Additions {
     format: u32,
     /// Ascending by slice and position.
     sections: Vec<OptionalPart>,
+    #[serde(skip_serializing_if = "Basis::is_synced")]
+    basis: Basis,
+}
+
+/// The origin of the records in a file. Readers that do not know this field skip it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(in crate::driver) enum Basis {
+    /// The writer was synced, or was of a release that does not say.
+    #[default]
+    Synced,
+    /// The writer was not synced, but had restored a whole state.
+    Restored,
+    /// The writer never had the cluster's whole state.
+    #[serde(other)]
+    Partial,
+}
+
+impl Basis {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands it over so")]
+    fn is_synced(&self) -> bool {
+        *self == Self::Synced
+    }
 }
 
 /// An optional part, and its place among all parts of its slice.
@@ -66,6 +89,7 @@ struct OptionalPart {
 pub(in crate::driver) struct SavedState {
     pub(in crate::driver) summary: StateSummary,
     pub(super) slices: Vec<Bytes>,
+    pub(super) basis: Basis,
 }
 
 /// Writes a state file slice by slice.
@@ -99,8 +123,8 @@ impl<W: Write> StateWriter<W> {
         self.frame(&required.into_bytes())
     }
 
-    pub(super) fn finish(mut self, summary: &StateSummary) -> io::Result<W> {
-        let additions = Additions { format: FORMAT, sections: std::mem::take(&mut self.sections) };
+    pub(super) fn finish(mut self, summary: &StateSummary, basis: Basis) -> io::Result<W> {
+        let additions = Additions { format: FORMAT, sections: std::mem::take(&mut self.sections), basis };
         let head = rmp_serde::to_vec_named(&FileHead { summary, additions }).map_err(io::Error::other)?;
         self.end(&head)
     }
@@ -156,7 +180,7 @@ fn decode(mut frames: Vec<Bytes>) -> Option<SavedState> {
         let slice = frames.get_mut(sections[0].slice)?;
         *slice = with_optional_parts(slice, sections)?;
     }
-    Some(SavedState { summary: codec::decode(&head).ok()?, slices: frames })
+    Some(SavedState { summary: codec::decode(&head).ok()?, slices: frames, basis: additions.basis })
 }
 
 fn with_optional_parts(slice: &Bytes, optional: &[OptionalPart]) -> Option<Bytes> {
@@ -194,7 +218,7 @@ mod tests {
         for slice in slices {
             writer.slice(slice).unwrap();
         }
-        writer.finish(&summary()).unwrap().into()
+        writer.finish(&summary(), Basis::Synced).unwrap().into()
     }
 
     #[test]
@@ -217,6 +241,17 @@ mod tests {
         let mut frames = frames(&file).unwrap();
         assert_eq!(rmp_serde::from_slice::<StateSummary>(&frames.pop().unwrap()).unwrap(), summary());
         assert_eq!(frames, [slice(&[14, 34]), slice(&[14]), slice(&[])]);
+    }
+
+    #[test]
+    fn only_an_unsynced_writer_states_its_basis_and_earlier_readers_skip_it() {
+        for basis in [Basis::Synced, Basis::Restored, Basis::Partial] {
+            let file = StateWriter::new(Vec::new()).unwrap().finish(&summary(), basis).unwrap().into();
+            assert_eq!(parse(&file).unwrap().basis, basis);
+            let head = frames(&file).unwrap().pop().unwrap();
+            assert_eq!(head.windows(5).any(|word| word == b"basis"), basis != Basis::Synced);
+            assert_eq!(rmp_serde::from_slice::<StateSummary>(&head).unwrap(), summary());
+        }
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl Site {
         drop(fleet);
         sleep(EVERY).await;
         for number in 1..=3 {
-            let SavedState { mut summary, slices } =
+            let SavedState { mut summary, slices, basis } =
                 parse(&fs::read(self.path(number)).unwrap().into()).unwrap();
             for time in summary.peers.iter_mut().map(|(_, seen)| seen).chain([&mut summary.written_ms]) {
                 *time = time.saturating_add_signed(-off_ms);
@@ -81,7 +81,7 @@ impl Site {
             for slice in &slices {
                 writer.slice(slice).unwrap();
             }
-            writer.finish(&summary).unwrap();
+            writer.finish(&summary, basis).unwrap();
         }
     }
 
@@ -143,7 +143,7 @@ fn a_damaged_file_is_set_aside_and_one_of_another_cluster_too() {
     let file = StateFile::of(dir.path(), &NodeId::new("lb-1").unwrap(), true, &Arc::default());
     assert!(file.read("edge").1.is_none(), "none is no fault");
     let summary = StateSummary { cluster: "core".into(), ..StateSummary::default() };
-    let other = StateWriter::new(Vec::new()).unwrap().finish(&summary).unwrap();
+    let other = StateWriter::new(Vec::new()).unwrap().finish(&summary, Basis::Synced).unwrap();
     for (contents, words) in [(&b"phalanx state 1\ntorn"[..], "damaged"), (&other, "\"core\"")] {
         fs::write(&file.path, contents).unwrap();
         let (saved, fault) = file.read("edge");

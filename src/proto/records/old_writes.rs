@@ -163,7 +163,9 @@ impl Protocol {
         let page = std::iter::from_fn(|| self.restored.writes.deferred.pop_first()).take(PAGE_LEN);
         let mut page: Vec<_> = page.map(|(_, record)| record).collect();
         page.retain(|record| {
-            self.store.is_kept(&record.state_type) && (!record.deleted || self.is_live(record))
+            let SyncableState { state_type, key, source_node, .. } = record;
+            self.store.is_kept(state_type)
+                && (!record.deleted || self.store.is_live(state_type, key, source_node))
         });
         for of_type in page.chunk_by(|a, b| a.state_type == b.state_type) {
             if self.check_many(of_type, now).is_err() {
@@ -173,7 +175,9 @@ impl Protocol {
             self.take_many(of_type.to_vec(), now);
         }
         // The provider has received the removed records from peers meanwhile.
-        page.retain(|record| record.deleted && !self.is_live(record));
+        page.retain(|record| {
+            record.deleted && !self.store.is_live(&record.state_type, &record.key, &record.source_node)
+        });
         self.io.outputs.extend(page.into_iter().map(Output::Apply));
         self.restored.writes.plan_deferred(&mut self.io, &self.sync_state, now);
     }

@@ -163,9 +163,13 @@ impl Protocol {
         self.store.own_since(record)
     }
 
-    /// Whether any live record is stored under the record's key.
-    pub(crate) fn is_live(&self, record: &SyncableState) -> bool {
-        self.store.is_live(&record.state_type, &record.key, &record.source_node)
+    /// Whether readers see any record under the record's key.
+    pub(crate) fn is_shown(&self, record: &SyncableState) -> bool {
+        let SyncableState { state_type, key, source_node, .. } = record;
+        let epoch = self.store.register_epoch(state_type, key, source_node).unwrap_or(0);
+        self.store.is_live(state_type, key, source_node)
+            && self.store.is_kept(state_type)
+            && self.is_visible(state_type, source_node, epoch)
     }
 
     #[cfg(any(test, feature = "sim"))]

@@ -56,6 +56,7 @@ impl Error {
             | Self::VersionTooHigh { .. }
             | Self::Unreadable { .. }
             | Self::TooManyTypes { .. }
+            | Self::WrongKind { .. }
             | Self::TooLarge { .. } => ErrorKind::InvalidInput,
             Self::Config { .. }
             | Self::NeedsRestart { .. }
