@@ -150,13 +150,13 @@ pub use self::{
     },
 };
 
-/// Formats that the command shares with the library. Not stable API.
+/// Code that the command shares with the library. Not stable API.
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod for_command {
-    #[cfg(feature = "agent")]
-    pub use crate::driver::srv::records as dns;
     pub use crate::util::{human::duration, shown, utc};
+    #[cfg(feature = "agent")]
+    pub use crate::{driver::srv::records as dns, lb::fleet::Names};
 }
 
 /// Runs the manual's code as doc tests.
@@ -168,6 +168,9 @@ mod pages {
     struct GettingStarted;
     #[doc = include_str!("../docs/embedding.md")]
     struct Embedding;
+    #[cfg(feature = "tower")]
+    #[doc = include_str!("../docs/pool.md")]
+    struct Pools;
     #[doc = include_str!("../docs/limits.md")]
     struct RateLimits;
     #[doc = include_str!("../docs/tables.md")]

@@ -147,7 +147,7 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
             targets::known(service, name, false).await?;
             [name.to_owned()].into()
         }
-        None => fleet.all().into_keys().chain(seen.names()).collect(),
+        None => fleet.look_at_all().into_keys().chain(seen.names()).collect(),
     };
     let known = FleetBalancers::of(service.cluster(), fleet);
     let mut pools = BTreeMap::<&str, BTreeSet<String>>::new();
@@ -157,7 +157,7 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
         }
     }
     let row = |name: &String| {
-        let view = fleet.view(name);
+        let view = fleet.look(name);
         let mut row = if only.is_some() { whole(&view) } else { readable_as(&brief(&view)) };
         row.since_ago =
             view.since.and_then(|since| millis(since.elapsed().unwrap_or_default()).as_number().cloned());
@@ -240,7 +240,7 @@ async fn resync(
     sent: &mut BTreeMap<String, Value>,
     client: &mut ControlClient,
 ) -> io::Result<ChangeStream<BackendView>> {
-    let (changes, all) = (fleet.changes(), fleet.all());
+    let (changes, all) = (fleet.look_at_changes(), fleet.look_at_all());
     for name in sent.keys().chain(all.keys()).cloned().collect::<BTreeSet<_>>() {
         let view = all.get(&name);
         send_change(name, view, sent, client).await?;

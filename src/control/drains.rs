@@ -243,7 +243,7 @@ pub(super) async fn undrain(
         if undrained {
             line.note_author(service.cluster(), who);
         }
-        answers.push(Undrained { undrained, state: fleet.view(&key).state, backend: key });
+        answers.push(Undrained { undrained, state: fleet.look(&key).state, backend: key });
     }
     Ok(for_each(fleet, answers, Vec::new()))
 }

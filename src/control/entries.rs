@@ -111,7 +111,7 @@ pub(super) async fn edit(
     edit: &EntryEdit,
 ) -> Result<ForEach<EntryChange>, Refusal> {
     let (cluster, fleet) = (service.cluster(), service.fleet()?);
-    if !fleet.is_synced() && !cluster.config().seeds.is_empty() {
+    if !fleet.has_synced() && !cluster.config().seeds.is_empty() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the edit is merged later
     }
     let writes =
@@ -132,7 +132,7 @@ pub(super) async fn edit(
             fleet.waive_floor(name)?;
         }
         plan::commit(service, fleet, slice::from_ref(write), &edit.who)?;
-        let (view, entry) = (fleet.view(name), fleet.backends().get(name).unwrap_or_default());
+        let (view, entry) = (fleet.look(name), fleet.backends().get(name).unwrap_or_default());
         answers.push(EntryChange {
             backend: name.clone(),
             changed: entry != write.old.effective(),
@@ -191,7 +191,7 @@ pub(super) async fn remove(
     below_floor: bool,
 ) -> Result<EntryRemoval, Refusal> {
     let (cluster, fleet) = (service.cluster(), service.fleet()?);
-    if fleet.backends().get(name).is_none() && !fleet.is_synced() {
+    if fleet.backends().get(name).is_none() && !fleet.has_synced() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the entry may still come
     }
     let listed = fleet.backends().get(name);

@@ -9,7 +9,7 @@ use crate::lb::{Fleet, PoolMargin, steering::Taken};
 /// The margins of the targets' pools at this node, or at the other nodes if only their balancers know those pools.
 pub(super) async fn margins(fleet: &Fleet, targets: &[OrderTarget]) -> Vec<PoolMargin> {
     let is_in_use = |target: &&OrderTarget| {
-        let view = fleet.view(&target.key);
+        let view = fleet.look(&target.key);
         (view.entry.off().is_none() && view.drain.is_none()) || view.held.is_some()
     };
     let taken = |target: &OrderTarget| -> Vec<Taken> {

@@ -50,7 +50,7 @@ impl History {
     /// Also records changes of backend state.
     pub(super) fn follow(&mut self, fleet: &Fleet) {
         let kept = Arc::clone(&self.kept);
-        self.subscriptions.push(fleet.on_change(move |change: &Change<BackendView>| {
+        self.subscriptions.push(fleet.look_on(move |change: &Change<BackendView>| {
             if let Change::Changed { old, new, .. } = change
                 && let Some(event) = event(old.as_deref(), new.as_deref())
             {

@@ -368,7 +368,7 @@ impl Service {
             count(NodeStatus::Alive) >= count(NodeStatus::Dead) + count(NodeStatus::Suspect)
         };
         self.fleet().is_ok_and(|fleet| {
-            fleet.is_current() || (fleet.is_synced() && !fleet.is_frozen() && reaches_half())
+            fleet.is_current() || (fleet.has_synced() && !fleet.is_frozen() && reaches_half())
         })
     }
 

@@ -82,7 +82,7 @@ pub(super) async fn margins_after(fleet: &Fleet, writes: &[EntryWrite]) -> Vec<P
             );
         }
     }
-    leaving.retain(|(name, _)| fleet.view(name).state == BackendState::Ready);
+    leaving.retain(|(name, _)| fleet.look(name).state == BackendState::Ready);
     // A pool loses nothing if a balancer's own configuration has these backends too.
     let losing: BTreeSet<_> = fleet.margins_of(&leaving, true).into_iter().map(|it| Some(it.pool)).collect();
     taken.extend(leaving.into_iter().filter(|(_, pool)| losing.contains(pool) || fleet.is_frozen()));
@@ -138,7 +138,7 @@ fn gained<'a>(fleet: &Fleet, writes: &'a [EntryWrite]) -> BTreeMap<&'a str, usiz
     let mut gained = BTreeMap::new();
     for EntryWrite { name, old, new, .. } in writes {
         for pool in served(new).difference(&served(old)) {
-            let view = fleet.view(name);
+            let view = fleet.look(name);
             if view.drain.is_none() && matches!(view.state, BackendState::Ready | BackendState::Disabled) {
                 *gained.entry(*pool).or_default() += 1;
             }

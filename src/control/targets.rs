@@ -292,12 +292,12 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
 pub(super) async fn known(service: &Service, name: &str, can_force: bool) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
     if fleet.backends().get(name).is_some()
-        || fleet.view(name).drain.is_some()
+        || fleet.look(name).drain.is_some()
         || !fleet.margins(name).is_empty()
     {
         return Ok(());
     }
-    let mut names: BTreeSet<String> = fleet.all().into_keys().collect();
+    let mut names: BTreeSet<String> = fleet.look_at_all().into_keys().collect();
     if !names.contains(name) {
         // A backend without checks or orders is known only to the balancers that use it.
         names.extend(service.shared.everywhere.ask(fleet).await?.names());

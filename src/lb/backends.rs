@@ -221,6 +221,9 @@ impl<'de> Deserialize<'de> for Backend {
 
 /// The shared list of backends, by name. An entry outlives the node through which it was written.
 ///
+/// With [`enabled = false`](crate::Config::enabled) the list takes writes too, and belongs to this process alone. If the
+/// node is switched on later, the cluster's list replaces it.
+///
 /// A cheap handle; the table is detached when the last clone is dropped.
 ///
 /// # Examples
@@ -275,6 +278,10 @@ impl Backends {
         let name = name.as_ref();
         Self::check_name(name)?;
         backend.check_new()?;
+        if self.0.is_private() {
+            self.0.set_private(name, Some(backend.normalised()));
+            return Ok(());
+        }
         let (driver, past) = (self.0.driver().ok_or(Error::NotRunning)?, self.0.look(|list| list.past(name)));
         let stamp = |core: &mut Core, now| {
             let last = core.last_write(&StateType::shared(TYPE), name);

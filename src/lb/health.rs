@@ -7,14 +7,15 @@ mod judge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, atomic::Ordering::SeqCst};
-use std::{fmt, net::SocketAddr, time::SystemTime};
+use std::time::{Duration, SystemTime};
+use std::{fmt, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{duty::HealthLogic, judge::Judge};
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, check};
-use crate::driver::{Publishable, Subscribers};
+use crate::driver::{Driver, Publishable, Subscribers};
 use crate::{Cluster, Error, NodeId, Subscription, util::clock};
 
 /// Whether a target is up.
@@ -109,6 +110,9 @@ mod address {
     }
 }
 
+/// The time limit of [`HealthTable::check_with`]. It is long, so that it cuts short no limit of the check's own.
+const CHECK_MAX: Duration = Duration::from_secs(30);
+
 const SERVICE: &str = "service:";
 
 /// The target under which to report on a service whose backend's name stands for several services. A
@@ -160,6 +164,19 @@ impl Health {
     #[must_use]
     pub fn unhealthy(reason: impl Into<String>) -> Self {
         Self::new(HealthStatus::Unhealthy, reason)
+    }
+
+    /// The result of a program's check.
+    pub(super) fn of<T>(result: Result<T, impl fmt::Display>) -> Self {
+        match result {
+            Ok(_) => Self::healthy(),
+            // 256 characters fit in the 1,024 bytes of a reason.
+            Err(fault) => Self::unhealthy(fault.to_string().chars().take(256).collect::<String>()),
+        }
+    }
+
+    pub(super) fn timed_out(limit: Duration) -> Self {
+        Self::unhealthy(format!("no answer within {limit:?}"))
     }
 
     /// Compares two reports, ignoring the time, and the streak counters unless `counts` is set.
@@ -502,6 +519,8 @@ impl HealthTable {
     /// error as the reason. If it is not this node's turn, `check` is dropped without being polled. Call it at every
     /// interval for every target, like [`should_check`](Self::should_check).
     ///
+    /// A check that has not ended after 30 s is dropped, and has failed. That needs a running node, or a caller on tokio.
+    ///
     /// # Errors
     /// Any error of [`report`](Self::report).
     ///
@@ -521,10 +540,11 @@ impl HealthTable {
         if !self.should_check(target) {
             return Ok(());
         }
-        let health = match check.await {
-            Ok(_) => Health::healthy(),
-            // 256 characters fit in the 1,024 bytes of a reason.
-            Err(fault) => Health::unhealthy(fault.to_string().chars().take(256).collect::<String>()),
+        let expiry = Driver::expiry(self.0.table.driver().as_deref(), CHECK_MAX);
+        let health = tokio::select! {
+            biased;
+            result = check => Health::of(result),
+            () = expiry => Health::timed_out(CHECK_MAX),
         };
         self.report(target, health)
     }

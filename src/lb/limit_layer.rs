@@ -1,7 +1,7 @@
 //! A tower layer that holds the requests of axum, hyper and tonic servers to a rate for the whole fleet.
 
 use std::task::{Context, Poll};
-use std::{fmt, mem, pin::Pin, sync::Arc, time::Duration};
+use std::{cmp::Reverse, fmt, mem, pin::Pin, sync::Arc, time::Duration};
 
 use http::{
     HeaderMap, HeaderValue, Request, Response, StatusCode,
@@ -11,16 +11,18 @@ use http::{
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::{Decision, Limits, Rate};
+use super::{Charge, Decision, LimitRules, Limits, Rate};
 
+const LIMIT: &str = "x-ratelimit-limit";
 const REMAINING: &str = "x-ratelimit-remaining";
+const RESET: &str = "x-ratelimit-reset";
 
 type KeyFn = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 
-/// A tower layer that limits requests by a key, over all nodes together.
+/// A tower layer that limits requests by a key, over all nodes together. Needs the feature `tower`.
 ///
 /// A denied request gets 429 with `Retry-After`, or `RESOURCE_EXHAUSTED` if it is gRPC. Answers carry
-/// `X-RateLimit-Limit`, `-Remaining` and `-Reset`.
+/// `X-RateLimit-Limit`, `-Remaining` and `-Reset`, unless the service has set any of them itself.
 ///
 /// Stacked layers report the limit with the fewest requests left. An outer layer counts a request that an inner one
 /// denies, so put the narrowest limit outside. Layers with equal keys and rates share a bucket.
@@ -39,10 +41,20 @@ type KeyFn = dyn Fn(&Parts) -> Option<String> + Send + Sync;
 #[must_use]
 pub struct LimitLayer {
     limits: Limits,
-    rate: Rate,
+    rates: Rates,
     key: Arc<KeyFn>,
     wait: Option<Duration>,
 }
+
+#[derive(Clone, Debug)]
+enum Rates {
+    Fixed(Rate),
+    ByRules(LimitRules),
+}
+
+/// The extension of a response whose headers a layer has written: the requests that are left by them.
+#[derive(Clone)]
+struct Reported(u64);
 
 impl LimitLayer {
     /// Limits each key to `rate`. A request for which `key` returns `None` is not limited.
@@ -51,7 +63,29 @@ impl LimitLayer {
         rate: Rate,
         key: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        Self { limits, rate, key: Arc::new(key), wait: None }
+        Self { limits, rates: Rates::Fixed(rate), key: Arc::new(key), wait: None }
+    }
+
+    /// Limits each key by the fleet's [rules](LimitRules::applying), as an agent does, so that `phalanx limits set` takes
+    /// effect at once. A request without a key or a rule is not limited, and a dry run denies nothing.
+    ///
+    /// # Examples
+    /// ```
+    /// use phalanx::lb::{LimitLayer, LimitRules, Limits};
+    /// # fn example(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
+    /// // phalanx limits set users 'api/user=*' 100/s
+    /// let layer = LimitLayer::by_rules(Limits::attach(cluster)?, LimitRules::attach(cluster)?, |request| {
+    ///     Some(format!("api/user={}", request.headers.get("x-user")?.to_str().ok()?))
+    /// });
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn by_rules(
+        limits: Limits,
+        rules: LimitRules,
+        key: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { limits, rates: Rates::ByRules(rules), key: Arc::new(key), wait: None }
     }
 
     /// Sets how long a request may wait for its key's keeper; by default [`Limits::usual_wait`]. Less than a round trip makes
@@ -59,12 +93,36 @@ impl LimitLayer {
     pub fn wait(self, wait: Duration) -> Self {
         Self { wait: Some(wait), ..self }
     }
+
+    /// Charges a request. Returns the limit that denies it for longest, or else the one with the fewest requests left.
+    async fn decide(&self, key: String) -> Option<(Rate, Decision)> {
+        let wait = self.wait.unwrap_or_else(|| self.limits.usual_wait());
+        let rules = match &self.rates {
+            Rates::Fixed(rate) => return Some((*rate, self.limits.check_within(key, *rate, 1, wait).await)),
+            Rates::ByRules(rules) => rules.applying(&key),
+        };
+        let charges = |is_dry_run: bool| -> Vec<Charge> {
+            let rules = rules.iter().filter(|(_, rule)| rule.dry_run == is_dry_run && !rule.is_unlimited());
+            rules.map(|(name, rule)| rule.charge(name, &key)).collect()
+        };
+        let enforced = charges(false);
+        let decisions = self.limits.check_all(&enforced, wait).await;
+        if decisions.iter().all(Decision::is_allowed) {
+            // A dry run only counts, so the request does not wait for its keeper.
+            self.limits.check_all(&charges(true), Duration::ZERO).await;
+        }
+        let rulings = enforced.iter().map(|charge| charge.rate).zip(decisions);
+        rulings.min_by_key(|(_, decision)| match decision {
+            Decision::Denied { retry_after } => (Reverse(Some(*retry_after)), 0),
+            Decision::Allowed { remaining } => (Reverse(None), *remaining),
+        })
+    }
 }
 
 impl fmt::Debug for LimitLayer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LimitLayer")
-            .field("rate", &self.rate)
+            .field("rates", &self.rates)
             .field("wait", &self.wait)
             .finish_non_exhaustive()
     }
@@ -78,7 +136,7 @@ impl<S> Layer<S> for LimitLayer {
     }
 }
 
-/// A service behind a [`LimitLayer`]. It needs a tokio runtime with timers.
+/// A service behind a [`LimitLayer`]. It needs a tokio runtime with timers, and the feature `tower`.
 #[derive(Clone, Debug)]
 pub struct RateLimited<S> {
     inner: S,
@@ -109,11 +167,11 @@ where
         let request = Request::from_parts(head, body);
         Box::pin(async move {
             let Some(key) = key else { return inner.call(request).await };
-            let LimitLayer { limits, rate, wait, .. } = layer;
-            match limits.check_within(key, rate, 1, wait.unwrap_or_else(|| limits.usual_wait())).await {
+            let Some((rate, decision)) = layer.decide(key).await else { return inner.call(request).await };
+            match decision {
                 Decision::Allowed { remaining } => {
                     let mut response = inner.call(request).await?;
-                    report(response.headers_mut(), rate, remaining, seconds(rate.time_to_fill(remaining)));
+                    report(&mut response, rate, remaining, seconds(rate.time_to_fill(remaining)));
                     Ok(response)
                 }
                 Decision::Denied { retry_after } => Ok(denial(request.headers(), rate, retry_after)),
@@ -124,8 +182,8 @@ where
 
 fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) -> Response<B> {
     let (mut response, retry_after) = (Response::default(), seconds(retry_after).max(1));
+    report(&mut response, rate, 0, retry_after);
     let headers = response.headers_mut();
-    report(headers, rate, 0, retry_after);
     headers.insert(RETRY_AFTER, retry_after.into());
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     match request.get(CONTENT_TYPE).filter(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
@@ -140,14 +198,20 @@ fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) ->
     response
 }
 
-/// Writes the headers, unless an inner layer has reported a limit that is at least as close.
-fn report(headers: &mut HeaderMap, rate: Rate, remaining: u64, reset: u64) {
-    let inner = headers.get(REMAINING).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    if inner.is_none_or(|inner| remaining < inner) {
-        headers.insert("x-ratelimit-limit", rate.count().into());
-        headers.insert(REMAINING, remaining.into());
-        headers.insert("x-ratelimit-reset", reset.into());
+/// Writes the headers, unless the service has its own, or an inner layer has reported a limit that is at least as close.
+fn report<B>(response: &mut Response<B>, rate: Rate, remaining: u64, reset: u64) {
+    let may_write = match response.extensions().get() {
+        Some(Reported(inner)) => remaining < *inner,
+        None => [LIMIT, REMAINING, RESET].into_iter().all(|name| !response.headers().contains_key(name)),
+    };
+    if !may_write {
+        return;
     }
+    response.extensions_mut().insert(Reported(remaining));
+    let headers = response.headers_mut();
+    headers.insert(LIMIT, rate.count().into());
+    headers.insert(REMAINING, remaining.into());
+    headers.insert(RESET, reset.into());
 }
 
 fn seconds(span: Duration) -> u64 {

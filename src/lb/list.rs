@@ -44,8 +44,21 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
         Ok(())
     }
 
+    /// Whether the cluster is switched off, so that the list is this process's alone.
+    pub(super) fn is_private(&self) -> bool {
+        self.driver().is_some_and(|driver| !driver.is_enabled())
+    }
+
+    /// Sets or removes an entry of a private list. Returns whether it was listed.
+    pub(super) fn set_private(&self, name: &str, entry: Option<V>) -> bool {
+        self.act(|logic, _, changes| logic.set_private(name, entry, changes))
+    }
+
     /// Removes an entry. Returns whether it was listed.
     pub(super) fn remove(&self, name: &str) -> Result<bool, Error> {
+        if self.is_private() {
+            return Ok(self.set_private(name, None));
+        }
         let of = self.look(|list| list.state_type.clone());
         let driver = self.driver().ok_or(Error::NotRunning)?;
         let removed = driver.command(|protocol, now| {
@@ -159,6 +172,20 @@ impl<V: ListEntry> SharedList<V> {
             );
         }
         self.show(&key, None, changes);
+    }
+
+    /// Stores an entry that has no record. If the node is switched on later, the cluster's list replaces all such entries.
+    fn set_private(&mut self, name: &str, entry: Option<V>, changes: &mut Changes<V>) -> bool {
+        let key = shared_key(&self.stored, name);
+        let was_listed = self.views.get(&key).is_some();
+        self.stored.remove(&key);
+        if entry.is_some() {
+            let version = (0, self.me.clone());
+            let stored = Stored { version, is_removed: false, reading: self.reading, past: Box::default() };
+            self.stored.insert(Arc::clone(&key), stored);
+        }
+        self.show(&key, entry, changes);
+        was_listed
     }
 
     fn show(&mut self, key: &Arc<str>, new: Option<V>, changes: &mut Changes<V>) {

@@ -25,6 +25,7 @@ pub(crate) mod limits;
 mod list;
 pub(crate) mod live_nodes;
 pub(crate) mod observations;
+mod pool;
 pub(crate) mod registers;
 mod sharded;
 mod small_map;
@@ -35,8 +36,6 @@ mod tests;
 pub(crate) mod value;
 pub(crate) mod views;
 
-#[cfg(feature = "tower")]
-pub use self::limit_layer::{LimitLayer, RateLimited};
 pub use self::{
     backends::{Backend, BackendLabels, Backends},
     circuit_breaker::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
@@ -56,8 +55,14 @@ pub use self::{
         Limited, Limits, Rate, client_key,
     },
     live_nodes::ONLOOKER,
+    pool::{NoBackend, Picked, Pool},
     steering::{Evidence, FloorRules, Hold, HoldCause, IpNetwork, MinReady, PoolMargin, PoolMember},
     table::{Change, ChangeStream},
+};
+#[cfg(feature = "tower")]
+pub use self::{
+    limit_layer::{LimitLayer, RateLimited},
+    pool::{PoolBody, PoolFuture, PoolLayer, PoolService},
 };
 
 #[cfg(all(feature = "control", unix))]

@@ -192,6 +192,9 @@ struct Shared<H: TableLogic> {
     /// The number of the node's last run whose initial sync the table has fully applied.
     synced_run: AtomicU64,
     on_synced: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// The table has applied the saved state that an unsynced node has fallen back on.
+    is_restored: AtomicBool,
+    on_restored: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// `TooManyTypes` was already logged.
     has_warned: AtomicBool,
 }
@@ -215,6 +218,8 @@ impl<H: TableLogic> AttachedTable<H> {
             closed: AtomicBool::new(false),
             synced_run: AtomicU64::new(0),
             on_synced: OnceLock::new(),
+            is_restored: AtomicBool::new(false),
+            on_restored: OnceLock::new(),
             has_warned: AtomicBool::new(false),
         });
         let mut table = Self { shared, types, feeder: None, views, node }; // detaches on an early return
@@ -278,6 +283,14 @@ impl<H: TableLogic> AttachedTable<H> {
     pub(super) fn on_synced(&self, hook: impl Fn() + Send + Sync + 'static) {
         let hook = self.shared.on_synced.get_or_init(|| Box::new(hook));
         if self.is_current() {
+            hook();
+        }
+    }
+
+    /// Like `on_synced`, for the saved state that an unsynced node has fallen back on.
+    pub(super) fn on_restored(&self, hook: impl Fn() + Send + Sync + 'static) {
+        let hook = self.shared.on_restored.get_or_init(|| Box::new(hook));
+        if self.shared.is_restored.load(SeqCst) {
             hook();
         }
     }
@@ -364,6 +377,14 @@ impl<H: TableLogic> Shared<H> {
         // Stored first, so that a hook that is being registered runs at least once.
         self.synced_run.store(run, SeqCst);
         if let Some(hook) = self.on_synced.get().filter(|_| run != 0) {
+            hook();
+        }
+    }
+
+    fn note_restored(&self) {
+        if !self.is_restored.swap(true, SeqCst)
+            && let Some(hook) = self.on_restored.get()
+        {
             hook();
         }
     }
@@ -548,8 +569,10 @@ impl<H: TableLogic> Feeder<H> {
 
     /// Reads and applies one slice of changes.
     fn turn(&mut self, shared: &Shared<H>, cx: &mut Context<'_>) -> Turn {
-        let Some(slice) = self.read_slice(cx) else { return Turn::Over };
         let Some(driver) = self.driver.upgrade() else { return Turn::Over };
+        // Asked first: the restored records are then in the streams already.
+        let has_fallen_back = self.is_reading && driver.fallback().is_some();
+        let Some(slice) = self.read_slice(cx) else { return Turn::Over };
         let is_full = slice.len() >= SLICE;
         let mut members = self.live_until.is_some_and(|until| until <= shared.now());
         let (mut records, mut lagged) = (Vec::new(), false);
@@ -593,6 +616,10 @@ impl<H: TableLogic> Feeder<H> {
         }
         if !self.is_reading {
             self.marks.clear();
+        } else if has_fallen_back {
+            shared.note_restored();
+        } else if driver.fallback().is_some() {
+            return Turn::Busy; // it has fallen back during this turn
         }
         Turn::Idle
     }

@@ -32,13 +32,38 @@ impl<V> Views<V> {
         look(read(self.shards.of(key)).get(key).map(Borrow::borrow))
     }
 
-    pub(super) fn get_or(&self, key: &str, make: impl FnOnce(Arc<str>) -> V) -> Arc<V> {
-        if let Some(stored) = self.get(key) {
-            return stored;
+    /// Returns a key's view, which `make` creates if there is none. No removal comes between finding it and `touch`.
+    pub(super) fn get_or(
+        &self,
+        key: &str,
+        make: impl FnOnce(Arc<str>) -> V,
+        touch: impl FnOnce(&V),
+    ) -> Arc<V> {
+        let shard = self.shards.of(key);
+        if let Some(stored) = read(shard).get(key) {
+            touch(stored);
+            return Arc::clone(stored);
         }
         let key: Arc<str> = key.into();
-        let mut shard = write(self.shards.of(&key));
-        Arc::clone(shard.entry(Arc::clone(&key)).or_insert_with(|| Arc::new(make(key))))
+        let mut shard = write(shard);
+        let stored = shard.entry(Arc::clone(&key)).or_insert_with(|| Arc::new(make(key)));
+        touch(stored);
+        Arc::clone(stored)
+    }
+
+    /// Removes a key's view if it is obsolete. The hook is not called.
+    pub(super) fn remove_if(&self, key: &str, is_obsolete: impl FnOnce(&V) -> bool) {
+        let mut shard = write(self.shards.of(key));
+        if shard.get(key).is_some_and(|view| is_obsolete(view)) {
+            shard.remove(key);
+        }
+    }
+
+    /// Removes the views that are not to be kept. The hook is not called.
+    pub(super) fn retain(&self, keep: impl Fn(&Arc<V>) -> bool) {
+        for shard in self.shards.all() {
+            write(shard).retain(|_, view| keep(view));
+        }
     }
 
     /// Replaces a key's view or removes it, and returns the old one.

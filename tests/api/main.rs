@@ -6,6 +6,8 @@ mod cluster;
 mod coming_back;
 mod contract;
 mod direct;
+#[cfg(unix)]
+mod embedding;
 mod fleet;
 mod functions;
 mod lb;

@@ -12,6 +12,8 @@ mod checking;
 mod cli;
 mod defaults;
 mod enrolment;
+#[cfg(all(target_os = "linux", feature = "tower"))]
+mod examples;
 mod files;
 mod grants;
 mod kills;

@@ -1,12 +1,16 @@
 //! Nodes of the library on real sockets, and a record of their events.
 
 use std::{
+    collections::BTreeMap,
     net::Ipv4Addr,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use phalanx::{Authority, Cluster, ClusterEvent, Config, EventData, EventKind, Identity, NodeId, StateType};
+use phalanx::{
+    Applied, Authority, Cluster, ClusterEvent, Config, EventData, EventKind, Identity, NodeId, StateProvider,
+    StateType, SyncableState,
+};
 
 use crate::support::wait::until;
 
@@ -106,5 +110,46 @@ impl Log {
 
     pub(crate) fn kinds(&self) -> Vec<EventKind> {
         self.0.lock().unwrap().iter().map(|event| event.kind).collect()
+    }
+}
+
+/// The provider of docs/embedding.md.
+pub(crate) struct Weights(StateType, Mutex<BTreeMap<String, u32>>);
+
+impl Weights {
+    pub(crate) fn at(cluster: &Cluster) -> Arc<Self> {
+        Self::of_type(cluster, "weights".into())
+    }
+
+    pub(crate) fn of_type(cluster: &Cluster, state_type: StateType) -> Arc<Self> {
+        let weights = Arc::new(Self(state_type, Mutex::default()));
+        cluster.register_provider(weights.clone()).unwrap();
+        weights
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<String, u32> {
+        self.1.lock().unwrap().clone()
+    }
+}
+
+impl StateProvider for Weights {
+    fn provider_type(&self) -> StateType {
+        self.0.clone()
+    }
+
+    fn sync_state(&self) -> Vec<SyncableState> {
+        Vec::new()
+    }
+
+    fn apply_remote_state(&self, states: Vec<SyncableState>) -> Applied {
+        let mut weights = self.1.lock().unwrap();
+        for state in states {
+            if state.deleted {
+                weights.remove(&state.key);
+            } else {
+                weights.insert(state.key, state.value.decode().unwrap_or_default());
+            }
+        }
+        Applied::default()
     }
 }

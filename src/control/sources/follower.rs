@@ -153,7 +153,7 @@ impl SourceFollower {
         let mut writes = Vec::new();
         for name in draining {
             let since = self.draining.entry(name.clone()).or_insert_with(clock::monotonic);
-            if fleet.view(name).state == BackendState::Ready {
+            if fleet.look(name).state == BackendState::Ready {
                 *since = clock::monotonic(); // the floor holds the drain, so it has not begun
                 continue;
             }
@@ -177,7 +177,7 @@ impl SourceFollower {
     /// Drains as many of these backends as the floors allow. Returns whether there was one.
     async fn drain(&mut self, fleet: &Fleet, names: Vec<String>) -> Result<bool, Error> {
         let (mut ready, unused): (Vec<_>, Vec<_>) =
-            names.into_iter().partition(|name| fleet.view(name).state == BackendState::Ready);
+            names.into_iter().partition(|name| fleet.look(name).state == BackendState::Ready);
         let taken: Vec<_> = ready.iter().map(|name| (name.clone(), None)).collect();
         let margins = plan::margins_at_all_nodes(fleet, &taken).await;
         let lacking =

@@ -1,13 +1,13 @@
-//! Counts the requests and connections that this node's program and external balancers have open, for drain progress.
+//! Sums up the requests and connections that this node's program and external balancers have open, for drain progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, RwLock};
 
 use super::evidence::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer};
-use crate::lb::{failures::Failures, views::Views};
+use super::program::ProgramLoad;
+use crate::lb::views::Views;
 use crate::util::sync::{read, write};
 
 /// The name under which the embedding program is listed among the balancers.
@@ -24,31 +24,16 @@ pub(super) enum LocalLoad {
     },
 }
 
-/// The program's open requests and recent failures for a target.
-pub(in crate::lb) struct Count {
-    pub(in crate::lb) target: Arc<str>,
-    pub(in crate::lb) open: AtomicU64,
-    pub(in crate::lb) failures: Failures,
-}
-
-impl Count {
-    fn new(target: Arc<str>) -> Self {
-        Self { target, open: AtomicU64::new(0), failures: Failures::default() }
-    }
-}
-
 /// The load of this node's program and balancers.
 #[derive(Default)]
 pub(crate) struct Locals {
-    program: Views<Count>,
+    pub(in crate::lb) program: ProgramLoad,
     /// The program goes by a [`Fleet`](crate::lb::Fleet), which counts for it.
     is_fleet: AtomicBool,
     /// The node tells the others whether its load outlasts it. An onlooker need not.
     is_announced: AtomicBool,
-    /// The program has asked whether a target takes requests.
-    has_asked: AtomicBool,
-    /// The program has counted a request.
-    has_counted: AtomicBool,
+    /// The program had requests open when the node last left.
+    left_with_requests: AtomicBool,
     balancers: RwLock<BTreeMap<String, BalancerView>>,
     /// This node may decline a drain, so it must decide on an order before it reports progress.
     pub(crate) may_hold: AtomicBool,
@@ -62,10 +47,15 @@ impl Locals {
         self.is_announced.store(is_announced, SeqCst);
     }
 
-    /// Whether a balancer of this node would go on serving after the node has left; `None` if the node does not say.
+    pub(in crate::lb) fn note_leave(&self) {
+        self.left_with_requests.store(self.program.all().values().any(|open| *open > 0), SeqCst);
+    }
+
+    /// Whether a balancer or the program would go on serving after the node has left; `None` if the node does not say.
     pub(super) fn outlasts_node(&self) -> Option<bool> {
         let runs = |balancer: &BalancerView| balancer.status().condition != BalancerCondition::Stopped;
-        self.is_announced.load(SeqCst).then(|| read(&self.balancers).values().any(runs))
+        let outlasts = self.left_with_requests.load(SeqCst) || read(&self.balancers).values().any(runs);
+        self.is_announced.load(SeqCst).then_some(outlasts)
     }
 
     pub(crate) fn set_hold(&self, target: &Arc<str>, why: Option<String>) {
@@ -74,19 +64,6 @@ impl Locals {
 
     pub(super) fn hold(&self, target: &str) -> Option<String> {
         self.holds.get(target).map(Arc::unwrap_or_clone)
-    }
-
-    /// Runs on the request path, so only the first call writes.
-    pub(in crate::lb) fn note_asked(&self) {
-        if !self.has_asked.load(Relaxed) {
-            self.has_asked.store(true, SeqCst);
-        }
-    }
-
-    /// The program's counter for a target, and whether this is the first call for any target.
-    pub(in crate::lb) fn count(&self, target: &str) -> (Arc<Count>, bool) {
-        let is_first = !self.has_counted.load(Relaxed) && !self.has_counted.swap(true, SeqCst);
-        (self.program.get_or(target, Count::new), is_first)
     }
 
     /// Registers a balancer and returns its name, numbered if the name was taken.
@@ -141,10 +118,9 @@ impl Locals {
     /// The load of each balancer, including the program.
     pub(in crate::lb) fn all(&self) -> BTreeMap<String, BalancerView> {
         let mut all = read(&self.balancers).clone();
-        if self.has_counted.load(SeqCst) {
-            let carried = |count: &Count| Carried { open: count.open.load(SeqCst), obeys: true };
+        if self.program.is_counting() {
             let counts = self.program.all().into_iter();
-            let carried = counts.map(|(target, count)| (target, carried(&count))).collect();
+            let carried = counts.map(|(target, open)| (target, Carried { open, obeys: true })).collect();
             all.insert(PROGRAM.into(), BalancerView { carried, ..BalancerView::default() });
         }
         all
@@ -182,7 +158,7 @@ impl Locals {
     }
 
     pub(super) fn stand(&self, target: &str) -> LocalLoad {
-        let program = self.program.look(target, |count| count.map(|count| count.open.load(SeqCst)));
+        let program = self.program.counted(target);
         let balancers = read(&self.balancers);
         let of_program = program.map(|count| {
             if count == 0 { DrainAnswer::Drained } else { DrainAnswer::Open { count, why: None } }
@@ -200,9 +176,8 @@ impl Locals {
         if !balancers.is_empty() {
             return LocalLoad::HasNot;
         }
-        let (has_counted, has_asked) = (self.has_counted.load(SeqCst), self.has_asked.load(SeqCst));
         // A program that sends requests without counting them reports completion itself.
-        if self.is_fleet.load(SeqCst) && (has_counted || !has_asked) {
+        if self.is_fleet.load(SeqCst) && self.program.open_at(target).is_some() {
             LocalLoad::Has { open: 0, answer: DrainAnswer::Drained }
         } else {
             LocalLoad::Unknown

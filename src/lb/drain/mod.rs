@@ -1,10 +1,12 @@
 //! Shared drains: orders that outlive the node they were given through, and each node's progress with them.
 //!
-//! `orders` has the logic; `carried` counts this node's open requests, and `evidence` is a balancer's report.
+//! `orders` has the logic; `carried` sums up this node's open requests, `program` counts those of the program, and
+//! `evidence` is a balancer's report.
 
 mod carried;
 mod evidence;
 mod orders;
+mod program;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,8 +22,9 @@ pub(crate) use self::orders::{Drained, Progress};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use self::orders::{key_of, name_of};
 pub(super) use self::{
-    carried::{Count, Locals, PROGRAM},
-    orders::{TARGET_LEN_MAX, parts_of},
+    carried::{Locals, PROGRAM},
+    orders::{EarlierLoad, TARGET_LEN_MAX, parts_of},
+    program::Count,
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, check, live_nodes::ABSENCE, views::Views};
@@ -369,7 +372,7 @@ impl Drains {
     }
 
     fn advance(&self, target: &str, open: u64, done: bool) -> Result<(), Error> {
-        self.0.locals.note_asked(); // this program reports progress itself
+        self.0.locals.program.note_asked(); // this program reports progress itself
         let is_ordered = self.0.table.act(|logic, _, changes| logic.advance(target, open, done, changes));
         if is_ordered { Ok(()) } else { Err(Error::NotDraining { target: target.into() }) }
     }
@@ -395,13 +398,17 @@ impl Drains {
     #[must_use]
     pub fn is_active(&self, target: impl AsRef<str>) -> bool {
         let target = target.as_ref();
-        self.0.locals.note_asked();
+        self.0.locals.program.note_asked();
         if self.0.table.views().look(target, |view| view.is_none()) {
             return true;
         }
-        // A program that keeps asking has the target, and may have connections to it.
-        self.0.asked.look(target, |asked| _ = asked.map(|asked| asked.store(true, SeqCst)));
+        self.note_interest(target);
         false
+    }
+
+    /// Notes a question about a drained target. A program that keeps asking has the target, and may have connections to it.
+    pub(super) fn note_interest(&self, target: &str) {
+        self.0.asked.look(target, |asked| _ = asked.map(|asked| asked.store(true, SeqCst)));
     }
 
     /// Every target for which an order is in force.
@@ -508,6 +515,12 @@ impl Drains {
     /// Updates drain progress after the local load on one target, or on all, has changed.
     pub(super) fn note_locals(&self, target: Option<&str>) {
         self.0.table.act(|logic, now, changes| logic.note_locals(target, false, now, changes));
+    }
+
+    /// Updates drain progress with the load of the processes that had this node before.
+    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+    pub(super) fn note_earlier(&self, load: Option<EarlierLoad>) {
+        self.0.table.act(|logic, _, changes| logic.note_earlier(load, changes));
     }
 }
 

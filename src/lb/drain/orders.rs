@@ -21,8 +21,8 @@ use crate::{NodeId, StateChange, StateType, SyncableState};
 
 /// Separates target and order name in a key.
 const DIVIDER: char = '#';
-/// The key of a node's report on itself, which is there before any order: `outlasts` if it has balancers that would go on
-/// serving without it, and otherwise `apart`. Earlier releases take it for a target that nobody drains.
+/// The key of a node's report on itself, which is there before any order: `outlasts` if it has balancers or requests that
+/// would go on without it, and otherwise `apart`. Earlier releases take it for a target that nobody drains.
 const OF_NODE: &str = "#balancers";
 
 /// A node's progress report for a target.
@@ -45,6 +45,9 @@ pub(crate) struct Progress {
     #[serde(skip_serializing_if = "Option::is_none")]
     unknown: Option<String>,
 }
+
+/// The open requests of the processes that had this node before, by target. A missing target is unknown.
+pub(in crate::lb) type EarlierLoad = BTreeMap<String, u64>;
 
 #[derive(Clone, Debug)]
 struct Stored {
@@ -81,6 +84,12 @@ pub(crate) struct Drained {
     locals: Arc<Locals>,
     /// When changed connection counts are reported next.
     counted_at: Option<Moment>,
+    /// When the program's unused counters are forgotten next.
+    swept_at: Option<Moment>,
+    /// `None` unless an earlier process of this node still lives.
+    earlier: Option<EarlierLoad>,
+    /// This process's own progress with the targets whose reports include the load of earlier ones.
+    own_parts: BTreeMap<Arc<str>, Progress>,
     /// Orders removed locally, until the store confirms it.
     removed: BTreeSet<String>,
     reading: u64,
@@ -91,6 +100,8 @@ pub(crate) struct Drained {
 
 /// Interval of reports on remaining connections. Completion is reported at once.
 const COUNT: Duration = Duration::from_secs(1);
+/// A backend that is not listed is forgotten after one or two of these periods without a request.
+const SWEEP: Duration = Duration::from_secs(15 * 60);
 /// An order's name is 128 random bits, so that a restarted node does not reuse one.
 const NAME_LEN: usize = 32;
 /// How long a target's name may be, so that its orders' keys can be written.
@@ -125,6 +136,9 @@ impl Drained {
             asked: Arc::default(),
             locals: Arc::default(),
             counted_at: None,
+            swept_at: None,
+            earlier: None,
+            own_parts: BTreeMap::new(),
             removed: BTreeSet::new(),
             reading: 0,
             unreadable: Unreadable::default(),
@@ -182,9 +196,9 @@ impl Drained {
             held,
             ..Progress::default()
         };
-        if let Some(target) = self.progress.report(target, &progress, None) {
-            self.look(&target, changes);
-        }
+        let target = shared_key(&self.orders, target);
+        self.report(&target, &progress);
+        self.look(&target, changes);
         true
     }
 
@@ -196,6 +210,9 @@ impl Drained {
         now: Moment,
         changes: &mut Changes<DrainView>,
     ) {
+        if self.locals.program.is_counting() {
+            self.swept_at.get_or_insert(now + SWEEP);
+        }
         if target.is_none()
             && let Some(outlasts) = self.locals.outlasts_node()
         {
@@ -209,6 +226,35 @@ impl Drained {
         for target in ordered {
             if self.report_load(&target, is_due, now) {
                 self.look(&target, changes);
+            }
+        }
+    }
+
+    pub(super) fn note_earlier(&mut self, load: Option<EarlierLoad>, changes: &mut Changes<DrainView>) {
+        if load == self.earlier {
+            return;
+        }
+        self.earlier = load;
+        for target in self.orders.keys().cloned().collect::<Vec<_>>() {
+            let own = self.reported(&target);
+            if own.order.is_some() && self.with_earlier(&target, &own) != self.written(&target) {
+                self.report(&target, &own);
+                self.look(&target, changes);
+            }
+        }
+    }
+
+    /// Adds the load of earlier processes to this one's progress with an order.
+    fn with_earlier(&self, target: &str, own: &Progress) -> Progress {
+        let Some(earlier) = self.earlier.as_ref().filter(|_| own.order.is_some()) else { return own.clone() };
+        let pending = Progress { done: false, apart: false, outlasts: true, ..own.clone() };
+        match earlier.get(target) {
+            Some(0) => own.clone(),
+            Some(open) => Progress { open: own.open.saturating_add(*open), ..pending },
+            None => {
+                let unknown =
+                    Some("the process that had the node before has not counted its requests".into());
+                Progress { unknown, ..pending }
             }
         }
     }
@@ -271,18 +317,29 @@ impl Drained {
         }
     }
 
-    /// This node's progress report in its current epoch.
+    /// This process's part of the node's progress report.
     fn reported(&self, target: &str) -> Progress {
+        self.own_parts.get(target).cloned().unwrap_or_else(|| self.written(target))
+    }
+
+    /// This node's progress report in its current epoch.
+    fn written(&self, target: &str) -> Progress {
         let me = self.live.get(&self.live.me);
         let own = self.progress.own(target).filter(|own| me.is_none_or(|me| own.is_of(me)));
         own.map(|own| own.value.clone()).unwrap_or_default()
     }
 
-    fn report(&mut self, target: &Arc<str>, progress: &Progress) {
-        if *progress == Progress::default() {
+    fn report(&mut self, target: &Arc<str>, own: &Progress) {
+        let progress = self.with_earlier(target, own);
+        if progress == *own {
+            self.own_parts.remove(target);
+        } else {
+            self.own_parts.insert(Arc::clone(target), own.clone());
+        }
+        if progress == Progress::default() {
             self.progress.withdraw(target);
         } else {
-            self.progress.report(target, progress, None);
+            self.progress.report(target, &progress, None);
         }
     }
 
@@ -326,8 +383,9 @@ impl Drained {
             self.asked.set(&target, Some(&Arc::default()));
             self.uses.insert(Arc::clone(&target), used);
         }
-        if self.locals.may_hold.load(SeqCst) {
-            self.look(&target, changes); // its hook decides whether this node obeys
+        // The hook decides whether this node obeys, and closes the gate. A request that passed it before is counted by then.
+        if self.locals.may_hold.load(SeqCst) || self.locals.program.is_counting() {
+            self.look(&target, changes);
         }
         self.report_load(&target, true, now);
         self.look(&target, changes);
@@ -522,6 +580,10 @@ impl TableLogic for Drained {
             self.counted_at = None;
             self.note_locals(None, true, now, changes);
         }
+        if self.swept_at.is_some_and(|at| at <= now) {
+            self.swept_at = Some(now + SWEEP);
+            self.locals.program.sweep();
+        }
         self.note_uses(now, changes);
         self.end_orders(|stored| stored.ends.is_some_and(|ends| ends <= now), BTreeSet::new(), changes);
     }
@@ -532,7 +594,7 @@ impl TableLogic for Drained {
             Use::Has | Use::HasNot => None,
         });
         let ends = self.orders.values().flat_map(BTreeMap::values).filter_map(|stored| stored.ends);
-        watched.chain(ends).chain(self.counted_at).min()
+        watched.chain(ends).chain(self.counted_at).chain(self.swept_at).min()
     }
 
     fn has_writes(&self) -> bool {

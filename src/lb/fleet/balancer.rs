@@ -1,66 +1,10 @@
-//! Handles through which a program reports its own open requests and those of external balancers.
+//! The handle through which a program reports the load of an external balancer.
 
-use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use super::{Inner, LoadQueries};
-use crate::lb::drain::{Carried, Count};
-use crate::lb::{BalancerStatus, BalancerView, Breaker, CircuitState, DrainAnswer, PoolMember};
-
-/// A guard that counts as one open request or connection until it is dropped: see
-/// [`Fleet::opened`](super::Fleet::opened).
-#[must_use = "the request counts as ended once this is dropped"]
-pub struct Open {
-    fleet: Weak<Inner>,
-    count: Arc<Count>,
-}
-
-impl Open {
-    pub(super) fn new(fleet: &Arc<Inner>, backend: &str) -> Self {
-        let (count, is_first) = fleet.drains.locals().count(backend);
-        let was_idle = count.open.fetch_add(1, SeqCst) == 0;
-        if is_first {
-            fleet.drains.note_locals(None); // so far nobody knew that this program counts
-        } else if was_idle {
-            fleet.note_count(backend);
-        }
-        Self { fleet: Arc::downgrade(fleet), count }
-    }
-
-    /// Reports that the request succeeded.
-    pub fn succeeded(&self) {
-        self.count.failures.note_success();
-    }
-
-    /// Reports that the request failed, for example by a refused or broken connection, a timeout or a 5xx status. Four
-    /// failures in a row, or half of the requests for a while, open the backend's circuit for
-    /// [`FleetRules::open_for`](super::FleetRules::open_for). After that the first failure opens it again.
-    pub fn failed(&self) {
-        let Some(error_rate) = self.count.failures.note_failure() else { return };
-        let Some(fleet) = self.fleet.upgrade() else { return };
-        let is_open = |breaker: Breaker| breaker.state == CircuitState::Open;
-        if !fleet.circuits.own(&*self.count.target).is_some_and(is_open) {
-            // A name that no record can have has no circuit.
-            let _ = fleet.circuits.open(&*self.count.target, error_rate, fleet.open_for);
-        }
-    }
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        if self.count.open.fetch_sub(1, SeqCst) == 1
-            && let Some(fleet) = self.fleet.upgrade()
-        {
-            fleet.note_count(&self.count.target);
-        }
-    }
-}
-
-impl fmt::Debug for Open {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Open").field("backend", &self.count.target).finish_non_exhaustive()
-    }
-}
+use crate::lb::drain::Carried;
+use crate::lb::{BalancerStatus, BalancerView, DrainAnswer, PoolMember};
 
 /// A handle for reporting an external balancer's load: see [`Fleet::balancer`](super::Fleet::balancer). Dropping it
 /// unregisters the balancer.
@@ -178,16 +122,19 @@ impl Balancer {
     }
 
     /// An earlier name of [`report`](Self::report).
+    #[doc(hidden)]
     pub fn tell(&self, carried: BTreeMap<String, Carried>) {
         self.report(carried);
     }
 
     /// An earlier name of [`report_unreachable`](Self::report_unreachable).
+    #[doc(hidden)]
     pub fn is_silent(&self) {
         self.report_unreachable();
     }
 
     /// An earlier name of [`report_overrides`](Self::report_overrides).
+    #[doc(hidden)]
     pub fn differs(&self, differences: BTreeMap<String, String>) {
         self.report_overrides(differences);
     }

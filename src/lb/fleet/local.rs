@@ -9,7 +9,7 @@ use crate::driver::Core;
 use crate::lb::drain::PROGRAM;
 use crate::lb::steering::{self, Fact, Pools, SIZE_MEMORY, Steering, Taken, WAIVER};
 use crate::lb::{Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember};
-use crate::{Error, Options, StateType, Status, Value};
+use crate::{Error, Options, StateType, Value};
 
 impl Fleet {
     /// The shared list as this node follows it, by name. Unlike [`Backends::all`](crate::lb::Backends::all), it keeps a
@@ -161,18 +161,6 @@ impl Fleet {
     #[must_use]
     pub fn is_observing(&self) -> bool {
         self.0.local.observe
-    }
-
-    /// Whether the views are fit to steer by: the node runs, and has had the cluster's whole state or was frozen with
-    /// it. Unlike [`is_current`](Self::is_current), this stays true while the node is cut off.
-    #[must_use]
-    pub fn is_synced(&self) -> bool {
-        let Some(driver) = self.0.steering.driver() else { return false };
-        let (is_whole, is_frozen) =
-            self.0.steering.look(|steering| (steering.is_whole(), steering.is_frozen()));
-        driver.status() == Status::Running
-            && is_whole
-            && (is_frozen || driver.read(Core::is_synced) == Some(true))
     }
 
     /// Applies the floor for health to a pool whose servers a balancer names itself. Returns which of them health

@@ -1,36 +1,50 @@
 //! One handle for the backend list, health, circuit breakers and drains.
 //!
-//! `views` combines the tables, `gate` serves the request path, `balancer` reports local load, `everywhere` queries it.
-//! `recount` has balancers count for such a query. `local` has the floor, freezing and the allowed networks, and
-//! `memory_file` saves their state.
+//! `views` combines the tables, and `readiness` says whether they can be trusted. `gate` and `requests` serve the request
+//! path. `pools` feeds the program's pools, for which `names` resolves host names. `balancer` reports an external balancer's
+//! load, `everywhere` queries it, and `recount` has balancers count for such a query. `local` has the floor, freezing and the
+//! allowed networks, and `memory_file` saves their state. `succession` keeps drains true through an upgrade.
 
 mod balancer;
 mod everywhere;
 mod gate;
 mod local;
 mod memory_file;
+#[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
+mod names;
+mod pools;
+mod readiness;
 mod recount;
+mod requests;
+#[cfg(unix)]
+mod succession;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, path::PathBuf, time::Duration};
 
+#[cfg_attr(
+    not(feature = "agent"),
+    allow(unreachable_pub, reason = "only the agent is outside the crate")
+)]
+pub use self::names::Names;
 pub use self::{
-    balancer::{Balancer, Open},
+    balancer::Balancer,
     recount::{LoadQueries, LoadQuery},
+    requests::Open,
     views::{BackendState, BackendView},
 };
-use self::{gate::Exclusion, memory_file::MemoryFile, recount::OnDemand, views::FleetViews};
+use self::{memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, views::FleetViews};
 use super::live_nodes::has_tables;
 use super::steering::{Steering, SteeringRules};
 use super::table::AttachedTable;
 use super::{
-    Backends, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, Drains, FloorRules,
+    Backends, Change, ChangeStream, CircuitBreakers, CircuitRule, DrainRules, DrainView, Drains, FloorRules,
     HealthRules, HealthTable, IpNetwork, check,
 };
-use crate::driver::{Core, Threads};
-use crate::{Cluster, ClusterView, Error, Status, Subscription, util::sync::lock};
+use crate::driver::{Threads, Transition};
+use crate::{Cluster, Error, Subscription, util::sync::lock};
 
 /// Settings of a [`Fleet`]. Use the same `health`, `circuits` and `drains` on all nodes; the others are local.
 ///
@@ -58,7 +72,8 @@ pub struct FleetRules {
     /// How long a circuit stays open after too many requests [failed](Open::failed): 1 ms to 366 days. A longer time
     /// avoids more failures; a shorter one brings a recovered backend back sooner. Default: 10 s.
     pub open_for: Duration,
-    /// The least part of each pool that keeps taking requests at this node. Default: no floor.
+    /// The least part of each pool that keeps taking requests at this node. By default no order is held, and other nodes'
+    /// checks and circuits never empty a pool.
     pub min_ready: FloorRules,
     /// The networks in which listed addresses may lie. For an address outside them, [`Fleet::entries`] and the views keep
     /// the previous one. Default: empty, which allows all.
@@ -72,6 +87,10 @@ pub struct FleetRules {
     /// The file in which this node remembers that it is frozen, and which orders it has obeyed and held. Without it, a
     /// restart thaws the node and applies the floor to all orders anew. Default: `None`.
     pub memory_file: Option<PathBuf>,
+    /// The node is `phalanx agent`. It reads the views only for its balancers, has exactly the floors of its settings,
+    /// and does not steer by saved state. Not stable API.
+    #[doc(hidden)]
+    pub is_agent: bool,
 }
 
 impl Default for FleetRules {
@@ -86,17 +105,27 @@ impl Default for FleetRules {
             first_check: None,
             observe: false,
             memory_file: None,
+            is_agent: false,
         }
     }
 }
 
 /// A balancer's one handle for the shared backend list, health, circuit breakers and drains.
 ///
-/// Call [`takes_requests`](Self::takes_requests) before each request, and keep the guard from [`opened`](Self::opened)
-/// until the request ends. Drain progress is then reported automatically. A program that does not use `opened` must
-/// call [`Drains::complete`].
+/// Let a [`pool`](Self::pool) choose the backend of each request. A program that chooses for itself calls
+/// [`try_open`](Self::try_open), and keeps the guard until the request ends.
 ///
 /// A cheap handle; a table is detached when the last clone of both the fleet and the table is dropped.
+///
+/// # Drains
+///
+/// | the program has | a drain |
+/// |---|---|
+/// | called `pool`, `try_open` or [`opened`](Self::opened) | waits for its open requests. Progress is reported automatically |
+/// | only asked: by [`takes_requests`](Self::takes_requests), [`view`](Self::view), [`all`](Self::all), [`changes`](Self::changes) or [`on_change`](Self::on_change) | waits for [`Drains::complete`]. It stops waiting after a minute, unless the program reports [progress](Drains::progress) or keeps asking for that backend |
+/// | done none of that | does not wait for it |
+///
+/// A program that only displays backends should have the tag [`ONLOOKER`](super::ONLOOKER).
 ///
 /// # Examples
 /// ```
@@ -112,8 +141,7 @@ impl Default for FleetRules {
 /// # cluster.start().await?;
 /// let fleet = Fleet::attach(&cluster)?;
 /// cluster.wait_synced(std::time::Duration::from_secs(10)).await?; // before, it does not know what is drained
-/// assert!(fleet.takes_requests("web-1"));
-/// let request = fleet.opened("web-1");
+/// let request = fleet.try_open("web-1").expect("nothing speaks against it");
 ///
 /// fleet.drains().start("web-1", Drain::new("web", "alice", "kernel update"))?;
 /// assert!(!fleet.takes_requests("web-1"));
@@ -140,6 +168,10 @@ struct Inner {
     local: SteeringRules,
     memory: Option<Arc<MemoryFile>>,
     on_demand: OnDemand,
+    names: OnceLock<Names>,
+    resolver: Mutex<HostResolver>,
+    #[cfg(unix)]
+    succession: Mutex<succession::Succession>,
     /// The handlers for other nodes' queries, and the writer of the memory file.
     subscriptions: Mutex<Vec<Subscription>>,
 }
@@ -174,10 +206,13 @@ impl Fleet {
     pub fn attach_with(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
         check::period("the time for which a circuit opens", rules.open_for)?;
         rules.first_check.map_or(Ok(()), |wait| check::period("the wait for a first check", wait))?;
-        let FleetRules {
-            open_for, min_ready: floors, backend_networks: networks, first_check, observe, ..
-        } = rules;
-        let local = SteeringRules { floors, networks, first_check, observe };
+        let local = SteeringRules {
+            floors: rules.min_ready,
+            networks: rules.backend_networks,
+            first_check: rules.first_check,
+            observe: rules.observe,
+            is_program: !rules.is_agent,
+        };
         let health = HealthTable::attach_with(cluster, rules.health)?;
         let circuits = CircuitBreakers::attach_with(cluster, rules.circuits)?;
         let drains = Drains::attach_with(cluster, rules.drains)?;
@@ -185,8 +220,7 @@ impl Fleet {
         let (steering, memory) =
             memory_file::attach(cluster, Steering::new(local.clone()), rules.memory_file)?;
         let threads = cluster.driver().threads();
-        let shown = FleetViews::follow(&health, &circuits, &drains, &backends, &steering, observe, threads);
-        drains.locals().set_fleet(has_tables(&cluster.local_node().tags));
+        let shown = FleetViews::follow(&health, &circuits, &drains, &backends, &steering, &local, threads);
         let inner = Arc::new(Inner {
             threads: Arc::clone(threads),
             subscriptions: Mutex::new(memory.iter().map(|file| file.follow(&steering)).collect()),
@@ -196,13 +230,25 @@ impl Fleet {
             backends,
             steering,
             shown,
-            open_for,
+            open_for: rules.open_for,
             local,
             memory,
             on_demand: OnDemand::default(),
+            names: OnceLock::new(),
+            resolver: Mutex::default(),
+            #[cfg(unix)]
+            succession: Mutex::default(),
         });
         inner.note_may_hold();
         inner.answer_queries(cluster)?;
+        let fleet = Arc::downgrade(&inner);
+        cluster.driver().on_transition(move |transition| {
+            if let Some(fleet) = fleet.upgrade() {
+                fleet.on_transition(transition);
+            }
+        });
+        // Only now may the fleet confirm a drain: it knows whether a replaced process lives.
+        inner.drains.locals().set_fleet(has_tables(&cluster.local_node().tags));
         inner.drains.note_locals(None); // orders that were in force before
         Ok(Self(inner))
     }
@@ -231,49 +277,24 @@ impl Fleet {
         &self.0.backends
     }
 
-    /// Whether this node may send new requests to a backend: it is not disabled, draining or unhealthy, and its circuit
-    /// lets them pass, or the [floor](FloorRules) keeps it. An unknown backend takes requests. Meant for the request path: does not take the tables' locks.
-    #[must_use]
-    pub fn takes_requests(&self, name: impl AsRef<str>) -> bool {
-        let (name, fleet) = (name.as_ref(), &self.0);
-        fleet.drains.locals().note_asked();
-        if !fleet.threads.have_begun() {
-            fleet.catch_up();
-        }
-        let Some(marks) = fleet.shown.gate.get(name) else { return true };
-        if marks.has(Exclusion::Drain) {
-            let _ = fleet.drains.is_active(name); // records that the program has this backend
-        }
-        marks.has_only(Exclusion::Health) && fleet.health.judge().fails_open()
-    }
-
-    /// Whether the tables are up to date: the node is running, synced and not isolated. A starting balancer should wait
-    /// for this before it takes requests. If it turns `false` later, keep serving with the last view.
-    #[must_use]
-    pub fn is_current(&self) -> bool {
-        let Some(driver) = self.0.steering.driver() else { return false };
-        let sees_all = |core: &Core| core.is_synced() && core.view() == ClusterView::Connected;
-        driver.status() == Status::Running
-            && driver.read(sees_all).unwrap_or(false)
-            && self.0.health.table().is_current()
-            && self.0.circuits.table().is_current()
-            && self.0.drains.table().is_current()
-            && self.0.backends.table().is_current()
-            && self.0.steering.look(Steering::has_synced)
-    }
-
     /// Returns everything known about a backend. An unknown backend is ready.
+    ///
+    /// A program that has seen a backend ready may use it, so its drain [waits for the program](Self#drains).
     #[must_use]
     pub fn view(&self, name: impl AsRef<str>) -> BackendView {
-        self.0.catch_up();
-        self.0.shown.view(name.as_ref())
+        let view = self.look(name);
+        if self.0.local.is_program {
+            self.0.note_seen(&view);
+        }
+        view
     }
 
-    /// Every backend that the shared list, a check, a circuit, a drain or a balancer of this node has.
+    /// Every backend that the shared list, a check, a circuit, a drain or a balancer of this node has. From this call on,
+    /// drains [wait for the program](Self#drains).
     #[must_use]
     pub fn all(&self) -> BTreeMap<String, BackendView> {
-        self.0.catch_up();
-        self.0.shown.all()
+        self.0.note_steering();
+        self.look_at_all()
     }
 
     /// The names of [all](Self::all) backends, without the cost of their views.
@@ -283,28 +304,49 @@ impl Fleet {
         self.0.shown.names()
     }
 
-    /// Calls `callback` with every change of a backend's view, in order, on a dedicated thread.
+    /// Calls `callback` with every change of a backend's view, in order, on a dedicated thread. From this call on, drains
+    /// [wait for the program](Self#drains).
     pub fn on_change(&self, callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static) -> Subscription {
-        self.0.catch_up();
-        self.0.shown.with_reader(|subscribers| subscribers.subscribe(Box::new(callback)))
+        self.0.note_steering();
+        self.look_on(callback)
     }
 
-    /// Returns a stream of all future changes.
+    /// Returns a stream of all future changes. From this call on, drains [wait for the program](Self#drains).
     pub fn changes(&self) -> ChangeStream<BackendView> {
-        self.0.catch_up();
-        self.0.shown.with_reader(|subscribers| ChangeStream(subscribers.stream(|_| true)))
-    }
-
-    /// Counts an open request or connection until the guard is dropped. A drain completes at this node once none is
-    /// left.
-    pub fn opened(&self, name: impl AsRef<str>) -> Open {
-        Open::new(&self.0, name.as_ref())
+        self.0.note_steering();
+        self.look_at_changes()
     }
 
     /// Registers an external balancer, such as HAProxy, under a display name. Call it before the node starts, so that
     /// drains wait for the balancer's first [report](Balancer::report).
     pub fn balancer(&self, name: impl AsRef<str>) -> Balancer {
         Balancer::new(&self.0, name.as_ref())
+    }
+}
+
+/// Reads for an operator's commands, which send no requests and so hold up no drain.
+impl Fleet {
+    pub(crate) fn look(&self, name: impl AsRef<str>) -> BackendView {
+        self.0.catch_up();
+        self.0.shown.view(name.as_ref())
+    }
+
+    pub(crate) fn look_at_all(&self) -> BTreeMap<String, BackendView> {
+        self.0.catch_up();
+        self.0.shown.all()
+    }
+
+    pub(crate) fn look_on(
+        &self,
+        callback: impl Fn(&Change<BackendView>) + Send + Sync + 'static,
+    ) -> Subscription {
+        self.0.catch_up();
+        self.0.shown.with_reader(|subscribers| subscribers.subscribe(Box::new(callback)))
+    }
+
+    pub(crate) fn look_at_changes(&self) -> ChangeStream<BackendView> {
+        self.0.catch_up();
+        self.0.shown.with_reader(|subscribers| ChangeStream(subscribers.stream(|_| true)))
     }
 }
 
@@ -317,10 +359,39 @@ impl Inner {
         self.steering.catch_up();
     }
 
-    /// Called when a backend's count of open requests reaches or leaves zero.
-    fn note_count(&self, name: &str) {
-        if self.shown.gate.get(name).is_some_and(|marks| marks.has(Exclusion::Drain)) {
-            self.drains.note_locals(Some(name));
+    /// Notes that the program may steer by the views of all backends.
+    fn note_steering(&self) {
+        if self.local.is_program {
+            self.drains.locals().program.note_asked();
+        }
+    }
+
+    /// Notes that the program may steer by this view.
+    fn note_seen(&self, view: &BackendView) {
+        let program = &self.drains.locals().program;
+        // A program that has given the order asks in order to follow it, and would otherwise wait for itself for ever.
+        let me = self.drains.table().node();
+        let is_ordered_elsewhere =
+            |drain: &DrainView| drain.orders.iter().all(|order| order.given_through != *me);
+        if view.state == BackendState::Ready {
+            program.note_seen(&view.name);
+        } else if view.drain.as_ref().is_some_and(is_ordered_elsewhere) && program.may_use(&view.name) {
+            self.drains.note_interest(&view.name);
+        }
+    }
+
+    fn on_transition(self: &Arc<Self>, transition: Transition<'_>) {
+        match transition {
+            Transition::Start(runtime) => self.restart_resolver(runtime),
+            Transition::Leave => {
+                self.drains.locals().note_leave();
+                self.drains.note_locals(None);
+                self.drains.table().flush(); // also if another thread has begun that
+            }
+            #[cfg(unix)]
+            Transition::TakeOver(socket) => self.ask_predecessors(socket),
+            #[cfg(unix)]
+            Transition::HandOver(socket) => self.answer_successors(socket),
         }
     }
 }

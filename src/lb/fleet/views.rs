@@ -1,9 +1,10 @@
 //! Passes the tables' changes to the steering, combines both into one view per backend, and publishes changes. Runs
-//! under the tables' locks, so it takes none but the steering's, which comes after all others.
+//! under the tables' locks, so it takes none but the steering's, which comes after all others, and the health table's
+//! after the list's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock};
 use std::{fmt, time::SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -12,15 +13,17 @@ use super::gate::{Exclusion, Marks, RequestGate};
 use crate::NodeId;
 use crate::driver::{Subscribers, Threads};
 use crate::lb::drain::Locals;
-use crate::lb::health::{Judge, is_service};
-use crate::lb::steering::{Fact, Steered, Steering};
+use crate::lb::health::{HealthLogic, Judge, is_service};
+use crate::lb::pool::roster::{PoolStanding, Rosters};
+use crate::lb::steering::{Fact, Steered, Steering, SteeringRules};
 use crate::lb::table::{AttachedTable, ROOM, TableHandle};
 use crate::lb::views::Views;
 use crate::lb::{
     Backend, Backends, Change, CircuitBreakers, CircuitState, CircuitView, DrainState, DrainView, Drains,
     HealthStatus, HealthTable, HealthView, Hold,
 };
-use crate::util::{clock, sync::lock};
+use crate::util::clock;
+use crate::util::sync::{lock, read, write};
 
 /// Whether a backend takes new requests, and if not, why. The precedence is: disabled, drained, down, broken.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -91,7 +94,12 @@ type FleetSubscribers = Subscribers<Change<BackendView>>;
 /// The tables' views. Holds no table handle: a hook could drop the last one under that table's lock.
 pub(super) struct FleetViews {
     me: NodeId,
+    observes: bool,
     pub(super) gate: RequestGate,
+    pub(super) rosters: Rosters,
+    /// After a hand-over: the backends that the new process knows as drained, in place of this one's last state.
+    relayed: RwLock<Option<BTreeSet<Arc<str>>>>,
+    checks: TableHandle<HealthLogic>,
     health: Arc<Views<HealthView>>,
     judge: Arc<Judge>,
     fails_open: AtomicBool,
@@ -104,8 +112,16 @@ pub(super) struct FleetViews {
     unsynced: AtomicU8,
     locals: Arc<Locals>,
     subscribers: Arc<FleetSubscribers>,
-    /// The last published view of each backend; locked while publishing.
-    published: Mutex<BTreeMap<Arc<str>, Arc<BackendView>>>,
+    /// Locked while publishing.
+    published: Mutex<Published>,
+}
+
+#[derive(Default)]
+struct Published {
+    /// The last published view of each backend.
+    views: BTreeMap<Arc<str>, Arc<BackendView>>,
+    /// The backends that were removed while disabled, and of which reports linger.
+    removed: BTreeSet<Arc<str>>,
 }
 
 impl FleetViews {
@@ -115,12 +131,16 @@ impl FleetViews {
         drains: &Drains,
         backends: &Backends,
         steering: &AttachedTable<Steering>,
-        observe: bool,
+        rules: &SteeringRules,
         threads: &Arc<Threads>,
     ) -> Arc<Self> {
         let shown = Arc::new(Self {
             me: health.table().node().clone(),
+            observes: rules.observe,
             gate: RequestGate::default(),
+            rosters: Rosters::default(),
+            relayed: RwLock::default(),
+            checks: health.table().handle(),
             health: Arc::clone(health.table().shown()),
             judge: Arc::clone(health.judge()),
             fails_open: AtomicBool::new(false),
@@ -141,7 +161,7 @@ impl FleetViews {
                 let default = Steered::default();
                 let steered = steered.unwrap_or(&default);
                 extra_checks(name, steered.is_checked_here);
-                shown.apply(name, steered, observe);
+                shown.apply(name, steered);
             });
         });
         health.table().look(|_| shown.follow_views(&shown.health, Self::note_health));
@@ -153,11 +173,23 @@ impl FleetViews {
         drains.table().look(|_| {
             shown.follow_views(&shown.drains, |shown, name, view| shown.note(name, Fact::of_drain(view)));
         });
+        let driver = backends.table().driver().as_ref().map(Arc::downgrade).unwrap_or_default();
         backends.table().look(|_| {
-            shown.follow_views(&shown.backends, |shown, name, _| {
-                shown.note(name, Fact::Listed(shown.backends.get(name), clock::wall_now()));
+            shown.follow_views(&shown.backends, move |shown, name, _| {
+                // Without a cluster there is nothing to wait for.
+                if driver.upgrade().is_some_and(|driver| !driver.is_enabled()) {
+                    shown.steering.act(Steering::on_synced);
+                }
+                shown.note_entry(name);
             });
         });
+        // An agent leaves its balancers as they are until it is synced: they may know better than its file.
+        if rules.is_program {
+            health.table().on_restored(shown.synced_hook(0b0001));
+            circuits.table().on_restored(shown.synced_hook(0b0010));
+            drains.table().on_restored(shown.synced_hook(0b0100));
+            backends.table().on_restored(shown.synced_hook(0b1000));
+        }
         health.table().on_synced(shown.synced_hook(0b0001));
         circuits.table().on_synced(shown.synced_hook(0b0010));
         drains.table().on_synced(shown.synced_hook(0b0100));
@@ -198,7 +230,26 @@ impl FleetViews {
         }
         let fails_open = self.judge.fails_open();
         if self.fails_open.swap(fails_open, SeqCst) != fails_open {
+            self.steering.look(|_| {
+                for name in self.rosters.backends() {
+                    self.seat(&name, &self.steered.get(&name).unwrap_or_default());
+                }
+            });
             self.gate.all(Exclusion::Health).iter().for_each(|name| self.publish(name));
+        }
+    }
+
+    fn note_entry(&self, name: &Arc<str>) {
+        let entry = self.backends.get(name);
+        let is_removed = entry.is_none();
+        self.note(name, Fact::Listed(entry, clock::wall_now()));
+        if !is_removed {
+            return;
+        }
+        self.checks.act(|checks, now, _| checks.note_unlisted(name, now));
+        // The floor may hold the removal. The counter then goes with the sweep.
+        if self.steered.get(name).is_none_or(|steered| steered.entry.is_none()) {
+            self.locals.program.note_removed(name);
         }
     }
 
@@ -208,19 +259,69 @@ impl FleetViews {
     }
 
     /// Puts a decision of the steering into effect.
-    fn apply(&self, name: &Arc<str>, steered: &Steered, observe: bool) {
+    fn apply(&self, name: &Arc<str>, steered: &Steered) {
         let grounds = [
             (Exclusion::Disabled, steered.is_disabled),
-            (Exclusion::Drain, steered.is_drained),
+            (Exclusion::Drain, self.is_drained(name, steered)),
             (Exclusion::Health, steered.is_down),
             (Exclusion::Circuit, steered.is_broken),
         ];
         self.gate.set(
             name,
-            grounds.into_iter().filter(|(_, applies)| *applies && !observe).map(|(ground, _)| ground),
+            grounds.into_iter().filter(|(_, applies)| *applies && !self.observes).map(|(ground, _)| ground),
         );
+        // Before the hold ends, because the drain may then be confirmed.
+        self.seat(name, steered);
         self.locals.set_hold(name, steered.drain_hold.clone());
         self.publish(name);
+    }
+
+    fn is_drained(&self, name: &str, steered: &Steered) -> bool {
+        read(&self.relayed).as_ref().map_or(steered.is_drained, |relayed| relayed.contains(name))
+    }
+
+    /// Brings a backend up to date in the program's pools. Call it under the steering's lock.
+    fn seat(&self, name: &Arc<str>, steered: &Steered) {
+        self.rosters.update(name, steered.entry.as_ref(), |pool| self.standing(name, steered, pool));
+    }
+
+    pub(super) fn standing(&self, name: &str, steered: &Steered, pool: &str) -> PoolStanding {
+        let fails_open = self.judge.fails_open();
+        let is_down = steered.is_down || steered.down_in.iter().any(|other| other == pool);
+        if self.observes {
+            PoolStanding::Ready
+        } else if steered.is_disabled {
+            PoolStanding::Disabled
+        } else if self.is_drained(name, steered) {
+            PoolStanding::Drained
+        } else if steered.is_broken || (is_down && !fails_open) {
+            PoolStanding::Down
+        } else {
+            PoolStanding::Ready
+        }
+    }
+
+    /// Obeys the drains that the node's new process relays or, with `None`, this process's own state again.
+    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+    pub(super) fn relay(&self, drained: Option<BTreeSet<Arc<str>>>) {
+        if *read(&self.relayed) == drained {
+            return;
+        }
+        self.steering.act(|_, _, _| {
+            let mut affected = self.drained();
+            affected.extend(drained.iter().flatten().cloned());
+            affected.extend(self.drains.all().into_keys().map(Arc::from));
+            *write(&self.relayed) = drained;
+            for name in affected {
+                self.apply(&name, &self.steered.get(&name).unwrap_or_default());
+            }
+        });
+    }
+
+    /// The backends whose drains this process obeys.
+    #[cfg_attr(not(unix), expect(dead_code, reason = "a hand-over needs a Unix socket"))]
+    pub(super) fn drained(&self) -> BTreeSet<Arc<str>> {
+        self.gate.all(Exclusion::Drain).into_iter().collect()
     }
 
     /// Publishes a backend's view if it changed.
@@ -228,7 +329,7 @@ impl FleetViews {
         if !self.subscribers.has_readers() {
             return;
         }
-        let mut published = lock(&self.published);
+        let Published { views: published, removed } = &mut *lock(&self.published);
         let is_known = self.health.look(name, |view| view.is_some())
             || self.circuits.look(name, |view| view.is_some())
             || self.drains.look(name, |view| view.is_some())
@@ -236,7 +337,16 @@ impl FleetViews {
             || self.steered.look(name, |view| view.is_some_and(Steered::is_ordered))
             // The last order on a balancer's own server has ended. That server is ready, not gone.
             || (published.get(name).is_some_and(|old| old.entry.address.is_none()) && self.locals.has(name));
-        let new = is_known.then(|| Arc::new(self.view(name)));
+        let mut new = is_known.then(|| Arc::new(self.view(name)));
+        // A backend without an entry counts as ready. A reader must not take the removal of a disabled one for its return.
+        let was_disabled =
+            |old: &Arc<BackendView>| old.state == BackendState::Disabled && old.entry.address.is_some();
+        let was_out = removed.remove(name) || published.get(name).is_some_and(was_disabled);
+        let is_listed = self.steered.look(name, |view| view.is_some_and(|view| view.entry.is_some()));
+        if was_out && !is_listed && new.as_ref().is_some_and(|new| new.state == BackendState::Ready) {
+            removed.insert(Arc::clone(name));
+            new = None;
+        }
         let old = match new.clone() {
             Some(new) => published.insert(Arc::clone(name), new),
             None => published.remove(name),
@@ -251,7 +361,8 @@ impl FleetViews {
         let mut published = lock(&self.published);
         if !self.subscribers.has_readers() {
             let all = self.all().into_iter();
-            *published = all.map(|(name, view)| (name.into(), Arc::new(view))).collect();
+            let views = all.map(|(name, view)| (name.into(), Arc::new(view))).collect();
+            *published = Published { views, removed: BTreeSet::new() };
         }
         subscribe(&self.subscribers)
     }
@@ -303,16 +414,19 @@ impl FleetViews {
         if steered.is_disabled {
             return (BackendState::Disabled, view.entry.off().unwrap_or_default().into(), since);
         }
+        let is_drained = self.is_drained(&view.name, steered);
         match (&view.drain, &held) {
-            (Some(drain), _) if steered.is_drained => {
+            (Some(drain), _) if is_drained => {
                 let order = drain.orders.last();
                 let why = order.map(|order| reason(&order.drain.why, &order.drain.who)).unwrap_or_default();
-                let is_drained = drain.state == DrainState::Drained;
-                let state = if is_drained { BackendState::Drained } else { BackendState::Draining };
+                let is_complete = drain.state == DrainState::Drained;
+                let state = if is_complete { BackendState::Drained } else { BackendState::Draining };
                 return (state, why, order.map(|order| order.given_at));
             }
-            // A frozen node keeps a drain that has ended.
-            (None, Some(held)) if steered.is_drained => return (BackendState::Draining, held.clone(), since),
+            // A frozen node keeps a drain that has ended, and a replaced process has no order for a relayed one.
+            (None, held) if is_drained && (held.is_some() || !steered.is_drained) => {
+                return (BackendState::Draining, held.clone().unwrap_or_default(), since);
+            }
             _ => {}
         }
         if steered.is_down && !self.judge.fails_open() {

@@ -200,6 +200,14 @@ impl HealthLogic {
         self.observations.withdraw(target, changes)
     }
 
+    /// Lets the duty for a backend that has left the list lapse, even if the program has asked for it only once.
+    pub(crate) fn note_unlisted(&mut self, target: &str, now: Moment) {
+        if let Some((target, mut duty)) = self.take_duty(target) {
+            duty.interval.get_or_insert(Duration::ZERO);
+            self.keep(target, duty, Turn::After(now)); // the feeder revises it
+        }
+    }
+
     /// Implements `should_check`.
     pub(crate) fn take_turn(&mut self, target: &str, now: Moment, changes: &mut Changes<HealthView>) -> bool {
         let (target, mut duty) = match self.take_duty(target) {
@@ -311,6 +319,7 @@ impl HealthLogic {
     fn revise(&mut self, target: &str, now: Moment, changes: &mut Changes<HealthView>) {
         let Some((target, mut duty)) = self.take_duty(target) else { return };
         if duty.lapses().is_some_and(|lapses| lapses <= now) {
+            self.streaks.remove(&target);
             self.observations.withdraw(&target, changes);
             return;
         }

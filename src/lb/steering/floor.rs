@@ -106,12 +106,14 @@ impl<'de> Deserialize<'de> for MinReady {
 pub struct FloorRules {
     /// The floor against other nodes' checks and circuits. If they would leave less, this node checks the pool itself
     /// and follows only its own results. If those leave nothing, it uses every backend that no order excludes.
-    /// Default: off.
+    ///
+    /// Default: [`MinReady::NONE`]. A [`Pool`](crate::lb::Pool) then has a floor of half. In any other pool with a name,
+    /// this node follows its own results once other nodes' would leave no backend.
     pub health: MinReady,
     /// The floor against drains, disabled backends, weights of 0 and removals. An order that would leave less is held
     /// until there is room, unless it was given below the floor. Default: off.
     pub orders: MinReady,
-    /// Both floors of single pools, by name.
+    /// Both floors of single pools, by name. [`MinReady::NONE`] here switches every floor of that pool off.
     pub pools: BTreeMap<String, MinReady>,
 }
 
@@ -120,13 +122,22 @@ impl FloorRules {
         self.pools.get(pool).copied().unwrap_or(self.orders)
     }
 
-    pub(super) fn for_health(&self, pool: &str) -> MinReady {
-        self.pools.get(pool).copied().unwrap_or(self.health)
+    /// The floor for health, if these rules set one.
+    pub(super) fn for_health(&self, pool: &str) -> Option<MinReady> {
+        self.pools.get(pool).copied().or(self.health.is_on().then_some(self.health))
     }
 
     pub(super) fn holds_orders(&self) -> bool {
         self.orders.is_on() || self.pools.values().any(|floor| floor.is_on())
     }
+}
+
+/// The bound on other nodes' checks and circuits in a pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum HealthFloor {
+    Of(MinReady),
+    /// They never take the last backend. This node's own results may, as they would without a fleet.
+    NoWorseThanAlone,
 }
 
 /// The evidence against one backend of a pool.
@@ -184,9 +195,13 @@ impl Tally {
         }
     }
 
-    pub(super) fn trusted(self, floor: MinReady, is_frozen: bool) -> Trusted {
-        // Orders may already have left less than the floor; a verdict then may take nothing more.
-        if !is_frozen && self.ready_for_fleet >= floor.of(self.size).min(self.allowed) {
+    pub(super) fn trusted(self, floor: HealthFloor, is_frozen: bool) -> Trusted {
+        let leaves_enough = match floor {
+            // Orders may already have left less than the floor; a verdict then may take nothing more.
+            HealthFloor::Of(floor) => self.ready_for_fleet >= floor.of(self.size).min(self.allowed),
+            HealthFloor::NoWorseThanAlone => self.ready_for_fleet > 0 || self.ready_here == 0,
+        };
+        if !is_frozen && leaves_enough {
             Trusted::Fleet
         } else if self.ready_here > 0 {
             Trusted::Own

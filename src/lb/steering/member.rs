@@ -55,7 +55,7 @@ impl Orders {
 }
 
 /// An entry's pools. An entry with an address but no pool is in the pool without a name.
-pub(super) fn pools_of(entry: &Backend) -> impl Iterator<Item = &str> {
+pub(in crate::lb) fn pools_of(entry: &Backend) -> impl Iterator<Item = &str> {
     entry.pools().chain((entry.address.is_some() && entry.pools().next().is_none()).then_some(""))
 }
 

@@ -22,14 +22,19 @@ pub(crate) use self::{
     memory::Memory,
     outcome::{Steered, Taken},
 };
-use self::{fact::Results, floor::Tally, member::PoolBackend, pool::PoolCounts};
+use self::{
+    fact::Results,
+    floor::{HealthFloor, Tally},
+    member::PoolBackend,
+    pool::PoolCounts,
+};
 pub use self::{
     floor::{Evidence, FloorRules, MinReady},
     member::PoolMember,
     network::IpNetwork,
     outcome::{Hold, HoldCause, PoolMargin},
 };
-pub(super) use self::{network::allows, pool::SIZE_MEMORY};
+pub(super) use self::{member::pools_of, network::allows, pool::SIZE_MEMORY};
 use super::live_nodes::{Live, Moment};
 use super::table::{Changes, TableLogic};
 use super::{Backend, HealthStatus, registers::TableWrite, views::Views};
@@ -48,7 +53,12 @@ pub(crate) struct SteeringRules {
     pub(crate) networks: Vec<IpNetwork>,
     pub(crate) first_check: Option<Duration>,
     pub(crate) observe: bool,
+    /// The node is part of a program, and not the agent.
+    pub(crate) is_program: bool,
 }
+
+/// The floor for health of a pool that the program picks from, unless its rules set one. Envoy's panic threshold is the same.
+const PICKED_FLOOR: MinReady = MinReady::percent(50);
 
 #[derive(Default)]
 pub(crate) struct Steering {
@@ -57,6 +67,8 @@ pub(crate) struct Steering {
     pools: BTreeMap<String, PoolCounts>,
     /// The last report of each balancer.
     configured: BTreeMap<String, Pools>,
+    /// The pools that the program picks from.
+    picked: BTreeSet<String>,
     /// The pools whose counts have changed since they were settled.
     unsettled: BTreeSet<String>,
     /// The pools that wait for a time.
@@ -130,7 +142,7 @@ impl Steering {
             && entry.address.is_some()
             && !self.members.get(name).is_some_and(|it| is_in_use(it));
         let is_checked =
-            member::pools_of(entry).filter_map(|pool| self.pools.get(pool)).any(|pool| pool.verdicts > 0);
+            pools_of(entry).filter_map(|pool| self.pools.get(pool)).any(|pool| pool.verdicts > 0);
         self.rules.first_check.filter(|_| is_new && is_checked).map(|wait| now + wait)
     }
 
@@ -166,6 +178,41 @@ impl Steering {
 
     pub(crate) fn is_configured(&self, balancer: &str, pools: &Pools) -> bool {
         self.configured.get(balancer).map_or(pools.is_empty(), |known| known == pools)
+    }
+
+    /// Notes whether the program picks from a pool, which gives that a floor for health.
+    pub(crate) fn set_picked(
+        &mut self,
+        pool: &str,
+        is_picked: bool,
+        now: Moment,
+        changes: &mut Changes<Steered>,
+    ) {
+        if is_picked {
+            self.picked.insert(pool.into());
+        } else {
+            self.picked.remove(pool);
+        }
+        self.unsettled.insert(pool.into());
+        self.settle(now, changes);
+    }
+
+    pub(crate) fn members_of(&self, pool: &str) -> impl Iterator<Item = &Arc<str>> {
+        self.pools.get(pool).into_iter().flat_map(|pool| pool.members.keys())
+    }
+
+    /// Whether the rules let health empty a pool.
+    pub(crate) fn has_no_floor(&self, pool: &str) -> bool {
+        self.health_floor(pool) == HealthFloor::Of(MinReady::NONE)
+    }
+
+    fn health_floor(&self, pool: &str) -> HealthFloor {
+        match self.rules.floors.for_health(pool) {
+            Some(floor) => HealthFloor::Of(floor),
+            None if self.picked.contains(pool) => HealthFloor::Of(PICKED_FLOOR),
+            None if self.rules.is_program && !pool.is_empty() => HealthFloor::NoWorseThanAlone,
+            None => HealthFloor::Of(MinReady::NONE),
+        }
     }
 
     /// Takes the decisions that had to wait for the cluster's whole state.
@@ -276,7 +323,8 @@ impl Steering {
 
     /// Shows all backends of a pool anew if other results count in it now.
     fn settle_trust(&mut self, name: &str, now: Moment, changes: &mut Changes<Steered>) {
-        let (floor, is_frozen) = (self.rules.floors.for_health(name), self.is_frozen());
+        let floor = self.health_floor(name);
+        let is_frozen = self.is_frozen();
         if self.pools.get_mut(name).is_some_and(|pool| pool.settle_trust(floor, is_frozen, now)) {
             for member in self.pools[name].members.keys().cloned().collect::<Vec<_>>() {
                 self.show(&member, changes);
@@ -327,7 +375,7 @@ impl Steering {
         for server in servers {
             tally.count(*server, 1);
         }
-        let trusted = tally.trusted(self.rules.floors.for_health(pool), self.is_frozen());
+        let trusted = tally.trusted(self.health_floor(pool), self.is_frozen());
         servers.iter().map(|server| trusted.excludes(server.fails_for_fleet, server.fails_here)).collect()
     }
 

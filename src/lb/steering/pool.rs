@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::floor::{Evidence, MinReady, Tally, Trusted};
+use super::floor::{Evidence, HealthFloor, MinReady, Tally, Trusted};
 use crate::lb::live_nodes::Moment;
 
 /// The floor refers to a pool's largest size within this time, so that removals cannot lower it step by step.
@@ -111,7 +111,7 @@ impl PoolCounts {
     }
 
     /// Decides whose results count. Returns whether that, or this node's duty to check the pool, has changed.
-    pub(super) fn settle_trust(&mut self, floor: MinReady, is_frozen: bool, now: Moment) -> bool {
+    pub(super) fn settle_trust(&mut self, floor: HealthFloor, is_frozen: bool, now: Moment) -> bool {
         let before = (self.trusted, self.is_checked_here());
         self.trusted = self.tally.trusted(floor, is_frozen);
         if self.trusted == Trusted::Fleet && before.0 != Trusted::Fleet {

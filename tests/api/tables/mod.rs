@@ -1,7 +1,8 @@
 //! Tests the tables through restarts, pauses, partitions and mass deaths, with whole nodes in memory on paused time.
 //!
 //! `restarts`, `absence`, differing `lists`, `mixed` faults, `stale` reports, the `floor`, `fleets` that report their own
-//! drains, and the `evidence` that a success needs.
+//! drains, and the `evidence` that a success needs. `programs` has what an embedding program relies on, `pool` its choice of
+//! a backend, and `pool_layer` that choice in tower.
 
 mod absence;
 mod evidence;
@@ -10,6 +11,10 @@ mod floor;
 mod limits;
 mod lists;
 mod mixed;
+mod pool;
+#[cfg(feature = "tower")]
+mod pool_layer;
+mod programs;
 mod restarts;
 mod stale;
 
@@ -17,7 +22,7 @@ use std::time::Duration;
 
 use phalanx::{
     Cluster, Error,
-    lb::{Drain, FlowKey, Health, HealthTable},
+    lb::{Backend, Drain, Fleet, FlowKey, Health, HealthTable},
     testing::TestCluster,
 };
 
@@ -28,6 +33,30 @@ const fn secs(secs: u64) -> Duration {
 /// A table at each node.
 fn attached<T>(fleet: &TestCluster, attach: impl Fn(&Cluster) -> Result<T, Error>) -> Vec<T> {
     fleet.iter().map(|node| attach(node).unwrap()).collect()
+}
+
+/// A cluster whose nodes each have a fleet that is current.
+async fn fleets(count: usize) -> (TestCluster, Vec<Fleet>) {
+    let nodes = TestCluster::start(count).await.unwrap();
+    let fleets = attached(&nodes, Fleet::attach);
+    nodes.until("all are current", |_| fleets.iter().all(Fleet::is_current)).await;
+    (nodes, fleets)
+}
+
+/// The entry of `web-NUMBER` in the pool `web`. Its port is its number.
+fn entry(number: u16) -> Backend {
+    let mut entry = Backend::at(format!("127.0.0.1:{number}"));
+    entry.pool = Some("web".into());
+    entry
+}
+
+/// Lists `web-1` and so on, and returns their names.
+fn list(fleet: &Fleet, count: u16) -> Vec<String> {
+    let names: Vec<_> = (1..=count).map(|number| format!("web-{number}")).collect();
+    for (number, name) in (1..).zip(&names) {
+        fleet.backends().set(name, entry(number)).unwrap();
+    }
+    names
 }
 
 fn order() -> Drain {

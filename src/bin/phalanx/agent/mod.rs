@@ -10,7 +10,6 @@ mod input;
 mod issuer;
 mod limits;
 mod log;
-mod names;
 mod notify;
 mod policy;
 mod reload;
@@ -28,6 +27,7 @@ use std::{
 use phalanx::{
     Cluster, Config, Started,
     control::{self as library, Control, ControlSocket, Reloaded},
+    for_command::Names,
     lb::{Fleet, LimitRules},
 };
 use tokio::{
@@ -42,7 +42,6 @@ use self::{
     balancers::{BalancerSetup, Balancers},
     limits::LimitPorts,
     log::Log,
-    names::Names,
     notify::ReadyFile,
     settings::{AgentSettings, Start},
     stick_tables::StickTables,

@@ -99,6 +99,7 @@ impl FleetPolicy {
         rules.backend_networks.clone_from(&self.networks);
         rules.first_check = Some(FIRST_CHECK);
         rules.observe = self.observe;
+        rules.is_agent = true;
         rules.drains.doubts_leavers = true;
         // An observer writes no file, and has obeyed nothing that it could remember.
         rules.memory_file = (!self.observe).then_some(memory_file);

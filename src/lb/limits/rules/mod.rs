@@ -211,7 +211,8 @@ fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
 /// The fleet's rate limit rules, by name. A rule outlives the node through which it was written.
 ///
 /// The table only stores rules, so a node that attaches it owns no share of any limit. A cheap handle; the table is
-/// detached when the last clone is dropped.
+/// detached when the last clone is dropped. With [`enabled = false`](crate::Config::enabled) the rules belong to this process
+/// alone.
 ///
 /// # Examples
 /// ```
@@ -254,10 +255,13 @@ impl LimitRules {
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::InvalidReport`] unless the name and the pattern have 1 to 256 bytes without
     /// control characters.
-    #[expect(clippy::needless_pass_by_value, reason = "callers have no more use for it")]
     pub fn set(&self, name: impl AsRef<str>, rule: LimitRule) -> Result<(), Error> {
         check_name(name.as_ref())?;
         check_pattern(&rule.keys)?;
+        if self.table.is_private() {
+            self.table.set_private(name.as_ref(), Some(rule));
+            return Ok(());
+        }
         self.table.put(name.as_ref(), &rule)
     }
 

@@ -34,7 +34,7 @@ pub(super) use self::{
     envoy::EnvoySettings as Envoy, file::beside, haproxy::HaProxySettings as HaProxy,
     template::TemplateSettings as Template,
 };
-use crate::agent::{checks::CheckSettings, names::Names, sync::lock};
+use crate::agent::{Names, checks::CheckSettings, sync::lock};
 
 /// The `[haproxy]`, `[envoy]` and `[[template]]` tables of the agent's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

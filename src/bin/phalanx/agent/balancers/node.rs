@@ -9,7 +9,7 @@ use phalanx::{Cluster, lb::Fleet};
 use tokio::sync::watch;
 
 use super::{findings::Findings, inbox::ChangeInbox};
-use crate::agent::{checks::CheckSettings, names::Names};
+use crate::agent::{Names, checks::CheckSettings};
 
 #[derive(Clone)]
 pub(super) struct LocalNode {

@@ -19,7 +19,7 @@ use super::{
     probe::{self, CheckFailure},
     settings::{CheckSettings, split},
 };
-use crate::agent::{clock, names::Names, sync::lock};
+use crate::agent::{Names, clock, sync::lock};
 
 /// The most addresses of one host name that a check tries.
 const ADDRESSES_MAX: usize = 4;

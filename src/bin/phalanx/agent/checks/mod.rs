@@ -27,7 +27,7 @@ use self::{
     checker::{BackendChecker, CheckGroup, Reach, Task},
     settings::Selection,
 };
-use crate::agent::{names::Names, sync::lock};
+use crate::agent::{Names, sync::lock};
 
 /// The most and the fewest concurrent checks of one pool.
 const AT_ONCE_MAX: usize = 256;

@@ -3,26 +3,24 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
-use phalanx::lb::{BackendView, Fleet, HealthStatus};
 use tokio::{sync::watch, time::Instant};
 
-use crate::{
-    agent::{clock, sync::lock},
-    client::protocol::is_mistyped_ip,
-};
+use super::{Fleet, Inner};
+use crate::lb::{BackendView, HealthStatus};
+use crate::util::{clock, human::is_mistyped_ip, sync::lock};
 
 const REFRESH: Duration = Duration::from_secs(30);
 /// A name that nobody has asked for during this time is forgotten. The longest interval of checks is an hour.
 const UNUSED: Duration = Duration::from_secs(2 * 3_600);
 
-/// A cache of lookups, shared by the agent's balancers and checks.
+/// A cache of lookups, shared by a node's pools, balancers and checks. Its methods need a tokio runtime.
 #[derive(Clone)]
-pub(super) struct Names {
-    fleet: Fleet,
+pub struct Names {
+    fleet: Weak<Inner>,
     known: Arc<Mutex<Known>>,
     /// Notified when a first lookup ends, or a later one finds other addresses.
     ended: Arc<watch::Sender<()>>,
@@ -43,17 +41,22 @@ struct Lookup {
 }
 
 impl Names {
-    pub(super) fn new(fleet: &Fleet) -> Self {
-        Self { fleet: fleet.clone(), known: Arc::default(), ended: Arc::default() }
+    /// Returns the fleet's cache.
+    #[must_use]
+    pub fn new(fleet: &Fleet) -> Self {
+        let empty = || Self { fleet: Arc::downgrade(&fleet.0), known: Arc::default(), ended: Arc::default() };
+        fleet.0.names.get_or_init(empty).clone()
     }
 
     /// Returns a receiver that is notified when a lookup has a new result.
-    pub(super) fn changes(&self) -> watch::Receiver<()> {
+    #[must_use]
+    pub fn changes(&self) -> watch::Receiver<()> {
         self.ended.subscribe()
     }
 
     /// Returns the address of a listed backend, and whether its first lookup is pending.
-    pub(super) fn of(&self, view: &BackendView) -> (Option<SocketAddr>, bool) {
+    #[must_use]
+    pub fn of(&self, view: &BackendView) -> (Option<SocketAddr>, bool) {
         let Some(text) = &view.entry.address else {
             lock(&self.known).chosen.remove(&view.name);
             return (None, false);
@@ -63,15 +66,17 @@ impl Names {
     }
 
     /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for the first lookup.
-    pub(super) async fn of_listed(&self, backend: &str, text: &str) -> Vec<SocketAddr> {
-        match text.parse() {
-            Ok(address) => vec![address],
-            Err(_) => self.choose(&self.fleet.view(backend), text, &self.resolve(text).await),
+    pub async fn of_listed(&self, backend: &str, text: &str) -> Vec<SocketAddr> {
+        if let Ok(address) = text.parse() {
+            return vec![address];
         }
+        let found = self.resolve(text).await;
+        let Some(fleet) = self.fleet() else { return Vec::new() };
+        self.choose(&fleet.look(backend), text, &found)
     }
 
     /// Returns the addresses of `HOST:PORT`. Waits for the first lookup.
-    pub(super) async fn resolve(&self, text: &str) -> Vec<SocketAddr> {
+    pub async fn resolve(&self, text: &str) -> Vec<SocketAddr> {
         let mut ended = self.changes();
         loop {
             if let Some(found) = self.lookup(text) {
@@ -81,11 +86,15 @@ impl Names {
         }
     }
 
+    fn fleet(&self) -> Option<Fleet> {
+        self.fleet.upgrade().map(Fleet)
+    }
+
     fn choose(&self, view: &BackendView, text: &str, found: &[SocketAddr]) -> Vec<SocketAddr> {
         // The fleet has tested a literal address already.
         let is_literal = text.parse::<SocketAddr>().is_ok();
-        let mut allowed =
-            if is_literal { found.into() } else { self.fleet.allowed_addresses(&view.name, found) };
+        let Some(fleet) = self.fleet() else { return Vec::new() };
+        let mut allowed = if is_literal { found.into() } else { fleet.allowed_addresses(&view.name, found) };
         let passed = view.health.opinions.iter().map(|opinion| &opinion.health);
         let passed: BTreeSet<_> = passed
             .filter(|health| health.status == HealthStatus::Healthy)
@@ -104,7 +113,8 @@ impl Names {
     }
 
     /// Returns the cached addresses, or `None` until the first lookup has ended. Starts a lookup if one is due.
-    pub(super) fn lookup(&self, text: &str) -> Option<Vec<SocketAddr>> {
+    #[must_use]
+    pub fn lookup(&self, text: &str) -> Option<Vec<SocketAddr>> {
         if let Ok(address) = text.parse() {
             return Some(vec![address]);
         }
@@ -113,8 +123,8 @@ impl Names {
         }
         let lookups = &mut lock(&self.known).lookups;
         if lookups.get(text).is_none_or(|lookup| lookup.begun.elapsed() >= REFRESH) {
-            let new = || Lookup { found: Vec::new(), begun: clock::now(), has_ended: false };
-            lookups.entry(text.into()).or_insert_with(new).begun = clock::now();
+            let new = || Lookup { found: Vec::new(), begun: clock::monotonic(), has_ended: false };
+            lookups.entry(text.into()).or_insert_with(new).begun = clock::monotonic();
             tokio::spawn(self.clone().look_up(text.into()));
         }
         lookups.get(text).filter(|lookup| lookup.has_ended).map(|lookup| lookup.found.clone())
@@ -131,7 +141,7 @@ impl Names {
     }
 
     /// Forgets the addresses of the backends that are not listed, and the names that are no longer asked for.
-    pub(super) fn retain(&self, is_listed: impl Fn(&str) -> bool) {
+    pub fn retain(&self, is_listed: impl Fn(&str) -> bool) {
         let Known { lookups, chosen } = &mut *lock(&self.known);
         chosen.retain(|backend, _| is_listed(backend));
         lookups.retain(|_, lookup| lookup.begun.elapsed() < UNUSED);
@@ -140,29 +150,25 @@ impl Names {
 
 #[cfg(test)]
 mod tests {
-    use phalanx::{
-        Cluster, Config,
-        lb::{FleetRules, Health},
-    };
-
     use super::*;
+    use crate::lb::{FleetRules, Health};
+    use crate::{Cluster, Config};
 
-    fn names(networks: &[&str]) -> (Cluster, Names) {
+    fn names(networks: &[&str]) -> (Fleet, Names) {
         let (cluster, mut rules) = (Cluster::new(Config::default()).unwrap(), FleetRules::default());
         rules.backend_networks = networks.iter().map(|network| network.parse().unwrap()).collect();
-        let names = Names::new(&Fleet::attach_with(&cluster, rules).unwrap());
-        (cluster, names)
+        let fleet = Fleet::attach_with(&cluster, rules).unwrap();
+        let names = Names::new(&fleet);
+        (fleet, names)
     }
 
     fn listed(name: &str, address: &str) -> BackendView {
-        let mut view = BackendView::default();
-        (view.name, view.entry.address) = (name.into(), Some(address.into()));
-        view
+        BackendView { name: name.into(), entry: crate::lb::Backend::at(address), ..BackendView::default() }
     }
 
     #[tokio::test]
     async fn a_name_is_resolved_in_the_background() {
-        let (_cluster, names) = names(&[]);
+        let (_fleet, names) = names(&[]);
         let (known, unknown) = (listed("a", "localhost:80"), listed("c", "no such name:80"));
         assert_eq!(names.of(&known), (None, true), "it does not wait");
         assert_eq!(names.resolve("no such name:80").await, []);
@@ -173,7 +179,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_resolves_outside_the_networks_keeps_the_previous_address() {
-        let (_cluster, names) = names(&["10.0.0.0/8"]);
+        let (_fleet, names) = names(&["10.0.0.0/8"]);
         let before = names.of(&listed("a", "10.0.0.1:80"));
         assert_eq!(names.of_listed("b", "localhost:80").await, [], "it is not checked");
         assert_eq!(names.of(&listed("a", "localhost:80")), before);
@@ -182,15 +188,15 @@ mod tests {
 
     #[tokio::test]
     async fn the_address_that_passed_a_check_is_preferred() {
-        let (_cluster, names) = names(&[]);
+        let (fleet, names) = names(&[]);
         let [dead, live] = ["10.0.0.1:80", "10.0.0.2:80"].map(|address| address.parse().unwrap());
-        let choose = || names.choose(&names.fleet.view("a"), "web.example:80", &[dead, live]);
+        let choose = || names.choose(&fleet.view("a"), "web.example:80", &[dead, live]);
         assert_eq!(choose(), [dead, live]);
         let mut health = Health::healthy();
         health.address = Some(live);
-        names.fleet.health().report("a", health).unwrap();
+        fleet.health().report("a", health).unwrap();
         assert_eq!(choose(), [live, dead]);
-        names.fleet.health().withdraw("a");
+        fleet.health().withdraw("a");
         assert_eq!(choose(), [live, dead]);
     }
 }

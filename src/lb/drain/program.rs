@@ -1,0 +1,147 @@
+//! Counts the embedding program's open requests, and knows whether it may have some that it does not count.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
+
+use crate::lb::{failures::Failures, views::Views};
+use crate::util::sync::lock;
+
+/// The most targets that are remembered as seen. A program that has seen more may use any.
+const SEEN_MAX: usize = 1_024;
+
+/// The program's open requests and recent failures for a target.
+#[repr(C)] // keeps the fields that a pick reads together, and so mostly in one cache line
+pub(in crate::lb) struct Count {
+    pub(in crate::lb) open: AtomicU64,
+    pub(in crate::lb) failures: Failures,
+    /// The last request ended in an error.
+    has_erred: AtomicBool,
+    /// The backend has left the list, so the counter goes with its last request.
+    is_removed: AtomicBool,
+    /// A request was counted since the last sweep.
+    was_used: AtomicBool,
+    pub(in crate::lb) target: Arc<str>,
+}
+
+impl Count {
+    fn new(target: Arc<str>) -> Self {
+        Self {
+            target,
+            open: AtomicU64::new(0),
+            failures: Failures::default(),
+            has_erred: AtomicBool::new(false),
+            is_removed: AtomicBool::new(false),
+            was_used: AtomicBool::new(false),
+        }
+    }
+
+    pub(in crate::lb) fn has_erred(&self) -> bool {
+        self.has_erred.load(Relaxed)
+    }
+
+    pub(in crate::lb) fn set_erred(&self, has_erred: bool) {
+        set_seldom(&self.has_erred, has_erred);
+    }
+}
+
+/// Sets a flag on the request path. Only a change writes, so that cores keep sharing its cache line.
+fn set_seldom(flag: &AtomicBool, value: bool) {
+    if flag.load(Relaxed) != value {
+        flag.store(value, SeqCst);
+    }
+}
+
+#[derive(Default)]
+pub(in crate::lb) struct ProgramLoad {
+    counts: Views<Count>,
+    /// The program counts its requests.
+    is_counting: AtomicBool,
+    /// The program has asked which targets take requests, so it may use any.
+    has_asked: AtomicBool,
+    /// The targets that the program has seen ready in a view.
+    seen: Mutex<BTreeSet<String>>,
+}
+
+impl ProgramLoad {
+    pub(in crate::lb) fn is_counting(&self) -> bool {
+        self.is_counting.load(SeqCst)
+    }
+
+    /// Notes that the program counts its requests. Returns whether that is news.
+    pub(in crate::lb) fn begin_counting(&self) -> bool {
+        !self.is_counting.load(Relaxed) && !self.is_counting.swap(true, SeqCst)
+    }
+
+    pub(in crate::lb) fn note_asked(&self) {
+        set_seldom(&self.has_asked, true);
+    }
+
+    pub(in crate::lb) fn note_seen(&self, target: &str) {
+        if self.is_counting() || self.may_use(target) {
+            return;
+        }
+        let mut seen = lock(&self.seen);
+        if seen.len() < SEEN_MAX {
+            seen.insert(target.into());
+        } else {
+            self.note_asked();
+        }
+    }
+
+    /// Whether the program has had reason to send the target requests.
+    pub(in crate::lb) fn may_use(&self, target: &str) -> bool {
+        self.has_asked.load(SeqCst) || lock(&self.seen).contains(target)
+    }
+
+    /// Counts a request. Returns the counter, and whether it was zero.
+    pub(in crate::lb) fn open(&self, target: &str) -> (Arc<Count>, bool) {
+        let mut was_idle = false;
+        let count = self.counts.get_or(target, Count::new, |count| {
+            was_idle = count.open.fetch_add(1, SeqCst) == 0;
+            set_seldom(&count.was_used, true);
+        });
+        (count, was_idle)
+    }
+
+    /// The counter of a listed backend, which stays for as long as the caller keeps it and the backend is listed.
+    pub(in crate::lb) fn counter(&self, target: &str) -> Arc<Count> {
+        self.counts.get_or(target, Count::new, |count| count.is_removed.store(false, SeqCst))
+    }
+
+    /// The number of open requests; `None` if the target has no counter.
+    pub(super) fn counted(&self, target: &str) -> Option<u64> {
+        self.counts.look(target, |count| count.map(|count| count.open.load(SeqCst)))
+    }
+
+    /// The number of open requests; `None` if the program may have some and does not count them.
+    pub(in crate::lb) fn open_at(&self, target: &str) -> Option<u64> {
+        let is_known = self.is_counting() || !self.may_use(target);
+        is_known.then(|| self.counted(target).unwrap_or(0))
+    }
+
+    pub(super) fn all(&self) -> BTreeMap<String, u64> {
+        self.counts.all().into_iter().map(|(target, count)| (target, count.open.load(SeqCst))).collect()
+    }
+
+    /// Forgets a backend that has left the list, now or with its last request.
+    pub(in crate::lb) fn note_removed(&self, target: &str) {
+        if let Some(count) = self.counts.get(target) {
+            count.is_removed.store(true, SeqCst);
+            self.forget_if_removed(&count);
+        }
+    }
+
+    pub(in crate::lb) fn forget_if_removed(&self, count: &Count) {
+        if count.is_removed.load(SeqCst) {
+            let is_over = |count: &Count| count.is_removed.load(SeqCst) && count.open.load(SeqCst) == 0;
+            self.counts.remove_if(&count.target, is_over);
+        }
+    }
+
+    /// Forgets the counters that no request or pool has, and that were not used since the last call.
+    pub(super) fn sweep(&self) {
+        self.counts.retain(|count| count.was_used.swap(false, SeqCst) || Arc::strong_count(count) > 1);
+    }
+}

@@ -1,0 +1,143 @@
+//! Creates the rosters of the program's pools, and keeps the addresses of their host names up to date.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
+
+use super::{Fleet, Inner, Names};
+use crate::lb::pool::roster::{PoolRoster, RosterTerms};
+use crate::lb::pool::slot::{EndReporter, RequestEnd};
+use crate::util::sync::lock;
+
+/// The interval at which host names are looked at. A lookup is repeated far less often, but a check may have found that
+/// another address of the name works.
+const REVIEW: Duration = Duration::from_secs(2);
+/// The least pause between two reviews, so that the lookups of a long list end in few of them.
+const REST: Duration = Duration::from_millis(5);
+
+/// The task that resolves the pools' host names.
+#[derive(Default)]
+pub(super) struct HostResolver {
+    /// The runtime on which the node was last started.
+    runtime: Option<Handle>,
+    task: Option<AbortHandle>,
+}
+
+impl Drop for HostResolver {
+    fn drop(&mut self) {
+        if let Some(task) = &self.task {
+            task.abort();
+        }
+    }
+}
+
+impl Fleet {
+    /// The roster of a pool, which is created if the program has none.
+    pub(in crate::lb) fn roster(&self, pool: &str) -> Arc<PoolRoster> {
+        if let Some(roster) = self.0.shown.rosters.get(pool) {
+            return roster;
+        }
+        self.0.begin_counting();
+        let roster = self.0.create_roster(pool);
+        self.keep_resolving();
+        roster
+    }
+
+    /// Starts the resolver unless it runs: on the node's runtime, or else on the caller's.
+    pub(in crate::lb) fn keep_resolving(&self) {
+        let mut resolver = lock(&self.0.resolver);
+        if resolver.task.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        // A task that has finished has lost the node's runtime.
+        let of_node = if resolver.task.is_none() { resolver.runtime.clone() } else { None };
+        if let Some(runtime) = of_node.or_else(|| Handle::try_current().ok()) {
+            let resolving = resolve(Arc::downgrade(&self.0), Names::new(self));
+            resolver.task = Some(runtime.spawn(resolving).abort_handle());
+        }
+    }
+}
+
+impl Inner {
+    fn create_roster(self: &Arc<Self>, pool: &str) -> Arc<PoolRoster> {
+        let zone = self.steering.driver().and_then(|driver| driver.local_node().zone);
+        let rosters = &self.shown.rosters;
+        // Under the steering's lock, so that no change falls between the members that are read here and the next update.
+        self.steering.act(|steering, now, changes| {
+            if let Some(roster) = rosters.get(pool) {
+                return roster;
+            }
+            for unused in rosters.drop_unused() {
+                steering.set_picked(&unused, false, now, changes);
+            }
+            steering.set_picked(pool, true, now, changes);
+            let roster = Arc::new(PoolRoster::new(RosterTerms {
+                name: pool.into(),
+                zone,
+                may_be_emptied: steering.has_no_floor(pool),
+                locals: Arc::clone(self.drains.locals()),
+                reporter: self.reporter(),
+            }));
+            for name in steering.members_of(pool) {
+                let steered = self.shown.steered.get(name).unwrap_or_default();
+                roster.update(name, steered.entry.as_ref(), self.shown.standing(name, &steered, pool));
+            }
+            rosters.add(&roster);
+            roster
+        })
+    }
+
+    fn reporter(self: &Arc<Self>) -> Arc<EndReporter> {
+        let fleet = Arc::downgrade(self);
+        Arc::new(move |count, ending| match (fleet.upgrade(), ending) {
+            (Some(fleet), RequestEnd::Last) => fleet.note_count(count),
+            (Some(fleet), RequestEnd::Unreachable) => fleet.note_failure(count),
+            (None, _) => {}
+        })
+    }
+
+    /// Moves the resolver to the runtime on which the node starts.
+    pub(super) fn restart_resolver(self: &Arc<Self>, runtime: Option<&Handle>) {
+        *lock(&self.resolver) = HostResolver { runtime: runtime.cloned(), task: None };
+        if !self.shown.rosters.all().is_empty() {
+            Fleet(Arc::clone(self)).keep_resolving();
+        }
+    }
+}
+
+async fn resolve(fleet: Weak<Inner>, names: Names) {
+    let Some(new_host) = fleet.upgrade().map(|fleet| fleet.shown.rosters.new_host()) else { return };
+    let mut lookups = names.changes();
+    while let Some(has_hosts) = fleet.upgrade().map(|fleet| review(&Fleet(fleet), &names)) {
+        if !has_hosts {
+            new_host.notified().await;
+            continue;
+        }
+        sleep(REST).await;
+        tokio::select! {
+            () = new_host.notified() => {}
+            _ = lookups.changed() => {}
+            () = sleep(REVIEW) => {}
+        }
+    }
+}
+
+/// Gives each backend with a host name its current address. Returns whether there is any such backend.
+fn review(fleet: &Fleet, names: &Names) -> bool {
+    let mut has_hosts = false;
+    for roster in fleet.0.shown.rosters.all() {
+        for name in roster.with_host_names() {
+            has_hosts = true;
+            let view = fleet.look(&name);
+            let (address, is_pending) = names.of(&view);
+            if !is_pending {
+                roster.resolve(&name, view.entry.address.as_deref(), address);
+            }
+        }
+    }
+    names.retain(|name| {
+        fleet.0.shown.steered.look(name, |steered| steered.is_some_and(|it| it.entry.is_some()))
+    });
+    has_hosts
+}

@@ -1,0 +1,58 @@
+//! Says whether a fleet's tables are up to date, or at least fit to steer by.
+
+use super::Fleet;
+use crate::driver::{Core, Driver, Fallback};
+use crate::lb::steering::Steering;
+use crate::{ClusterView, Status};
+
+impl Fleet {
+    /// Whether the views are fit to steer by. A starting balancer should wait for this before it takes requests.
+    ///
+    /// The node must run, and have had the cluster's whole state or be frozen with it. If no peer answers for 2 s,
+    /// [saved](crate::Config::persist_state) or [inherited](crate::Cluster::take_over) state is enough. Unlike
+    /// [`is_current`](Self::is_current), this stays true while the node is cut off. With `enabled = false` it is always true.
+    #[must_use]
+    pub fn is_synced(&self) -> bool {
+        let Some(driver) = self.0.steering.driver() else { return false };
+        !driver.is_enabled() || self.has_synced() || self.fallback(&driver).is_some()
+    }
+
+    /// Whether the tables are up to date: the node is running, synced and not isolated, and its runtime has run its tasks
+    /// within the last seconds. If this turns `false`, keep serving with the last view.
+    ///
+    /// With `enabled = false` it is always true. So it is after a hand-over from a synced process whose peers had all left.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        let Some(driver) = self.0.steering.driver() else { return false };
+        if !driver.is_enabled() {
+            return true;
+        }
+        if driver.status() != Status::Running || driver.is_stalled() {
+            return false;
+        }
+        if driver.read(Core::is_synced) != Some(true) {
+            let is_alone = driver.read(|core| core.nodes().len() == 1) == Some(true);
+            return is_alone && self.fallback(&driver) == Some(Fallback::Latest);
+        }
+        driver.read(Core::view) == Some(ClusterView::Connected)
+            && self.0.health.table().is_current()
+            && self.0.circuits.table().is_current()
+            && self.0.drains.table().is_current()
+            && self.0.backends.table().is_current()
+            && self.0.steering.look(Steering::has_synced)
+    }
+
+    /// Whether the node runs, and has had the whole state from its cluster or was frozen with it.
+    pub(crate) fn has_synced(&self) -> bool {
+        let Some(driver) = self.0.steering.driver() else { return false };
+        driver.status() == Status::Running
+            && self.0.steering.look(Steering::is_whole)
+            && (self.is_frozen() || driver.read(Core::is_synced) == Some(true))
+    }
+
+    /// The saved state that the node has fallen back on, once the tables have applied it.
+    fn fallback(&self, driver: &Driver) -> Option<Fallback> {
+        let is_applied = self.0.local.is_program && self.0.steering.look(Steering::is_whole);
+        if is_applied { driver.fallback() } else { None }
+    }
+}

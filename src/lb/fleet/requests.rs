@@ -1,0 +1,132 @@
+//! The request path of a program that chooses its backends itself: the gate, and the guard that counts a request.
+
+use std::fmt;
+use std::sync::{Arc, Weak, atomic::Ordering::SeqCst};
+
+use super::{Fleet, Inner, gate::Exclusion};
+use crate::lb::drain::Count;
+use crate::lb::{Breaker, CircuitState};
+
+impl Fleet {
+    /// Counts a request until the guard is dropped, if the backend [takes requests](Self::takes_requests). A drain either
+    /// prevents the request or waits for it. With `takes_requests` and `opened`, it can complete between the two calls.
+    ///
+    /// # Examples
+    /// ```
+    /// # fn example(fleet: &phalanx::lb::Fleet) {
+    /// if let Some(request) = ["web-1", "web-2"].into_iter().find_map(|name| fleet.try_open(name)) {
+    ///     // Send it.
+    ///     request.succeeded();
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn try_open(&self, name: impl AsRef<str>) -> Option<Open> {
+        let name = name.as_ref();
+        self.0.begin_counting();
+        // Without this first test, every refused request would show in the drain's count for a moment.
+        if !self.takes_requests(name) {
+            return None;
+        }
+        let (count, _) = self.0.drains.locals().program.open(name);
+        let open = Open { fleet: Arc::downgrade(&self.0), count };
+        self.takes_requests(name).then_some(open)
+    }
+
+    /// Whether this node may send new requests to a backend: it is not disabled, draining or unhealthy, and its circuit
+    /// lets them pass, or the [floor](crate::lb::FloorRules) keeps it. An unknown backend takes requests. Meant for the
+    /// request path: does not take the tables' locks.
+    #[must_use]
+    pub fn takes_requests(&self, name: impl AsRef<str>) -> bool {
+        let name = name.as_ref();
+        let fleet = &self.0;
+        fleet.drains.locals().program.note_asked();
+        if !fleet.threads.have_begun() {
+            fleet.catch_up();
+        }
+        let Some(marks) = fleet.shown.gate.get(name) else { return true };
+        if marks.has(Exclusion::Drain) {
+            fleet.drains.note_interest(name);
+        }
+        marks.has_only(Exclusion::Health) && fleet.health.judge().fails_open()
+    }
+
+    /// Counts an open request or connection until the guard is dropped, whether or not the backend takes requests. A
+    /// drain completes at this node once none is left.
+    pub fn opened(&self, name: impl AsRef<str>) -> Open {
+        let (count, was_idle) = self.0.drains.locals().program.open(name.as_ref());
+        self.0.begin_counting();
+        if was_idle {
+            self.0.note_count(&count);
+        }
+        Open { fleet: Arc::downgrade(&self.0), count }
+    }
+}
+
+impl Inner {
+    /// Tells the drains that the program counts its requests, so that they need not wait for its reports.
+    pub(super) fn begin_counting(&self) {
+        if self.drains.locals().program.begin_counting() {
+            self.drains.note_locals(None);
+        }
+    }
+
+    /// Called when a backend's count of open requests reaches or leaves zero.
+    pub(super) fn note_count(&self, count: &Count) {
+        if self.shown.gate.get(&count.target).is_some_and(|marks| marks.has(Exclusion::Drain)) {
+            self.drains.note_locals(Some(&count.target));
+        }
+        self.drains.locals().program.forget_if_removed(count);
+    }
+
+    /// Counts a failure against a backend's circuit.
+    pub(super) fn note_failure(&self, count: &Count) {
+        let Some(error_rate) = count.failures.note_failure() else { return };
+        let is_open = |breaker: Breaker| breaker.state == CircuitState::Open;
+        if !self.circuits.own(&*count.target).is_some_and(is_open) {
+            // A name that no record can have has no circuit.
+            let _ = self.circuits.open(&*count.target, error_rate, self.open_for);
+        }
+    }
+}
+
+/// A guard that counts as one open request or connection until it is dropped: see [`Fleet::try_open`].
+#[must_use = "the request counts as ended once this is dropped"]
+pub struct Open {
+    fleet: Weak<Inner>,
+    count: Arc<Count>,
+}
+
+impl Open {
+    /// Reports that the request succeeded.
+    pub fn succeeded(&self) {
+        self.count.failures.note_success();
+    }
+
+    /// Reports that the request failed. Four failures in a row, or half of the requests for a while, open the backend's
+    /// circuit in the whole zone for [`FleetRules::open_for`](super::FleetRules::open_for). After that the first failure
+    /// opens it again.
+    ///
+    /// Report only what no client can provoke, such as a refused connection. A 5xx status may come from one broken page.
+    pub fn failed(&self) {
+        if let Some(fleet) = self.fleet.upgrade() {
+            fleet.note_failure(&self.count);
+        }
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        if self.count.open.fetch_sub(1, SeqCst) == 1
+            && let Some(fleet) = self.fleet.upgrade()
+        {
+            fleet.note_count(&self.count);
+        }
+    }
+}
+
+impl fmt::Debug for Open {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Open").field("backend", &self.count.target).finish_non_exhaustive()
+    }
+}

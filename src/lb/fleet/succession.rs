@@ -1,0 +1,269 @@
+//! Keeps drains true while a replaced process finishes its requests.
+//!
+//! That process is no node any more, so it hears of no order and reports no progress. It listens beside the upgrade socket
+//! instead. The process that has the node finds all such sockets at its start, so two upgrades in a row or a crash in
+//! between lose none. It tells each the drained backends, and adds the answer to the node's progress.
+//!
+//! One connection carries one question and one answer, each a MessagePack map that ends with the sender's half.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak, mpsc};
+use std::{fs, net::Shutdown, time::Duration};
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use super::Inner;
+use crate::lb::{drain::EarlierLoad, steering::Steering};
+use crate::types::error::OneLine;
+use crate::util::{clock, sync::lock};
+
+const FORMAT: u32 = 1;
+/// Follows the upgrade socket's name, and is followed by six digits.
+const SUFFIX: &str = ".old-";
+/// The pause between two questions. It delays the confirmation of a drain, while an earlier process lives.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The time limit of each read and write. The load of a process that misses it is unknown.
+const IO_TIMEOUT: Duration = Duration::from_secs(2);
+/// Room for the longest names of 20,000 backends.
+const MESSAGE_LEN_MAX: u64 = 16 << 20;
+
+#[derive(Serialize, Deserialize)]
+struct Question {
+    format: u32,
+    drained: BTreeSet<Arc<str>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Answer {
+    format: u32,
+    /// A backend is missing if the program may use it, and does not count its requests.
+    open: EarlierLoad,
+}
+
+/// This process's part in an upgrade. Dropping it ends its thread.
+#[derive(Default)]
+pub(super) enum Succession {
+    #[default]
+    None,
+    Asking {
+        _alive: mpsc::Sender<()>,
+    },
+    Answering {
+        _socket: OldSocket,
+    },
+}
+
+/// The socket of a replaced process.
+pub(super) struct OldSocket {
+    path: PathBuf,
+    alive: Option<mpsc::Sender<()>>,
+}
+
+impl Drop for OldSocket {
+    fn drop(&mut self) {
+        self.alive = None;
+        let _ = UnixStream::connect(&self.path); // wakes the thread
+        let _ = fs::remove_file(&self.path); // otherwise the next process does
+    }
+}
+
+fn has_ended(alive: &mpsc::Receiver<()>) -> bool {
+    alive.try_recv() == Err(mpsc::TryRecvError::Disconnected)
+}
+
+/// The side of the process that has the node.
+impl Inner {
+    pub(super) fn ask_predecessors(self: &Arc<Self>, upgrade: &Path) {
+        *lock(&self.succession) = Succession::None;
+        self.shown.relay(None); // a failed hand-over has returned the node
+        let sockets = old_sockets(upgrade);
+        self.drains.note_earlier((!sockets.is_empty()).then(EarlierLoad::new));
+        if sockets.is_empty() {
+            return;
+        }
+        let (keep_alive, alive) = mpsc::channel();
+        let fleet = Arc::downgrade(self);
+        *lock(&self.succession) = Succession::Asking { _alive: keep_alive };
+        if let Err(error) = self.threads.run("phalanx-upgrade", move || keep_asking(&fleet, sockets, &alive))
+        {
+            self.drains.note_earlier(None);
+            warn_of_uncounted_requests(&error);
+        }
+    }
+}
+
+/// The sockets of replaced processes of this user.
+fn old_sockets(upgrade: &Path) -> Vec<PathBuf> {
+    let owner = |path: &Path| fs::symlink_metadata(path).ok().map(|file| file.uid());
+    let user = owner(upgrade);
+    let prefix = [upgrade.as_os_str().as_encoded_bytes(), SUFFIX.as_bytes()].concat();
+    let is_old = |path: &PathBuf| {
+        let number = path.as_os_str().as_encoded_bytes().strip_prefix(&*prefix);
+        number.is_some_and(|number| number.len() == 6 && number.iter().all(u8::is_ascii_digit))
+    };
+    let neighbours = upgrade.parent().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten().flatten();
+    neighbours.map(|entry| entry.path()).filter(|path| is_old(path) && owner(path) == user).collect()
+}
+
+/// Asks the replaced processes until all are gone.
+fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Receiver<()>) {
+    let mut load = EarlierLoad::new();
+    while let Some(fleet) = fleet.upgrade() {
+        // A part of the drains would open the other drained backends there.
+        if fleet.steering.look(Steering::has_synced) {
+            let drained = fleet.shown.drained();
+            // This question opens the backends that it does not name, so their earlier counts prove nothing any more.
+            load.retain(|name, _| drained.contains(name.as_str()));
+            fleet.drains.note_earlier(Some(load));
+            load = ask_all(&mut sockets, drained);
+            if has_ended(alive) {
+                return;
+            }
+            if sockets.is_empty() {
+                return fleet.drains.note_earlier(None);
+            }
+            fleet.drains.note_earlier(Some(load.clone()));
+        }
+        drop(fleet);
+        if alive.recv_timeout(PAUSE) == Err(mpsc::RecvTimeoutError::Disconnected) {
+            return;
+        }
+    }
+}
+
+/// Sums up the answers, and forgets the sockets whose processes are gone.
+fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLoad {
+    let mut sum: EarlierLoad = drained.iter().map(|name| (name.to_string(), 0)).collect();
+    let question = Question { format: FORMAT, drained };
+    for socket in std::mem::take(sockets) {
+        let open = match ask(&socket, &question) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+                let _ = fs::remove_file(&socket); // its process may have removed it
+                continue;
+            }
+            answer => answer.unwrap_or_default(),
+        };
+        sockets.push(socket);
+        let add = |(name, count): (String, u64)| {
+            let more = *open.get(&name)?;
+            Some((name, count.saturating_add(more)))
+        };
+        sum = sum.into_iter().filter_map(add).collect();
+    }
+    sum
+}
+
+fn ask(socket: &Path, question: &Question) -> io::Result<EarlierLoad> {
+    let stream = UnixStream::connect(socket)?;
+    send(&stream, question)?;
+    let answer: Answer = receive(&stream)?;
+    if answer.format == FORMAT { Ok(answer.open) } else { Err(ErrorKind::InvalidData.into()) }
+}
+
+/// The side of the replaced process.
+impl Inner {
+    pub(super) fn answer_successors(self: &Arc<Self>, upgrade: &Path) {
+        *lock(&self.succession) = Succession::None;
+        match self.listen(upgrade) {
+            Ok(socket) => *lock(&self.succession) = Succession::Answering { _socket: socket },
+            Err(error) => warn_of_uncounted_requests(&error),
+        }
+    }
+
+    fn listen(self: &Arc<Self>, upgrade: &Path) -> io::Result<OldSocket> {
+        let mut path = upgrade.as_os_str().to_owned();
+        path.push(format!("{SUFFIX}{:06}", clock::entropy() % 1_000_000));
+        let listener = UnixListener::bind(&path)?;
+        let (keep_alive, alive) = mpsc::channel();
+        let socket = OldSocket { path: path.into(), alive: Some(keep_alive) };
+        fs::set_permissions(&socket.path, fs::Permissions::from_mode(0o600))?;
+        // Until now, the umask may have let other users connect.
+        listener.set_nonblocking(true)?;
+        while listener.accept().is_ok() {}
+        listener.set_nonblocking(false)?;
+        let fleet = Arc::downgrade(self);
+        self.threads.run("phalanx-upgrade", move || keep_answering(&fleet, &listener, &alive))?;
+        Ok(socket)
+    }
+
+    fn answer_successor(&self, stream: &UnixStream) -> io::Result<()> {
+        let question: Question = receive(stream)?;
+        if question.format != FORMAT {
+            return Err(ErrorKind::InvalidData.into());
+        }
+        // The gate closes first, so that no request begins after its backend was counted.
+        self.shown.relay(Some(question.drained.clone()));
+        // A program that does not count shows by `stop` that its requests have ended.
+        let has_stopped =
+            self.steering.driver().is_none_or(|driver| driver.status() == crate::Status::Stopped);
+        let count = |name: &Arc<str>| {
+            let open = self.drains.locals().program.open_at(name);
+            Some((name.to_string(), open.or(has_stopped.then_some(0))?))
+        };
+        send(stream, &Answer { format: FORMAT, open: question.drained.iter().filter_map(count).collect() })
+    }
+}
+
+fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Receiver<()>) {
+    loop {
+        let accepted = listener.accept();
+        let Some(fleet) = fleet.upgrade().filter(|_| !has_ended(alive)) else { return };
+        if let Err(error) = accepted.and_then(|(stream, _)| fleet.answer_successor(&stream)) {
+            tracing::debug!(error = %OneLine(&error), "cannot tell the new process the open requests");
+            let _ = alive.recv_timeout(PAUSE); // file descriptors may have run out
+        }
+    }
+}
+
+fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Result<()> {
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
+    stream.write_all(&rmp_serde::to_vec_named(message).map_err(io::Error::other)?)?;
+    stream.shutdown(Shutdown::Write)
+}
+
+fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    let mut bytes = Vec::new();
+    stream.take(MESSAGE_LEN_MAX).read_to_end(&mut bytes)?;
+    rmp_serde::from_slice(&bytes).map_err(io::Error::other)
+}
+
+fn warn_of_uncounted_requests(error: &io::Error) {
+    tracing::warn!(error = %OneLine(error), "drains do not wait for the requests of the replaced process");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_1_keeps_its_bytes() {
+        let question = Question { format: FORMAT, drained: ["web-1".into()].into() };
+        assert_eq!(
+            rmp_serde::to_vec_named(&question).unwrap(),
+            b"\x82\xa6format\x01\xa7drained\x91\xa5web-1"
+        );
+        let answer = Answer { format: FORMAT, open: [("web-1".into(), 2)].into() };
+        assert_eq!(rmp_serde::to_vec_named(&answer).unwrap(), b"\x82\xa6format\x01\xa4open\x81\xa5web-1\x02");
+    }
+
+    #[test]
+    fn a_silent_process_is_unknown_and_a_dead_one_is_forgotten() {
+        let dir = tempfile::tempdir().unwrap();
+        let [upgrade, silent, foreign] =
+            ["lb", "lb.old-000001", "lb.old-notes"].map(|name| dir.path().join(name));
+        let _listeners = [&upgrade, &silent].map(|path| UnixListener::bind(path).unwrap());
+        fs::write(&foreign, "").unwrap();
+        let mut sockets = old_sockets(&upgrade);
+        assert_eq!(sockets.len(), 1);
+        assert_eq!(ask_all(&mut sockets, ["web-1".into()].into()), EarlierLoad::new());
+        assert_eq!(sockets, [silent]);
+        let mut sockets = vec![dir.path().join("lb.old-000003")];
+        assert_eq!(ask_all(&mut sockets, ["web-1".into()].into()), [("web-1".into(), 0)].into());
+        assert!(sockets.is_empty());
+    }
+}

@@ -1,0 +1,130 @@
+//! The bodies that pass a pool's layer. A request's body can be taken back until it is read; a response's holds its pick.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use http_body::{Body, Frame, SizeHint};
+use pin_project_lite::pin_project;
+
+use super::slot::Picked;
+use crate::util::sync::lock;
+
+pin_project! {
+    /// A body that passes a [`PoolLayer`](crate::lb::PoolLayer). A response counts as an open request until its body ends or is
+    /// dropped. The default is empty. Needs the feature `tower`.
+    pub struct PoolBody<B> {
+        #[pin]
+        inner: Option<B>,
+        // A request's body, until it is first read.
+        loan: Option<Arc<Loan<B>>>,
+        picked: Option<Picked>,
+    }
+}
+
+/// A request's body, as both the layer and the client have it.
+pub(super) struct Loan<B> {
+    body: Mutex<Option<B>>,
+    was_seen: AtomicBool,
+}
+
+impl<B> Loan<B> {
+    pub(super) fn new(body: B) -> Arc<Self> {
+        Arc::new(Self { body: Mutex::new(Some(body)), was_seen: AtomicBool::new(false) })
+    }
+
+    /// Whether the client has asked for the body's length or data. It needs the length to write the head, so otherwise it has
+    /// sent nothing.
+    pub(super) fn was_seen(&self) -> bool {
+        self.was_seen.load(SeqCst)
+    }
+
+    /// Returns the body if the client has dropped it unread.
+    pub(super) fn take_back(self: Arc<Self>) -> Option<B> {
+        Arc::into_inner(self)?.take()
+    }
+
+    fn take(&self) -> Option<B> {
+        self.was_seen.store(true, SeqCst);
+        lock(&self.body).take()
+    }
+
+    fn look<R>(&self, look: impl FnOnce(&B) -> R) -> Option<R> {
+        self.was_seen.store(true, SeqCst);
+        lock(&self.body).as_ref().map(look)
+    }
+}
+
+impl<B> PoolBody<B> {
+    pub(super) fn of_request(loan: &Arc<Loan<B>>) -> Self {
+        Self { inner: None, loan: Some(Arc::clone(loan)), picked: None }
+    }
+
+    pub(super) const fn of_response(body: B, picked: Option<Picked>) -> Self {
+        Self { inner: Some(body), loan: None, picked }
+    }
+
+    fn look<R>(&self, look: impl FnOnce(&B) -> R) -> Option<R> {
+        match &self.loan {
+            Some(loan) => loan.look(look),
+            None => self.inner.as_ref().map(look),
+        }
+    }
+}
+
+impl<B> Default for PoolBody<B> {
+    fn default() -> Self {
+        Self { inner: None, loan: None, picked: None }
+    }
+}
+
+/// Wraps the body of an answer that the program makes itself, such as an error page.
+impl<B> From<B> for PoolBody<B> {
+    fn from(body: B) -> Self {
+        Self::of_response(body, None)
+    }
+}
+
+impl<B: Body> Body for PoolBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let mut this = self.project();
+        if let Some(loan) = this.loan.take() {
+            this.inner.set(loan.take());
+        }
+        let Some(mut inner) = this.inner.as_pin_mut() else { return Poll::Ready(None) };
+        let frame = ready!(inner.as_mut().poll_frame(cx));
+        let has_ended = match &frame {
+            Some(Ok(frame)) => frame.is_trailers() || inner.is_end_stream(),
+            Some(Err(_)) | None => true,
+        };
+        if has_ended
+            && let Some(picked) = this.picked.take()
+            && matches!(frame, Some(Err(_)))
+        {
+            picked.erred();
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.look(B::is_end_stream).unwrap_or(true)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.look(B::size_hint).unwrap_or_else(|| SizeHint::with_exact(0))
+    }
+}
+
+impl<B> fmt::Debug for PoolBody<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PoolBody").field("picked", &self.picked).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,338 @@
+//! Keeps the backends of each pool that the program picks from, and publishes them as a snapshot that needs no lock.
+//!
+//! The fleet updates a roster under the steering's lock, so a change is in force before a drain reads its count.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, RwLock};
+
+use arc_swap::ArcSwap;
+use tokio::sync::Notify;
+
+use super::no_backend::{Headcount, NoBackend};
+use super::slot::{EndReporter, Picked, Slot, weight_of};
+use super::weighted::Weighted;
+use crate::lb::{Backend, drain::Locals, steering::pools_of};
+use crate::util::sync::{lock, read, write};
+
+/// Rosters without backends and handles are dropped beyond this number. A program may name its pools after its clients' input.
+const ROSTERS_KEPT: usize = 64;
+
+/// The fleet's decision on a backend in one pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::lb) enum PoolStanding {
+    Ready,
+    Drained,
+    Disabled,
+    /// Its checks fail, or its circuit is open.
+    Down,
+}
+
+/// The backends among which a pick begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PickScope {
+    AllZones,
+    OwnZoneFirst,
+}
+
+#[derive(Default)]
+pub(in crate::lb) struct Rosters {
+    by_pool: RwLock<BTreeMap<Arc<str>, Arc<PoolRoster>>>,
+    /// The pools in whose rosters each backend stands.
+    seats: Mutex<BTreeMap<Arc<str>, Vec<Arc<str>>>>,
+    new_host: Arc<Notify>,
+}
+
+impl Rosters {
+    pub(in crate::lb) fn get(&self, pool: &str) -> Option<Arc<PoolRoster>> {
+        read(&self.by_pool).get(pool).cloned()
+    }
+
+    pub(in crate::lb) fn all(&self) -> Vec<Arc<PoolRoster>> {
+        read(&self.by_pool).values().cloned().collect()
+    }
+
+    pub(in crate::lb) fn backends(&self) -> Vec<Arc<str>> {
+        lock(&self.seats).keys().cloned().collect()
+    }
+
+    /// Returns the signal that a host name awaits its lookup.
+    pub(in crate::lb) fn new_host(&self) -> Arc<Notify> {
+        Arc::clone(&self.new_host)
+    }
+
+    pub(in crate::lb) fn add(&self, roster: &Arc<PoolRoster>) {
+        let mut seats = lock(&self.seats);
+        for name in roster.names() {
+            seats.entry(name).or_default().push(Arc::clone(roster.name()));
+        }
+        write(&self.by_pool).insert(Arc::clone(roster.name()), Arc::clone(roster));
+        self.new_host.notify_one();
+    }
+
+    /// Drops the rosters that have neither a backend nor a handle, and returns their names. It looks only when their
+    /// number is a multiple of `ROSTERS_KEPT`.
+    pub(in crate::lb) fn drop_unused(&self) -> Vec<Arc<str>> {
+        let mut by_pool = write(&self.by_pool);
+        if !by_pool.len().is_multiple_of(ROSTERS_KEPT) {
+            return Vec::new();
+        }
+        let is_unused = |roster: &&Arc<PoolRoster>| Arc::strong_count(roster) == 1 && roster.is_empty();
+        let unused: Vec<_> = by_pool.values().filter(is_unused).map(|it| Arc::clone(it.name())).collect();
+        for pool in &unused {
+            by_pool.remove(pool);
+        }
+        unused
+    }
+
+    /// Updates a backend in the rosters of its pools, and removes it from the others.
+    pub(in crate::lb) fn update(
+        &self,
+        name: &Arc<str>,
+        entry: Option<&Arc<Backend>>,
+        standing: impl Fn(&str) -> PoolStanding,
+    ) {
+        let mut seats = lock(&self.seats);
+        let before = seats.remove(name).unwrap_or_default();
+        let listed = entry.into_iter().flat_map(|entry| pools_of(entry));
+        let pools: BTreeSet<&str> = before.iter().map(|pool| &**pool).chain(listed).collect();
+        for roster in pools.into_iter().filter_map(|pool| self.get(pool)) {
+            if roster.update(name, entry, standing(roster.name())) {
+                seats.entry(Arc::clone(name)).or_default().push(Arc::clone(roster.name()));
+            }
+            if roster.awaits_lookup() {
+                self.new_host.notify_one();
+            }
+        }
+    }
+}
+
+pub(in crate::lb) struct RosterTerms {
+    pub(in crate::lb) name: Arc<str>,
+    /// This node's zone.
+    pub(in crate::lb) zone: Option<String>,
+    /// The rules have switched the pool's floor off.
+    pub(in crate::lb) may_be_emptied: bool,
+    pub(in crate::lb) locals: Arc<Locals>,
+    pub(in crate::lb) reporter: Arc<EndReporter>,
+}
+
+pub(in crate::lb) struct PoolRoster {
+    terms: RosterTerms,
+    /// Locked while the snapshot is replaced.
+    members: Mutex<BTreeMap<Arc<str>, Seat>>,
+    snapshot: ArcSwap<Snapshot>,
+}
+
+/// All that a roster knows of a backend.
+#[derive(Clone, PartialEq, Eq)]
+struct Facts {
+    entry: Arc<Backend>,
+    standing: PoolStanding,
+    /// A host name keeps the previous address until a lookup finds one that is allowed.
+    address: Option<SocketAddr>,
+    awaits_lookup: bool,
+}
+
+struct Seat {
+    facts: Facts,
+    slot: Option<Arc<Slot>>,
+    /// The slot's chunk in each of the sets that have it.
+    places: Vec<(Set, usize)>,
+}
+
+#[derive(Clone, Copy)]
+enum Set {
+    Ready,
+    /// The ready backends of this node's zone.
+    Near,
+    Down,
+}
+
+#[derive(Clone, Default)]
+struct Snapshot {
+    sets: [Weighted; 3],
+    /// The weight of all backends of this node's zone, ready or not.
+    zone_weight: u64,
+    headcount: Headcount,
+    awaited_lookups: usize,
+}
+
+impl PoolRoster {
+    pub(in crate::lb) fn new(terms: RosterTerms) -> Self {
+        Self { terms, members: Mutex::default(), snapshot: ArcSwap::default() }
+    }
+
+    pub(super) const fn name(&self) -> &Arc<str> {
+        &self.terms.name
+    }
+
+    pub(super) fn pick(
+        &self,
+        scope: PickScope,
+        accept: &impl Fn(&Slot) -> bool,
+    ) -> Result<Picked, NoBackend> {
+        loop {
+            let snapshot = self.snapshot.load();
+            let Some(slot) = snapshot.choose(scope, accept) else {
+                return Err(NoBackend::new(self.name(), snapshot.headcount));
+            };
+            // A slot closes only after a snapshot without it was stored, so the next round cannot meet it again.
+            if let Some(picked) = slot.enter() {
+                return Ok(picked);
+            }
+        }
+    }
+
+    pub(super) fn names(&self) -> Vec<Arc<str>> {
+        lock(&self.members).keys().cloned().collect()
+    }
+
+    /// A member's entry.
+    pub(super) fn entry(&self, name: &str) -> Option<Arc<Backend>> {
+        lock(&self.members).get(name).map(|seat| Arc::clone(&seat.facts.entry))
+    }
+
+    pub(in crate::lb) fn with_host_names(&self) -> Vec<Arc<str>> {
+        let members = lock(&self.members);
+        let hosts = members.iter().filter(|(_, seat)| has_host_name(&seat.facts.entry));
+        hosts.map(|(name, _)| Arc::clone(name)).collect()
+    }
+
+    pub(super) fn awaits_lookup(&self) -> bool {
+        self.snapshot.load().awaited_lookups > 0
+    }
+
+    fn is_empty(&self) -> bool {
+        lock(&self.members).is_empty()
+    }
+
+    /// Updates a backend. Returns whether its entry makes it a member.
+    pub(in crate::lb) fn update(
+        &self,
+        name: &Arc<str>,
+        entry: Option<&Arc<Backend>>,
+        standing: PoolStanding,
+    ) -> bool {
+        let mut members = lock(&self.members);
+        let old = members.get(name).map(|seat| &seat.facts);
+        let entry = entry.filter(|entry| pools_of(entry).any(|pool| pool == &*self.terms.name));
+        let facts = entry.map(|entry| Facts::new(entry, standing, old));
+        self.replace(&mut members, name, facts);
+        entry.is_some()
+    }
+
+    /// Notes the result of a lookup, unless the backend has another address than `listed` by now.
+    pub(in crate::lb) fn resolve(&self, name: &Arc<str>, listed: Option<&str>, found: Option<SocketAddr>) {
+        let mut members = lock(&self.members);
+        let old = members.get(name).map(|seat| &seat.facts);
+        if let Some(old) = old.filter(|old| old.entry.address.as_deref() == listed) {
+            let facts = Facts { address: found.or(old.address), awaits_lookup: false, ..old.clone() };
+            self.replace(&mut members, name, Some(facts));
+        }
+    }
+
+    fn replace(&self, members: &mut BTreeMap<Arc<str>, Seat>, name: &Arc<str>, facts: Option<Facts>) {
+        if members.get(name).map(|seat| &seat.facts) == facts.as_ref() {
+            return;
+        }
+        let mut snapshot = Snapshot::clone(&self.snapshot.load());
+        let old = members.remove(name);
+        if let Some(old) = &old {
+            self.unseat(&mut snapshot, old);
+        }
+        if let Some(facts) = facts {
+            members.insert(Arc::clone(name), self.seat(&mut snapshot, name, facts));
+        }
+        self.snapshot.store(Arc::new(snapshot));
+        if let Some(slot) = old.and_then(|old| old.slot) {
+            slot.close();
+        }
+    }
+
+    fn seat(&self, snapshot: &mut Snapshot, name: &str, facts: Facts) -> Seat {
+        *facts.count_in(&mut snapshot.headcount) += 1;
+        snapshot.awaited_lookups += usize::from(facts.awaits_lookup);
+        snapshot.zone_weight += self.weight_in_zone(&facts.entry);
+        let sets: &[Set] = match facts.standing {
+            _ if weight_of(&facts.entry) == 0 => &[],
+            PoolStanding::Ready if self.weight_in_zone(&facts.entry) > 0 => &[Set::Ready, Set::Near],
+            PoolStanding::Ready => &[Set::Ready],
+            PoolStanding::Down if !self.terms.may_be_emptied => &[Set::Down],
+            PoolStanding::Down | PoolStanding::Drained | PoolStanding::Disabled => &[],
+        };
+        let (Some(address), [_, ..]) = (facts.address, sets) else {
+            return Seat { facts, slot: None, places: Vec::new() };
+        };
+        let count = self.terms.locals.program.counter(name);
+        let reporter = Arc::clone(&self.terms.reporter);
+        let slot = Arc::new(Slot::new(Arc::clone(&facts.entry), address, count, reporter));
+        let mut places = Vec::new();
+        for set in sets {
+            places.push((*set, snapshot.sets[*set as usize].insert(&slot)));
+        }
+        Seat { facts, slot: Some(slot), places }
+    }
+
+    fn unseat(&self, snapshot: &mut Snapshot, seat: &Seat) {
+        *seat.facts.count_in(&mut snapshot.headcount) -= 1;
+        snapshot.awaited_lookups -= usize::from(seat.facts.awaits_lookup);
+        snapshot.zone_weight -= self.weight_in_zone(&seat.facts.entry);
+        let Some(slot) = &seat.slot else { return };
+        for (set, place) in &seat.places {
+            snapshot.sets[*set as usize].remove(*place, slot);
+        }
+    }
+
+    fn weight_in_zone(&self, entry: &Backend) -> u64 {
+        let is_near = entry.zone.is_some() && entry.zone == self.terms.zone;
+        if is_near { weight_of(entry) } else { 0 }
+    }
+}
+
+impl Facts {
+    fn new(entry: &Arc<Backend>, standing: PoolStanding, old: Option<&Self>) -> Self {
+        let mut facts =
+            Self { entry: Arc::clone(entry), standing, address: literal(entry), awaits_lookup: false };
+        if has_host_name(entry) {
+            facts.address = old.and_then(|old| old.address);
+            facts.awaits_lookup =
+                old.is_none_or(|old| old.awaits_lookup || old.entry.address != entry.address);
+        }
+        facts
+    }
+
+    fn count_in<'a>(&self, headcount: &'a mut Headcount) -> &'a mut usize {
+        match self.standing {
+            PoolStanding::Drained => &mut headcount.drained,
+            PoolStanding::Disabled => &mut headcount.disabled,
+            // Only a node that observes calls such a backend ready.
+            _ if weight_of(&self.entry) == 0 => &mut headcount.disabled,
+            _ if self.address.is_none() => &mut headcount.without_address,
+            PoolStanding::Down => &mut headcount.down,
+            PoolStanding::Ready => &mut headcount.ready,
+        }
+    }
+}
+
+impl Snapshot {
+    fn choose(&self, scope: PickScope, accept: &impl Fn(&Slot) -> bool) -> Option<&Arc<Slot>> {
+        let [ready, near, down] = &self.sets;
+        if scope == PickScope::OwnZoneFirst
+            && near.total() * 2 >= self.zone_weight
+            && let Some(slot) = near.choose(accept)
+        {
+            return Some(slot);
+        }
+        // The floor has left some backends. They may lack an address, which the floor does not know.
+        if ready.total() == 0 { down.choose(accept) } else { ready.choose(accept) }
+    }
+}
+
+fn literal(entry: &Backend) -> Option<SocketAddr> {
+    entry.address.as_ref()?.parse().ok()
+}
+
+fn has_host_name(entry: &Backend) -> bool {
+    entry.address.is_some() && literal(entry).is_none()
+}
