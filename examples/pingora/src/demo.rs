@@ -164,7 +164,7 @@ async fn play() -> Outcome {
         let address = address()?;
         settle(name, &[])?;
         sites.push(Process::start(name, &["site", name, &address])?);
-        fleet.backends().set(name, Backend::at(address))?;
+        fleet.backends().set(name, in_pool(address))?;
     }
     settle("lb-1", &seeds)?;
     settle("lb-2", &seeds)?;
@@ -214,6 +214,14 @@ async fn play() -> Outcome {
     assert_eq!(download.await??, "web-2");
     show(&format!("web-2 is drained: {took} ms later its last download ends."), "web-2").await?;
 
+    let web_4 = address()?;
+    settle("web-4", &[])?;
+    sites.push(Process::start("web-4", &["site", "web-4", &web_4])?);
+    fleet.backends().set("web-4", in_pool(web_4))?;
+    sleep(SECOND).await;
+    fleet.backends().remove("web-3")?;
+    show("web-4 is added, and web-3 is removed.", "web-3").await?;
+
     let _new = start("lb-2", 1, "-u")?;
     kill(lb_2.0, Signal::SIGQUIT)?;
     sleep(8 * SECOND).await; // the old process goes on for 5 s, and then for its grace period
@@ -221,6 +229,12 @@ async fn play() -> Outcome {
 
     visitors.shutdown().await;
     show_limit(&cluster, visitor(""), &balancers).await
+}
+
+fn in_pool(address: String) -> Backend {
+    let mut entry = Backend::at(address);
+    entry.pool = Some("web".into());
+    entry
 }
 
 /// Begins downloads, and closes their connections once web-3 works on one.

@@ -1,64 +1,40 @@
 //! The proxy. Its processes share the list of backends, health checks, circuit breakers, drains and rate limits.
 
-use std::{collections::BTreeSet, collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use phalanx::{Cluster, Config, control, lb, lb::Fleet};
-use pingora::lb::{Backend, Backends, discovery::ServiceDiscovery, health_check::*};
+use phalanx::lb::{self, Fleet, Picked, Pool};
+use phalanx::{Cluster, Config, control};
+use pingora::lb::health_check::{HealthCheck, HttpHealthCheck};
 use pingora::services::{ServiceReadyNotifier, background::BackgroundService};
 use pingora::{listeners::tls::TlsSettings, prelude::*, server::ShutdownWatch};
 
-/// The backends that the fleet lists. Pingora's `Backend` carries the name along.
-struct Listed(Fleet);
+/// The most backends that one request tries.
+const ATTEMPTS_MAX: usize = 3;
 
-#[async_trait]
-impl ServiceDiscovery for Listed {
-    async fn discover(&self) -> Result<(BTreeSet<Backend>, HashMap<u64, bool>)> {
-        let backend = |(name, listed): (String, lb::Backend)| {
-            let weight = listed.weight.unwrap_or(1);
-            let mut backend = Backend::new_with_weight(&listed.address?, weight as usize).ok()?;
-            backend.ext.insert(name);
-            (weight > 0).then_some(backend)
-        };
-        Ok((self.0.entries().into_iter().filter_map(backend).collect(), HashMap::new()))
-    }
+struct Proxy {
+    pool: Pool,
+    rules: lb::LimitRules,
+    limits: lb::Limits,
 }
 
-pub fn name(backend: &Backend) -> &str {
-    backend.ext.get::<String>().map_or("", String::as_str)
-}
-
-/// Pingora's own check, run by two processes of each zone, which share the result.
-struct Shared(HttpHealthCheck, Fleet);
-
-#[async_trait]
-impl HealthCheck for Shared {
-    async fn check(&self, backend: &Backend) -> Result<()> {
-        _ = self.1.health().check_with(name(backend), self.0.check(backend)).await;
-        Ok(())
-    }
-
-    fn health_threshold(&self, _: bool) -> usize {
-        1
-    }
-}
-
-pub fn balancer(fleet: &Fleet) -> LoadBalancer<RoundRobin> {
-    let mut backends = Backends::new(Box::new(Listed(fleet.clone())));
-    backends.set_health_check(Box::new(Shared(HttpHealthCheck::new("localhost", false), fleet.clone())));
-    let mut balancer = LoadBalancer::from_backends(backends);
-    balancer.health_check_frequency = Some(Duration::from_secs(1));
-    balancer.update_frequency = Some(Duration::from_secs(1));
-    balancer
-}
-
-struct Proxy(Arc<LoadBalancer<RoundRobin>>, Fleet, lb::LimitRules, lb::Limits);
-
-/// A request's current backend, whose drain waits for it, and the backends that have failed it.
+/// A request's current backend, whose drain waits for it, and the backends that have failed it. Pingora drops it after the
+/// last byte.
 #[derive(Default)]
 struct Ctx {
-    at: Option<(Backend, lb::Open)>,
-    tried: Vec<Backend>,
+    at: Option<Picked>,
+    tried: Vec<String>,
+}
+
+impl Ctx {
+    /// Reports the end of a failed attempt. Returns whether another may follow.
+    fn give_up(&mut self, report: fn(&Picked)) -> bool {
+        if let Some(picked) = self.at.take() {
+            report(&picked);
+            self.tried.push(picked.name().into());
+        }
+        self.tried.len() < ATTEMPTS_MAX
+    }
 }
 
 #[async_trait]
@@ -70,7 +46,7 @@ impl ProxyHttp for Proxy {
     }
 
     async fn request_filter(&self, session: &mut Session, _: &mut Ctx) -> Result<bool> {
-        let Self(.., rules, limits) = self;
+        let Self { rules, limits, .. } = self;
         let client = session.client_addr().and_then(|at| at.as_inet()).map(|at| lb::client_key(at.ip()));
         let Some(key) = client.map(|ip| format!("edge/remote_address={ip}")) else { return Ok(false) };
         let rules = rules.applying(&key);
@@ -86,47 +62,50 @@ impl ProxyHttp for Proxy {
         Ok(false)
     }
 
-    async fn upstream_peer(&self, session: &mut Session, request: &mut Ctx) -> Result<Box<HttpPeer>> {
-        if let Some((backend, open)) = request.at.take() {
-            open.failed(); // repeated failures open the circuit for all processes
-            request.tried.push(backend);
-        }
-        let Self(balancer, fleet, ..) = self;
-        let may = |backend: &Backend| !request.tried.contains(backend) && fleet.takes_requests(name(backend));
-        let all = balancer.backends().get_backend();
-        let (backend, open) = loop {
-            let home = all.iter().find(|at| Some(name(at)) == home(session) && may(at)).cloned();
-            let chosen = home.or_else(|| balancer.select_with(b"", 256, |backend, _| may(backend)));
-            let backend = chosen.ok_or_else(|| Error::explain(HTTPStatus(503), "no backend is ready"))?;
-            let open = fleet.opened(name(&backend));
-            // Check again now that the request is counted: a drain either waits for it or is seen here.
-            if may(&backend) {
-                break (backend, open);
-            }
-        };
-        request.at = Some((backend.clone(), open));
-        Ok(Box::new(HttpPeer::new(backend, false, String::new())))
+    async fn upstream_peer(&self, session: &mut Session, ctx: &mut Ctx) -> Result<Box<HttpPeer>> {
+        let is_new = |name: &str| ctx.tried.iter().all(|tried| tried != name);
+        let home = home(session).filter(|home| is_new(home));
+        let sticky = home.and_then(|home| self.pool.pick_where(|name, _| name == home).ok());
+        let picked = sticky.map_or_else(|| self.pool.pick_where(|name, _| is_new(name)), Ok);
+        let picked = ctx.at.insert(picked.or_err(HTTPStatus(503), "no backend is ready")?);
+        let mut peer = HttpPeer::new(picked.address(), false, String::new());
+        peer.options.connection_timeout = Some(Duration::from_secs(1));
+        Ok(Box::new(peer))
     }
 
-    fn fail_to_connect(&self, _: &mut Session, _: &HttpPeer, _: &mut Ctx, mut e: BError) -> BError {
-        e.set_retry(true);
-        e
+    fn fail_to_connect(&self, _: &mut Session, _: &HttpPeer, ctx: &mut Ctx, mut error: BError) -> BError {
+        // Other errors are this host's own, such as a lack of file descriptors.
+        let is_unreachable = matches!(error.etype, ConnectRefused | ConnectNoRoute | ConnectTimedout);
+        error.set_retry(ctx.give_up(if is_unreachable { Picked::unreachable } else { Picked::erred }));
+        error
     }
 
-    fn error_while_proxy(&self, _: &HttpPeer, s: &mut Session, e: BError, _: &mut Ctx, _: bool) -> BError {
+    fn error_while_proxy(
+        &self,
+        _: &HttpPeer,
+        s: &mut Session,
+        mut error: BError,
+        ctx: &mut Ctx,
+        _: bool,
+    ) -> BError {
         let has_begun = s.response_written().is_some() || s.retry_buffer_truncated();
-        // A retry counts against the backend, so clients that hang up could open its circuit.
-        let may_retry = !has_begun && e.esource == ErrorSource::Upstream;
-        Box::new(Error { retry: (may_retry && s.req_header().method.is_idempotent()).into(), ..*e })
+        let is_safe =
+            !has_begun && error.esource == ErrorSource::Upstream && s.req_header().method.is_idempotent();
+        let may_retry = ctx.give_up(Picked::erred);
+        error.set_retry(is_safe && may_retry);
+        error
     }
 
     async fn response_filter(&self, s: &mut Session, head: &mut ResponseHeader, ctx: &mut Ctx) -> Result<()> {
-        let Some((backend, open)) = &ctx.at else { return Ok(()) };
-        let note = if head.status.is_server_error() { lb::Open::failed } else { lb::Open::succeeded };
-        note(open);
-        let fits_cookie = name(backend).bytes().all(|byte| byte.is_ascii_graphic() && byte != b';');
-        if fits_cookie && home(s) != Some(name(backend)) {
-            let cookie = format!("backend={}; Path=/; Secure; HttpOnly; SameSite=Lax", name(backend));
+        let Some(picked) = &ctx.at else { return Ok(()) };
+        if head.status.is_server_error() {
+            picked.erred();
+        } else {
+            picked.succeeded();
+        }
+        let fits_cookie = picked.name().bytes().all(|byte| byte.is_ascii_graphic() && byte != b';');
+        if fits_cookie && home(s) != Some(picked.name()) {
+            let cookie = format!("backend={}; Path=/; Secure; HttpOnly; SameSite=Lax", picked.name());
             head.append_header("Set-Cookie", cookie)?;
         }
         Ok(())
@@ -148,22 +127,35 @@ fn home(session: &Session) -> Option<&str> {
 }
 
 /// This process's node of the cluster, with a socket for `phalanx drain` and the like.
-struct Node(Cluster, Fleet, lb::LimitRules);
+struct Node {
+    cluster: Cluster,
+    fleet: Fleet,
+    pool: Pool,
+    rules: lb::LimitRules,
+}
 
 #[async_trait]
 impl BackgroundService for Node {
     async fn start_with_ready_notifier(&self, mut shutdown: ShutdownWatch, ready: ServiceReadyNotifier) {
-        self.0.take_over("phalanx.upgrade").await.expect("it starts, or takes the old process's place");
-        // The tables load one by one: without this wait, a backend could be known before its drain.
-        while !self.1.is_current() && !*shutdown.borrow() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        let control = control::Control::new(&self.0).with_fleet(&self.1).with_limit_rules(&self.2);
+        self.cluster.take_over("phalanx.upgrade").await.expect("it starts, or takes the old process's place");
+        tokio::spawn(checks(&self.pool));
+        while self.pool.wait_ready(Duration::from_secs(1)).await.is_err() && !*shutdown.borrow() {}
+        let control =
+            control::Control::new(&self.cluster).with_fleet(&self.fleet).with_limit_rules(&self.rules);
         let _control = control.serve("phalanx.sock").await.expect("a free socket");
         ready.notify_ready();
         _ = shutdown.changed().await;
-        _ = self.0.stop().await;
+        _ = self.cluster.stop().await;
     }
+}
+
+/// Pingora's own check, run by two processes of each zone, which share the result.
+fn checks(pool: &Pool) -> impl Future<Output = ()> + use<> {
+    let check = Arc::new(HttpHealthCheck::new("localhost", false));
+    pool.check_every(Duration::from_secs(1), move |address| {
+        let check = Arc::clone(&check);
+        async move { check.check(&pingora::lb::Backend::new(&address.to_string())?).await }
+    })
 }
 
 /// Pingora's server, as `pingora.yaml` describes it: in the background with `-d`, in place of the running one with `-u`.
@@ -172,15 +164,18 @@ pub fn server(options: &[&str]) -> Result<Server> {
     Server::new(Opt { daemon, upgrade, conf: Some("pingora.yaml".into()), ..Opt::default() })
 }
 
+fn values<'a>(options: &'a [&str], flag: &'a str) -> impl Iterator<Item = &'a str> {
+    options.iter().filter_map(move |option| option.strip_prefix(flag))
+}
+
 /// Other processes' checks always leave half of a pool. `--min-ready=50%` holds orders too, and `--network=10.0.0.0/8`
 /// limits the backends' addresses.
 fn fleet_rules(options: &[&str]) -> crate::Outcome<lb::FleetRules> {
-    let values = |flag: &'static str| options.iter().filter_map(move |option| option.strip_prefix(flag));
     let mut rules = lb::FleetRules::default();
-    let min_ready = values("--min-ready=").next().map(str::parse).transpose()?;
-    rules.min_ready.health = min_ready.unwrap_or(lb::MinReady::percent(50));
+    let min_ready = values(options, "--min-ready=").next().map(str::parse).transpose()?;
+    rules.min_ready.health = min_ready.unwrap_or_default();
     rules.min_ready.orders = min_ready.unwrap_or_default();
-    rules.backend_networks = values("--network=").map(str::parse).collect::<Result<_, _>>()?;
+    rules.backend_networks = values(options, "--network=").map(str::parse).collect::<Result<_, _>>()?;
     rules.memory_file = Some("phalanx.steering".into());
     Ok(rules)
 }
@@ -191,9 +186,9 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     // No thread runs before the node starts, so Pingora can still daemonize.
     let cluster = Cluster::new(Config::load("cluster.toml")?)?;
     let fleet = Fleet::attach_with(&cluster, fleet_rules(options)?)?;
-    let balancer = background_service("balancer", balancer(&fleet));
+    let pool = fleet.pool(values(options, "--pool=").next().unwrap_or("web"));
     let (rules, limits) = (lb::LimitRules::attach(&cluster)?, lb::Limits::attach(&cluster)?);
-    let proxy = Proxy(balancer.task(), fleet.clone(), rules.clone(), limits);
+    let proxy = Proxy { pool: pool.clone(), rules: rules.clone(), limits };
     let mut proxy = http_proxy_service(&server.configuration, proxy);
     if options.contains(&"--no-tls") {
         proxy.add_tcp(listen);
@@ -204,11 +199,9 @@ pub fn serve(listen: &str, options: &[&str]) -> crate::Outcome {
     }
 
     // Sync with the fleet, then take over the old process's sockets, then serve.
-    let node = server.add_service(background_service("node", Node(cluster, fleet, rules)));
-    let balancer = server.add_service(balancer);
+    let node = server.add_service(background_service("node", Node { cluster, fleet, pool, rules }));
     let sockets = server.bootstrap_as_a_service();
-    balancer.add_dependency(&node);
-    sockets.add_dependency(&balancer);
+    sockets.add_dependency(&node);
     server.add_service(proxy).add_dependency(&sockets);
     server.run_forever()
 }

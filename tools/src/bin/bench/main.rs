@@ -13,6 +13,7 @@ mod limits;
 mod mint;
 mod processes;
 mod profile;
+mod proxy;
 mod signatures;
 mod slow_key;
 mod usable;
@@ -36,6 +37,7 @@ const USAGE: &str = "\
 usage: bench floods [NODES SECONDS]
        bench limits [checks|faults]
        bench profile publisher|relay|joiner|idle [SECONDS]
+       bench proxy [ROUNDS]
        bench signatures [RECORDS UPDATES]
        bench slow-key [PEERS MILLISECONDS]
        bench usable [BACKENDS]";
@@ -49,6 +51,7 @@ fn main() -> Fallible<()> {
         ["limits"] => limits::run(None),
         ["limits", part @ ("checks" | "faults")] => limits::run(Some(part)),
         ["profile", role, ref rest @ ..] => profile::run(role, Duration::from_secs(number(rest, 0, 10)?)),
+        ["proxy", ref rest @ ..] => proxy::run(number(rest, 0, 61)?),
         ["signatures", ref rest @ ..] => signatures::run(number(rest, 0, 100_000)?, number(rest, 1, 500)?),
         ["slow-key", ref rest @ ..] => slow_key::run(number(rest, 0, 7)?, number(rest, 1, 500)?),
         ["usable", ref rest @ ..] => usable::run(number(rest, 0, 10_000)?),
