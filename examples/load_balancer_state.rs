@@ -16,7 +16,8 @@ use std::{
 };
 
 use phalanx::{
-    Authority, Cluster, Config, NodeId,
+    Cluster, Config, NodeId,
+    certs::Authority,
     lb::{
         CircuitBreakers, CircuitState, Conntrack, ConntrackRules, Counters, Drain, DrainState, Drains, Flow,
         FlowKey, Health, HealthStatus, HealthTable,

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use phalanx::{Authority, Cluster, ClusterEvent, Config, EventData, EventKind, NodeId};
+use phalanx::{Cluster, ClusterEvent, Config, EventData, EventKind, NodeId, certs::Authority};
 
 /// How long anything may take before the run is a failure.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -52,7 +52,7 @@ async fn run(nodes: usize) -> Result<(), Error> {
     println!(
         "{BROADCASTS} broadcasts reached all {nodes}: median {median:.2?}, p90 {p90:.2?}, worst {worst:.2?}"
     );
-    let count = |of: fn(&phalanx::ProtoCounters) -> u64| -> u64 {
+    let count = |of: fn(&phalanx::stats::ProtoCounters) -> u64| -> u64 {
         clusters.iter().map(|cluster| of(&cluster.stats().gossip.counters)).sum()
     };
     println!(

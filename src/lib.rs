@@ -6,69 +6,70 @@
 //!
 //! # A tour
 //!
-//! This example runs two nodes in one process:
+//! This example runs two nodes in one process. They join, share a value, and pick a backend.
 //!
 //! ```
 //! use std::time::Duration;
 //!
-//! use futures_util::StreamExt;
-//! use phalanx::{Authority, Cluster, Config, NodeId, StateChange, lb::{Health, HealthStatus, HealthTable}};
+//! use phalanx::lb::{Backend, Fleet};
+//! use phalanx::{Cluster, Config, NodeId, certs::Authority};
 //!
-//! # async fn tour() -> Result<(), phalanx::Error> {
+//! # async fn tour() -> Result<(), Box<dyn std::error::Error>> {
+//! let limit = Duration::from_secs(30);
+//!
+//! // Join. A program usually reads all of this from a file, with `Config::load`.
 //! let authority = Authority::generate("edge")?; // a private CA; "edge" is the cluster's name
 //! let mut config = Config::default();
 //! config.enabled = true;
 //! config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
 //! config.bind_port = 0; // the system picks a port, which `start` returns
 //! config.identity = Some(authority.issue(&NodeId::new("lb-1")?)?);
-//!
-//! let one = Cluster::new(config.clone())?; // checks the configuration; opens no socket yet
-//! one.subscribe(|event| println!("{event}")); // before start, so that nothing is missed
+//! let one = Cluster::new(config.clone())?;
 //! let started = one.start().await?.expect("enabled");
 //!
-//! config.seeds = vec![started.address.to_string()]; // the second node joins the first
+//! config.seeds = vec![started.address.to_string()];
 //! config.identity = Some(authority.issue(&NodeId::new("lb-2")?)?);
 //! let two = Cluster::new(config)?;
 //! two.start().await?;
-//! two.wait_synced(Duration::from_secs(10)).await?; // from here on it may take traffic
-//! assert!(two.is_alive(&started.node_id));
+//! two.wait_synced(limit).await?;
 //!
-//! // A record has a type, a key, and any serialisable value.
-//! let mut routes = two.watch(&"routes".into());
-//! let spread = one.broadcast_confirmed("routes", "/api", "backend-7", Duration::from_secs(10)).await?;
-//! assert!(spread.missing.is_empty(), "all have it");
-//! if let Some(StateChange::Put { new, .. }) = routes.next().await {
-//!     assert_eq!((&*new.key, new.value.decode::<String>()?), ("/api", "backend-7".into()));
-//! }
+//! // Share a value. A record has a type, a key, and anything that serde can write.
+//! one.broadcast_confirmed("routes", "/api", "web", limit).await?;
+//! let route = two.get(&"routes".into(), "/api").expect("both nodes have it");
+//! assert_eq!(route.value.decode::<String>()?, "web");
 //!
-//! // Typed tables cover the state that load balancers commonly share.
-//! let health = HealthTable::attach(&one)?;
-//! health.report("backend-7", Health::healthy())?;
-//! assert_eq!(health.status("backend-7").status, HealthStatus::Healthy);
+//! // Pick a backend. A `Fleet` has the shared list of backends, with their health and their drains.
+//! let fleet = Fleet::attach(&two)?;
+//! let mut backend = Backend::at("10.0.0.7:80");
+//! backend.pool = Some("web".into());
+//! fleet.backends().set("web-7", backend)?; // or, at any agent: phalanx backends add
+//! let pool = fleet.pool("web");
+//! pool.wait_ready(limit).await?;
+//! let picked = pool.pick()?; // a drain of web-7, given at any node, waits until this is dropped
+//! assert_eq!(picked.address(), "10.0.0.7:80".parse()?);
+//! drop(picked);
 //!
 //! two.stop().await?; // leaves gracefully; to peers, a drop looks like a crash
 //! one.stop().await?;
 //! # Ok(())
 //! # }
-//! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(tour())?;
-//! # Ok::<(), phalanx::Error>(())
+//! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(tour())?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
 //! # Next steps
 //!
 //! | to | use |
 //! |---|---|
+//! | balance requests | [`lb::Pool`], from a [`lb::Fleet`] |
+//! | share health, circuits, drains, rate limits, connections, counters | [`lb`] |
 //! | configure a node | [`Config`], in code or from a file |
-//! | manage certificates | [`Identity`], [`Authority`], [`Cluster::reload_identity`] |
-//! | let hosts join with a token | [`Config::token_file`], [`Token`], [`Cluster::serve_issuer`] |
-//! | inspect membership | [`Cluster::alive_nodes`], [`Cluster::subscribe`], [`Cluster::explain`] |
-//! | write and read | [`Cluster::broadcast`], [`Cluster::get`], [`Cluster::states`], [`StateType`] |
-//! | follow changes | [`Cluster::watch`], [`Cluster::events`] |
+//! | manage certificates, and let hosts join with a token | [`certs`] |
+//! | share state of your own | [`state`] |
+//! | inspect membership | [`Cluster::alive_nodes`], [`Cluster::events`], [`Cluster::explain`] |
 //! | message one node | [`Cluster::send`], [`Cluster::request`], [`Cluster::on_message`] |
-//! | replicate a table of your own | [`StateProvider`] |
-//! | share health, breakers, drains, connections, counters | [`lb`] |
 //! | serve `phalanx members`, `phalanx drain` and other commands | `phalanx::control` |
-//! | monitor a node | [`Cluster::stats`] |
+//! | monitor a node | [`stats`] |
 //!
 //! Concepts, operation, a comparison with other systems and the protocol are in the book, `docs/` of the repository.
 //!
@@ -78,16 +79,18 @@
 //! |---|---|---|
 //! | `aws-lc-rs` | yes | the cryptography, with the post-quantum key exchange X25519MLKEM768 |
 //! | `ring` | | cryptography by `ring`, without that key exchange; use with `default-features = false` |
-//! | `authority` | yes | [`Authority`]: a private CA that issues, renews and revokes; tokens, enrolment and self-renewal |
+//! | `authority` | yes | [`certs::Authority`]: a private CA that issues, renews and revokes; tokens, enrolment and self-renewal |
 //! | `cli` | | the command line `phalanx` for certificates |
 //! | `agent` | | adds a standalone node to the command line, and the commands that control it |
 //! | `control` | | `phalanx::control`: the agent's socket in your program, for the commands that talk to it |
 //! | `srv` | | seeds found by DNS service records |
-//! | `tower` | | `lb::LimitLayer`, a rate limit for axum, hyper and tonic |
+//! | `tower` | | layers for axum, hyper and tonic: `lb::PoolLayer` for clients, `lb::LimitLayer` for servers |
 //! | `metrics` | | `phalanx::metrics`: counters, gauges and histograms through the `metrics` crate |
 //! | `ui` | | the agent with a live view in a browser |
 //! | `envoy-limits` | | the agent as Envoy's rate limit service |
 //! | `testing` | | `phalanx::testing`: whole clusters in one test, on paused time |
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 #[cfg(not(any(feature = "aws-lc-rs", feature = "ring")))]
 compile_error!("phalanx needs one of the features `aws-lc-rs` (the default) and `ring`");
@@ -104,7 +107,7 @@ pub mod lb;
 pub mod metrics;
 mod net;
 mod proto;
-mod stats;
+mod statistics;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod types;
@@ -120,35 +123,100 @@ pub use self::dev::fuzzing;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
 pub use self::dev::sim;
+pub use self::{
+    cluster::{Cluster, doctor::Diagnosis},
+    config::{Config, Profile, Sign, TlsConfig, TlsOptions, Updated},
+    driver::{DirectMessage, DirectMessages, EventStream, Started, Subscription, Synced},
+    types::{
+        error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
+        event::{ClusterEvent, EventData, EventKind},
+        node::{ClusterView, NodeId, NodeInfo, NodeStatus, Status},
+        provider::SeedSource,
+    },
+};
+// The paths that the names of `certs`, `state` and `stats` have had since their release. They stay for good.
 #[cfg(feature = "authority")]
+#[doc(hidden)]
 pub use self::identity::{
     Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList, InspectedRequest,
     Issued, Issuer, IssuerInfo, RequestPaths, Rotation, Shown, SigningRequest, Standing, Token, TokenInfo,
     TokenTerms, Validity, Waiting,
 };
+#[doc(hidden)]
 pub use self::{
-    cluster::{Cluster, doctor::Diagnosis},
-    config::{Config, Profile, Sign, TlsConfig, TlsOptions, Updated},
-    driver::{
-        CloseInfo, DirectMessage, DirectMessages, EventStream, Explanation, Started, StateStream,
-        Subscription, Synced,
-    },
+    driver::{CloseInfo, Explanation, StateStream},
     identity::{Identity, Paths, SignatureScheme, SigningKey},
     net::{ConnectionInfo, NetStats},
     proto::{MemberExplanation, ProtoCounters},
-    stats::{GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats},
+    statistics::{GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats},
     types::{
-        error::{ConfigChange, ConfigFault, DirectFault, Error, ErrorKind},
-        event::{ClusterEvent, EventData, EventKind},
         grants::Grants,
-        node::{ClusterView, LastProbe, NodeId, NodeInfo, NodeStatus, ProbeOutcome, Status},
-        provider::{Applied, SeedSource, StateProvider},
+        node::{LastProbe, ProbeOutcome},
+        provider::{Applied, StateProvider},
         roles::{MemberRole, ReviewedOrder, Roles, RolesStatus},
         state::{
             Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions,
         },
     },
 };
+
+pub mod certs {
+    //! Certificates: a node's [`Identity`], the private CA that issues it, enrolment by token, and roles.
+    //!
+    //! | to | use |
+    //! |---|---|
+    //! | give a node its certificate | [`Config::tls`](crate::Config::tls) with files, or an [`Identity`] in memory |
+    //! | keep its key in a device | [`SigningKey`] |
+    //! | issue, renew and revoke | [`Authority`] |
+    //! | let hosts join with a token | [`Token`], [`Issuer`] |
+    //! | let only operators give orders | [`Roles`], [`Grants`] |
+
+    #[cfg(feature = "authority")]
+    pub use crate::identity::{
+        Authority, Certificate, Inspected, InspectedCertificate, InspectedKey, InspectedList,
+        InspectedRequest, Issued, Issuer, IssuerInfo, RequestPaths, Rotation, Shown, SigningRequest,
+        Standing, Token, TokenInfo, TokenTerms, Validity, Waiting,
+    };
+    pub use crate::{
+        identity::{Identity, Paths, SignatureScheme, SigningKey},
+        types::grants::Grants,
+        types::roles::{MemberRole, ReviewedOrder, Roles, RolesStatus},
+    };
+}
+
+pub mod state {
+    //! Shared state of your own. A record ([`SyncableState`]) has a [`StateType`], a key and a [`Value`].
+    //!
+    //! | to | use |
+    //! |---|---|
+    //! | write | [`Cluster::broadcast`](crate::Cluster::broadcast), or [`write`](crate::Cluster::write) with [`WriteOptions`] |
+    //! | read | [`Cluster::get`](crate::Cluster::get), [`states`](crate::Cluster::states) |
+    //! | follow changes | [`Cluster::watch`](crate::Cluster::watch) |
+    //! | replicate a table that the program keeps | [`StateProvider`] |
+
+    pub use crate::{
+        driver::StateStream,
+        types::provider::{Applied, StateProvider},
+        types::state::{
+            Holders, Options, Spread, StateChange, StateKey, StateType, SyncableState, Value, WriteOptions,
+        },
+    };
+}
+
+pub mod stats {
+    //! Figures and explanations for monitoring: [`Stats`] from [`Cluster::stats`](crate::Cluster::stats), and an
+    //! [`Explanation`] from [`Cluster::explain`](crate::Cluster::explain).
+
+    pub use crate::{
+        driver::{CloseInfo, Explanation},
+        net::{ConnectionInfo, NetStats},
+        proto::{MemberExplanation, ProtoCounters},
+        statistics::{
+            GossipStats, IdentityStats, ListStats, MembershipStats, ProviderStats, Stats, ZoneStats,
+        },
+        types::node::{LastProbe, ProbeOutcome},
+    };
+}
 
 /// Code that the command shares with the library. Not stable API.
 #[cfg(feature = "cli")]

@@ -59,6 +59,8 @@ const SYNC_LIMIT: Duration = Duration::from_secs(15);
 
 /// A cluster of nodes `n0`, `n1` and so on, which dereferences to a slice of [`Cluster`]s.
 ///
+/// Needs the feature `testing`.
+///
 /// Needs a current-thread runtime, the default of `#[tokio::test]`, and paused time to be fast. Network faults come
 /// from a fixed seed, so tests repeat, apart from the randomness of QUIC and TLS.
 ///

@@ -16,7 +16,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use phalanx::{Authority, Cluster, ClusterEvent, ClusterView, Config, EventKind, NodeId, StateType};
+use phalanx::{
+    Cluster, ClusterEvent, ClusterView, Config, EventKind, NodeId, certs::Authority, state::StateType,
+};
 use tokio::net::UdpSocket;
 
 use self::links::Links;

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use phalanx::{Authority, NodeId};
+use phalanx::{NodeId, certs::Authority};
 
 use crate::Fault;
 

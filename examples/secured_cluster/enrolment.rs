@@ -2,7 +2,10 @@
 
 use std::{fs, net::UdpSocket};
 
-use phalanx::{Cluster, Config, NodeId, TokenTerms, Validity};
+use phalanx::{
+    Cluster, Config, NodeId,
+    certs::{TokenTerms, Validity},
+};
 
 use crate::{
     Fault,

@@ -14,8 +14,8 @@ use std::{
 
 use futures_util::StreamExt;
 use phalanx::{
-    Applied, Cluster, ClusterEvent, Config, Error, EventData, EventKind, NodeId, StateProvider, StateType,
-    SyncableState,
+    Cluster, ClusterEvent, Config, Error, EventData, EventKind, NodeId,
+    state::{Applied, StateProvider, StateType, SyncableState},
 };
 use tokio::sync::mpsc;
 use tracing_subscriber::EnvFilter;

@@ -64,8 +64,8 @@ pub(crate) struct Record {
     pub(crate) value: String,
 }
 
-impl From<&phalanx::SyncableState> for Record {
-    fn from(state: &phalanx::SyncableState) -> Self {
+impl From<&phalanx::state::SyncableState> for Record {
+    fn from(state: &phalanx::state::SyncableState) -> Self {
         let value = state.value.decode::<serde_json::Value>();
         Self {
             state_type: state.state_type.to_string(),

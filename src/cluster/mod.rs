@@ -233,6 +233,8 @@ impl Cluster {
     /// their certificates. `socket` is the UDP port of the issuer's address. Add [`Issuer::tag`](crate::Issuer::tag) to the
     /// node's tags, and run two issuers, away from the edge.
     ///
+    /// Needs the feature `authority`.
+    ///
     /// The node needs a revocation list, and a [`Config::state_dir`], where it records the keys that each token has yielded.
     ///
     /// # Errors
@@ -241,7 +243,7 @@ impl Cluster {
     ///
     /// # Examples
     /// ```
-    /// use phalanx::{Authority, Cluster, Config, NodeId, TokenTerms, Validity};
+    /// use phalanx::{Cluster, Config, NodeId, certs::{Authority, TokenTerms, Validity}};
     ///
     /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
     /// # let (dir, mut plain) = (tempfile::tempdir()?, Config::default());
@@ -291,7 +293,7 @@ impl Cluster {
     ///
     /// # Examples
     /// ```
-    /// use phalanx::Identity;
+    /// use phalanx::certs::Identity;
     /// # fn renewed(cluster: &phalanx::Cluster) -> Result<(), phalanx::Error> {
     /// cluster.reload_identity(Identity::from_pem_files("ca.pem", "cert.pem", "key.pem")?)?;
     /// # Ok(())
@@ -492,6 +494,8 @@ impl Cluster {
 
     /// Updates the [`metrics`](crate::metrics) recorder now, for instance before a scrape. A running node also does so
     /// every 5 seconds.
+    ///
+    /// Needs the feature `metrics`.
     #[cfg(feature = "metrics")]
     pub fn report_metrics(&self) {
         self.driver().report_metrics();

@@ -29,7 +29,7 @@ impl Cluster {
     /// # Examples
     /// ```
     /// # let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
-    /// let shows_drain_button = cluster.check_grant(&phalanx::StateType::DRAIN).is_ok();
+    /// let shows_drain_button = cluster.check_grant(&phalanx::state::StateType::DRAIN).is_ok();
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn check_grant(&self, state_type: &StateType) -> Result<(), Error> {

@@ -29,7 +29,7 @@ impl Cluster {
     ///
     /// # Examples
     /// ```
-    /// use phalanx::StateType;
+    /// use phalanx::state::StateType;
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::default();
@@ -59,32 +59,11 @@ impl Cluster {
         self.broadcast_with(state_type, key, value, Options::default())
     }
 
-    /// Like [`broadcast`](Self::broadcast), with a time to live or priority over other records.
+    /// An earlier form of [`write`](Self::write), whose options cannot grow.
     ///
     /// # Errors
-    /// The errors of [`broadcast`](Self::broadcast), except that an urgent record never fails with `Overloaded`.
-    ///
-    /// # Examples
-    /// ```
-    /// use std::time::Duration;
-    /// use phalanx::Options;
-    /// # use phalanx::{Authority, Cluster, Config, NodeId};
-    /// # async fn example() -> Result<(), phalanx::Error> {
-    /// # let mut config = Config::default();
-    /// # config.enabled = true;
-    /// # config.bind_address = std::net::Ipv4Addr::LOCALHOST.into();
-    /// # config.bind_port = 0;
-    /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
-    /// # let cluster = Cluster::new(config)?;
-    /// # cluster.start().await?;
-    /// // Gone everywhere in half a minute, unless written again.
-    /// let lease = Options { ttl: Some(Duration::from_secs(30)), ..Options::default() };
-    /// cluster.broadcast_with("leases", "job-1", "lb-1", lease)?;
-    /// # Ok(())
-    /// # }
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(example())?;
-    /// # Ok::<(), phalanx::Error>(())
-    /// ```
+    /// The errors of `write`.
+    #[doc(hidden)]
     pub fn broadcast_with(
         &self,
         state_type: impl Into<StateType>,
@@ -109,15 +88,15 @@ impl Cluster {
             .transpose()
     }
 
-    /// Like [`broadcast_with`](Self::broadcast_with), with options that later versions can extend.
+    /// Like [`broadcast`](Self::broadcast), with a time to live or priority over other records.
     ///
     /// # Errors
-    /// The errors of [`broadcast`](Self::broadcast).
+    /// The errors of [`broadcast`](Self::broadcast), except that an urgent record never fails with `Overloaded`.
     ///
     /// # Examples
     /// ```
     /// # let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
-    /// cluster.write("routes", "/api", "backend-7", phalanx::WriteOptions::new().urgent())?;
+    /// cluster.write("routes", "/api", "backend-7", phalanx::state::WriteOptions::new().urgent())?;
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn write(
@@ -181,7 +160,6 @@ impl Cluster {
     /// # Examples
     /// ```
     /// use std::time::Duration;
-    /// use phalanx::Options;
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::default();
@@ -191,8 +169,7 @@ impl Cluster {
     /// # config.identity = Some(Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?);
     /// # let cluster = Cluster::new(config)?;
     /// # cluster.start().await?;
-    /// let urgent = Options { urgent: true, ..Options::default() };
-    /// cluster.broadcast_with("routes", "/api", "backend-7", urgent)?;
+    /// cluster.write("routes", "/api", "backend-7", phalanx::state::WriteOptions::new().urgent())?;
     /// let holders = cluster.holders("routes", "/api", Duration::from_secs(5)).await?;
     /// println!("{:?} lack it; {:?} may have it", holders.lacking, holders.silent);
     /// # assert!(holders.confirmed.contains(&cluster.node_id()));
@@ -226,7 +203,7 @@ impl Cluster {
     ///
     /// # Examples
     /// ```
-    /// use phalanx::{SyncableState, Value};
+    /// use phalanx::state::{SyncableState, Value};
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::default();
@@ -356,7 +333,7 @@ impl Cluster {
     /// ```
     /// # fn count(cluster: &phalanx::Cluster) -> usize {
     /// let mut flows = 0;
-    /// cluster.for_each(&phalanx::StateType::CONNTRACK, |_| flows += 1);
+    /// cluster.for_each(&phalanx::state::StateType::CONNTRACK, |_| flows += 1);
     /// # flows
     /// # }
     /// ```
@@ -382,7 +359,7 @@ impl Cluster {
     /// # Examples
     /// ```
     /// use futures_util::StreamExt;
-    /// use phalanx::StateChange;
+    /// use phalanx::state::StateChange;
     /// # use phalanx::{Authority, Cluster, Config, NodeId};
     /// # async fn example() -> Result<(), phalanx::Error> {
     /// # let mut config = Config::default();
@@ -419,7 +396,7 @@ impl Cluster {
     ///
     /// # Examples
     /// ```
-    /// use phalanx::StateType;
+    /// use phalanx::state::StateType;
     /// let cluster = phalanx::Cluster::new(phalanx::Config::default())?;
     /// assert!(cluster.set_sync(&StateType::HEALTH, false)?);
     /// assert!(!cluster.config().sync_health);

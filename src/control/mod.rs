@@ -1,5 +1,5 @@
 //! The control socket, through which `phalanx members`, `phalanx drain` and the other commands reach a running node.
-//! The agent serves it, and so can any program that embeds a node.
+//! The agent serves it, and so can any program that embeds a node. Needs the feature `control`, and Unix.
 //!
 //! ```no_run
 //! use phalanx::{Cluster, Config, control, lb::Fleet};
@@ -90,6 +90,8 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Opens a control socket at `path`. Without a fleet, requests about backends are refused.
 ///
+/// Needs the feature `control`.
+///
 /// Replaces a socket left by a killed process, and waits for a predecessor ([`Cluster::take_over`]) to close its own.
 /// See [`Control`] for more options.
 ///
@@ -108,6 +110,8 @@ pub async fn serve(
 type Callback<T> = Box<dyn Fn() -> Pin<Box<dyn Future<Output = T> + Send>> + Send + Sync>;
 
 /// A builder for a control socket.
+///
+/// Needs the feature `control`.
 ///
 /// Events are recorded from its creation on, so create it before starting the node.
 ///
@@ -268,6 +272,8 @@ impl Control {
 }
 
 /// The result of a configuration reload, as text for the operator.
+///
+/// Needs the feature `control`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Reloaded {
@@ -286,6 +292,8 @@ impl Reloaded {
 }
 
 /// A handle to an open control socket. Dropping it closes the socket.
+///
+/// Needs the feature `control`.
 #[must_use = "the socket is closed once this is dropped"]
 pub struct Serving {
     service: Service,

@@ -46,6 +46,8 @@ const REQUEST_WITHIN: Duration = Duration::from_secs(60);
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
 /// A bound control socket. Dropping it removes its file.
+///
+/// Needs the feature `control`.
 pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,

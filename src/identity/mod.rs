@@ -92,7 +92,7 @@ const ALLOW_ISSUERS: &str = "run phalanx ca allow-issuers, and give its ca.pem t
 /// # Examples
 /// ```
 /// # #[cfg(feature = "authority")] {
-/// use phalanx::{Authority, Identity, NodeId};
+/// use phalanx::{NodeId, certs::{Authority, Identity}};
 ///
 /// let dir = tempfile::tempdir()?;
 /// let paths = Authority::generate("edge")?.issue(&NodeId::new("lb-1")?)?.write_to(dir.path())?;
@@ -170,7 +170,7 @@ impl Identity {
     ///
     /// # Examples
     /// ```
-    /// let error = phalanx::Identity::from_pem(b"", b"", b"").unwrap_err();
+    /// let error = phalanx::certs::Identity::from_pem(b"", b"", b"").unwrap_err();
     /// assert_eq!(error.to_string(), "CA file: it is empty; name the right file");
     /// ```
     pub fn from_pem(ca: &[u8], cert: &[u8], key: &[u8]) -> Result<Self, Error> {
@@ -186,7 +186,7 @@ impl Identity {
     ///
     /// # Examples
     /// ```
-    /// let error = phalanx::Identity::from_pem_named(b"", b"", b"", "lb.example.com").unwrap_err();
+    /// let error = phalanx::certs::Identity::from_pem_named(b"", b"", b"", "lb.example.com").unwrap_err();
     /// assert!(error.to_string().contains("its first label has no *"));
     /// ```
     pub fn from_pem_named(ca: &[u8], cert: &[u8], key: &[u8], names: &str) -> Result<Self, Error> {
@@ -207,7 +207,7 @@ impl Identity {
     /// # Examples
     /// ```
     /// use std::sync::Arc;
-    /// use phalanx::{Identity, SignatureScheme, SigningKey};
+    /// use phalanx::certs::{Identity, SignatureScheme, SigningKey};
     ///
     /// /// Stands for a session with a device.
     /// struct Token;

@@ -121,7 +121,7 @@ const SERVICE: &str = "service:";
 /// # Examples
 /// ```
 /// let address = ([10, 0, 0, 1], 5432).into();
-/// assert_eq!(phalanx::lb::service_target("replica", address), "service:replica/10.0.0.1:5432");
+/// assert_eq!(phalanx::lb::external::service_target("replica", address), "service:replica/10.0.0.1:5432");
 /// ```
 #[must_use]
 pub fn service_target(pool: &str, address: SocketAddr) -> String {

@@ -1,12 +1,41 @@
-//! Replicated tables for load balancers: backends, health, circuit breakers, drains, connections and counters. All
-//! nodes converge on the same view, whatever the order in which records arrive. Start with [`Fleet`].
+//! Shared state for load balancers. A [`Pool`] chooses a backend for each request, and a [`Fleet`] has the tables behind it:
+//! the list of backends, their health, circuit breakers and drains.
 //!
+//! ```
+//! # fn example(cluster: &phalanx::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+//! let pool = phalanx::lb::Fleet::attach(cluster)?.pool("web");
+//! let picked = pool.pick()?; // send the request to `picked.address()`, and drop this at its end
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Which call to use
+//!
+//! | to | use | which |
+//! |---|---|---|
+//! | **send a request** | [`Pool::pick`], or `Pool::layer` with tower | chooses, and counts the request for drains |
+//! | | [`Fleet::try_open`] | counts a request to a backend of your own choice, unless that is out |
+//! | **take a backend out** for maintenance | [`Drains::start`] | tells you when its last request has ended everywhere |
+//! | at once, with a reason | [`Backend::disabled`] | keeps its entry, and tracks no request |
+//! | as the end of a shift in weights | a [`Backend::weight`] of 0 | is the same, without a reason |
+//! | for good | [`Backends::remove`] | removes its entry. Drain it first |
+//! | while checks fail | [`Pool::check_every`], or [`HealthTable::report`] for a check of your own | is a vote; the [floor](FloorRules) may overrule it |
+//! | while connections fail | [`Picked::unreachable`], or [`Open::failed`] | opens its circuit after four in a row |
+//! | by a breaker of your own | [`CircuitBreakers::open`] | opens its circuit for a time that you give |
+//! | **ask whether it is in** | [`Fleet::takes_requests`] | combines all of the above, and counts nothing |
+//! | and why not | [`Fleet::view`] | is for people, and too slow for each request |
+//! | by one table alone | [`Drains::is_active`], [`HealthTable::is_usable`], [`CircuitBreakers::may_pass`] | are for programs without a `Fleet`, and know no floor |
+//!
+//! [`Limits`] holds the whole fleet to one rate, and [`LimitRules`] shares which rate applies to which key. [`external`] is for
+//! programs that drive another balancer, as the agent does.
+//!
+//! # The tables
+//!
+//! All nodes converge on the same view, whatever the order in which records arrive.
 //! Each node stores its *observations* in its own register, and the view is computed from all registers and the
 //! membership ([`HealthTable`], [`CircuitBreakers`], [`Counters`]). An operator's *orders* outlive the node through
 //! which they were given ([`Drains`], [`Backends`]). A node's *connections* pass to other nodes when it dies
-//! ([`Conntrack`]). [`Limits`] holds the whole fleet to one rate, and [`LimitRules`] shares which rate applies to which key.
-//!
-//! A [`Fleet`] can keep a floor under each pool ([`FloorRules`]), so that neither verdicts nor orders empty it.
+//! ([`Conntrack`]).
 //!
 //! A value that a table cannot decode is skipped, counted, logged once per source node, and still replicated unchanged.
 
@@ -41,14 +70,11 @@ pub use self::{
     circuit_breaker::{Breaker, BreakerOpinion, CircuitBreakers, CircuitRule, CircuitState, CircuitView},
     conntrack::{Conntrack, ConntrackRules, ConntrackStats, Flow, FlowKey, FlowProtocol, FlowView, Handover},
     counters::{CounterPart, CounterView, Counters},
-    drain::{
-        BalancerCondition, BalancerStatus, BalancerView, Carried, Drain, DrainAnswer, DrainRules, DrainState,
-        DrainView, Drains, NodeProgress, Order, PoolServer,
-    },
-    fleet::{BackendState, BackendView, Balancer, Fleet, FleetRules, LoadQueries, LoadQuery, Open},
+    drain::{Drain, DrainRules, DrainState, DrainView, Drains, NodeProgress, Order},
+    fleet::{BackendState, BackendView, Fleet, FleetRules, Open},
     health::{
         CheckKind, CustomRule, Health, HealthRule, HealthRules, HealthStatus, HealthTable, HealthView,
-        Opinion, service_target,
+        Opinion,
     },
     limits::{
         Charge, Concurrency, Decision, LimitLease, LimitMode, LimitRule, LimitRules, LimitStats, LimitUsage,
@@ -56,9 +82,27 @@ pub use self::{
     },
     live_nodes::ONLOOKER,
     pool::{NoBackend, Picked, Pool},
-    steering::{Evidence, FloorRules, Hold, HoldCause, IpNetwork, MinReady, PoolMargin, PoolMember},
+    steering::{FloorRules, Hold, HoldCause, IpNetwork, MinReady, PoolMargin},
     table::{Change, ChangeStream},
 };
+// The paths that the names of `external` have had since their release. They stay for good.
+#[doc(hidden)]
+pub use self::external::{
+    Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, Evidence, LoadQueries,
+    LoadQuery, PoolMember, PoolServer, service_target,
+};
+
+pub mod external {
+    //! Reports on a balancer outside the program, such as HAProxy, so that drains wait for its requests. Begin with
+    //! [`Fleet::balancer`](super::Fleet::balancer). A program that sends its requests itself needs nothing of this.
+
+    pub use super::{
+        drain::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer},
+        fleet::{Balancer, LoadQueries, LoadQuery},
+        health::service_target,
+        steering::{Evidence, PoolMember},
+    };
+}
 #[cfg(feature = "tower")]
 pub use self::{
     limit_layer::{LimitLayer, RateLimited},

@@ -4,7 +4,7 @@
 //!
 //! ```
 //! use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
-//! use phalanx::{Authority, Cluster, Config, NodeId, metrics};
+//! use phalanx::{Cluster, Config, NodeId, metrics, certs::Authority};
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let prometheus = PrometheusBuilder::new()

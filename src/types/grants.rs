@@ -18,7 +18,7 @@ const NONE: &str = "none";
 ///
 /// # Examples
 /// ```
-/// use phalanx::Grants;
+/// use phalanx::certs::Grants;
 ///
 /// let deploy = Grants::writes("drain")?.union(&"writes:backend".parse()?);
 /// assert_eq!(deploy.to_string(), "writes:backend, writes:drain");

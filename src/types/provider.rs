@@ -50,7 +50,7 @@ pub trait SeedSource: Send + Sync + 'static {
 /// # Examples
 /// ```
 /// use std::{collections::BTreeMap, sync::{Arc, Mutex}};
-/// use phalanx::{Applied, Cluster, Config, StateProvider, StateType, SyncableState};
+/// use phalanx::{Cluster, Config, state::{Applied, StateProvider, StateType, SyncableState}};
 ///
 /// /// Weights of backends, as some node has set them.
 /// #[derive(Default)]

@@ -22,7 +22,7 @@ use crate::{Error, NodeId, wire::limits};
 ///
 /// # Examples
 /// ```
-/// use phalanx::StateType;
+/// use phalanx::state::StateType;
 /// assert!(StateType::HEALTH.is_per_node());
 /// assert!(!StateType::DRAIN.is_per_node());
 /// assert_eq!(StateType::from("health"), StateType::HEALTH);
@@ -200,7 +200,7 @@ pub struct StateKey {
 ///
 /// # Examples
 /// ```
-/// use phalanx::Value;
+/// use phalanx::state::Value;
 /// let value = Value::encode(&("up", 3))?;
 /// assert_eq!(value.decode::<(String, u32)>()?, ("up".into(), 3));
 /// # Ok::<(), phalanx::Error>(())
@@ -344,7 +344,7 @@ impl SyncableState {
     ///
     /// # Examples
     /// ```
-    /// use phalanx::{NodeId, StateType, SyncableState, Value};
+    /// use phalanx::{NodeId, state::{StateType, SyncableState, Value}};
     /// let record = SyncableState::new(StateType::HEALTH, "backend-7", Value::encode("up")?, 1, NodeId::new("lb-1")?);
     /// assert_eq!(record.key, "backend-7");
     /// # Ok::<(), phalanx::Error>(())
@@ -380,7 +380,7 @@ impl SyncableState {
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::Options;
+/// use phalanx::state::Options;
 /// let lease = Options { ttl: Some(Duration::from_secs(30)), ..Options::default() };
 /// assert!(!lease.urgent);
 /// ```
@@ -398,7 +398,7 @@ pub struct Options {
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::{Options, WriteOptions};
+/// use phalanx::state::{Options, WriteOptions};
 ///
 /// let ttl = Duration::from_secs(30);
 /// let lease = WriteOptions::new().with_ttl(ttl).urgent();

@@ -30,10 +30,10 @@ const MAY_USE: [(&str, &[&str]); 21] = [
     ("config", &["identity", "wire::limits"]),
     ("net", &["wire", "identity"]),
     ("proto", &["wire"]),
-    ("driver", &["proto", "net", "wire", "config", "identity", "stats", "metrics"]),
-    ("metrics", &["proto", "stats"]),
-    ("stats", &["driver", "proto", "net", "config", "identity"]),
-    ("cluster", &["driver", "config", "identity", "stats", "wire::limits"]),
+    ("driver", &["proto", "net", "wire", "config", "identity", "statistics", "metrics"]),
+    ("metrics", &["proto", "statistics"]),
+    ("statistics", &["driver", "proto", "net", "config", "identity"]),
+    ("cluster", &["driver", "config", "identity", "statistics", "wire::limits"]),
     ("cluster::direct", &["driver", "wire::direct", "wire::limits"]), // a channel's name
     ("cluster::doctor", &["config", "identity", "net::reach"]), // what a start would find, without starting
     ("cluster::state", &["driver", "wire::limits", "lb::value"]), // what tables can read

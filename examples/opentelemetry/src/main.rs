@@ -9,7 +9,7 @@ use std::{error::Error, time::Duration};
 
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_sdk::{Resource, trace::SdkTracerProvider};
-use phalanx::{Authority, Cluster, Config, NodeId};
+use phalanx::{Cluster, Config, NodeId, certs::Authority};
 use tracing::Instrument as _;
 use tracing_subscriber::{EnvFilter, Layer as _, layer::SubscriberExt as _, util::SubscriberInitExt as _};
 

@@ -8,7 +8,7 @@ use std::task::{Context, Waker};
 use std::{future::ready, hint::black_box, pin::pin, thread, time::Instant};
 
 use phalanx::lb::{Backend, Drain, Fleet, Pool};
-use phalanx::{Authority, Cluster, Config, NodeId};
+use phalanx::{Cluster, Config, NodeId, certs::Authority};
 use pingora::lb::{LoadBalancer, selection::RoundRobin};
 use tower::balance::p2c::Balance;
 use tower::discover::ServiceList;

@@ -4,7 +4,7 @@ use std::{fs, mem::take, process::Command, sync::Mutex, time::Instant};
 
 use async_trait::async_trait;
 use nix::{sys::signal::*, unistd::Pid};
-use phalanx::{Authority, Cluster, Config, NodeId, lb::*};
+use phalanx::{Cluster, Config, NodeId, certs::Authority, lb::*};
 use pingora::connectors::{ConnectorOptions, http::Connector};
 use pingora::protocols::{ALPN, http::ServerSession};
 use pingora::{apps::http_app::ServeHttp, prelude::*, services::listening::Service};

@@ -35,6 +35,8 @@ const SHOWN_MAX: usize = 200;
 
 /// One item of a PEM file.
 ///
+/// Needs the feature `authority`.
+///
 /// # Examples
 /// ```
 /// # use phalanx::{Authority, Inspected, NodeId};
@@ -62,6 +64,8 @@ pub enum Inspected {
 }
 
 /// The fields of a certificate, unverified.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InspectedCertificate {
@@ -92,6 +96,8 @@ pub struct InspectedCertificate {
 }
 
 /// A revocation list.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InspectedList {
@@ -108,6 +114,8 @@ pub struct InspectedList {
 }
 
 /// A signing request.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InspectedRequest {
@@ -126,6 +134,8 @@ pub struct InspectedRequest {
 }
 
 /// The public properties of a private key.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InspectedKey {

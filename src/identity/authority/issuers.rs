@@ -38,7 +38,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// assert!(!phalanx::Authority::generate("edge")?.allow_issuers()?); // a new root allows them
+    /// assert!(!phalanx::certs::Authority::generate("edge")?.allow_issuers()?); // a new root allows them
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn allow_issuers(&mut self) -> Result<bool, Error> {
@@ -166,7 +166,7 @@ impl Authority {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// phalanx::Authority::generate("edge")?.write_crl_with_issuers(dir.path().join("crl.pem"))?;
+    /// phalanx::certs::Authority::generate("edge")?.write_crl_with_issuers(dir.path().join("crl.pem"))?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn write_crl_with_issuers(&self, path: impl AsRef<Path>) -> Result<(), Error> {
@@ -274,7 +274,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// assert!(phalanx::Authority::generate("edge")?.revoke_token_with_nodes("4f0a").is_err());
+    /// assert!(phalanx::certs::Authority::generate("edge")?.revoke_token_with_nodes("4f0a").is_err());
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_token_with_nodes(&self, serial: &str) -> Result<(), Error> {
@@ -291,7 +291,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// phalanx::Authority::generate("edge")?.revoke_id(&phalanx::NodeId::new("lb-4")?)?;
+    /// phalanx::certs::Authority::generate("edge")?.revoke_id(&phalanx::NodeId::new("lb-4")?)?;
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_id(&self, node: &NodeId) -> Result<(), Error> {

@@ -25,6 +25,8 @@ pub(super) const ISSUERS: &str = "issuers";
 pub(super) const TOKENS: &str = "tokens";
 
 /// A certificate that an authority issued, and its status.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Issued {
@@ -47,6 +49,8 @@ pub struct Issued {
 }
 
 /// The status of an issued certificate.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Standing {
@@ -65,7 +69,7 @@ impl Standing {
     ///
     /// # Examples
     /// ```
-    /// assert_eq!(phalanx::Standing::Valid.as_str(), "valid");
+    /// assert_eq!(phalanx::certs::Standing::Valid.as_str(), "valid");
     /// ```
     #[must_use]
     pub fn as_str(self) -> &'static str {

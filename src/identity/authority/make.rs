@@ -28,6 +28,8 @@ pub(in crate::identity) const BACKDATED: Duration = Duration::from_secs(300);
 const JITTER_PART: u32 = 10;
 
 /// The validity period of a certificate.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Validity {

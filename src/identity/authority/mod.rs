@@ -51,12 +51,14 @@ const NO_RECORD: &str = "this authority has no record of a certificate for it";
 
 /// A private certificate authority: makes the identities of one cluster's nodes, renews and revokes them.
 ///
+/// Needs the feature `authority`.
+///
 /// Anyone with its key can impersonate any node, so keep its directory away from the nodes. Call
 /// [`write_to`](Self::write_to) after every change: renewal, revocation and rotation rely on the record stored there.
 ///
 /// # Examples
 /// ```
-/// use phalanx::{Authority, NodeId};
+/// use phalanx::{NodeId, certs::Authority};
 ///
 /// let (dir, id) = (tempfile::tempdir()?, NodeId::new("lb-1")?);
 /// let authority = Authority::generate("edge")?;
@@ -83,6 +85,8 @@ pub struct Authority {
 
 /// A node's certificate without its key, together with the trust roots and revocation lists.
 ///
+/// Needs the feature `authority`.
+///
 /// # Examples
 /// See [`SigningRequest`].
 #[derive(Clone)]
@@ -102,8 +106,8 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// assert!(phalanx::Authority::generate("edge").is_ok());
-    /// assert!(phalanx::Authority::generate("Edge").is_err());
+    /// assert!(phalanx::certs::Authority::generate("edge").is_ok());
+    /// assert!(phalanx::certs::Authority::generate("Edge").is_err());
     /// ```
     pub fn generate(cluster_name: impl Into<String>) -> Result<Self, Error> {
         let cluster = cluster_name.into();
@@ -116,7 +120,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// assert_eq!(phalanx::Authority::generate("edge")?.cluster_name(), "edge");
+    /// assert_eq!(phalanx::certs::Authority::generate("edge")?.cluster_name(), "edge");
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     #[must_use]
@@ -128,7 +132,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// let pem = phalanx::Authority::generate("edge")?.ca_pem();
+    /// let pem = phalanx::certs::Authority::generate("edge")?.ca_pem();
     /// assert!(pem.starts_with(b"-----BEGIN CERTIFICATE-----"));
     /// # Ok::<(), phalanx::Error>(())
     /// ```
@@ -142,7 +146,7 @@ impl Authority {
     /// # Examples
     /// ```
     /// use std::time::{Duration, SystemTime};
-    /// let end = phalanx::Authority::generate("edge")?.not_after();
+    /// let end = phalanx::certs::Authority::generate("edge")?.not_after();
     /// assert!(end > SystemTime::now() + Duration::from_secs(3_600 * 24 * 3_649)); // ten years
     /// # Ok::<(), phalanx::Error>(())
     /// ```
@@ -230,7 +234,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// let shared = phalanx::Authority::generate("edge")?.issue_shared()?;
+    /// let shared = phalanx::certs::Authority::generate("edge")?.issue_shared()?;
     /// assert_eq!(shared.node_id(), None);
     /// # Ok::<(), phalanx::Error>(())
     /// ```
@@ -706,7 +710,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// let authority = phalanx::Authority::generate("edge")?;
+    /// let authority = phalanx::certs::Authority::generate("edge")?;
     /// let before = authority.crl_pem();
     /// assert_ne!(authority.refresh_crl()?, before);
     /// # Ok::<(), phalanx::Error>(())
@@ -722,7 +726,7 @@ impl Authority {
     ///
     /// # Examples
     /// ```
-    /// let pem = phalanx::Authority::generate("edge")?.crl_pem();
+    /// let pem = phalanx::certs::Authority::generate("edge")?.crl_pem();
     /// assert!(pem.starts_with(b"-----BEGIN X509 CRL-----"));
     /// # Ok::<(), phalanx::Error>(())
     /// ```

@@ -17,6 +17,8 @@ use crate::{
 
 /// A node's private key and a certificate signing request for it.
 ///
+/// Needs the feature `authority`.
+///
 /// Create it on the node and send only the request. The authority takes the public key from it, and chooses the name,
 /// validity and usages itself ([`Authority::sign_csr`]).
 ///
@@ -24,7 +26,7 @@ use crate::{
 ///
 /// # Examples
 /// ```
-/// use phalanx::{Authority, Identity, NodeId, SigningRequest};
+/// use phalanx::{NodeId, certs::{Authority, Identity, SigningRequest}};
 ///
 /// let (id, dir) = (NodeId::new("lb-1")?, tempfile::tempdir()?);
 /// let paths = SigningRequest::generate(&id)?.write_to(dir.path())?; // on the node: key.pem, node.csr
@@ -46,6 +48,8 @@ pub struct SigningRequest {
 }
 
 /// The paths written by [`SigningRequest::write_to`].
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RequestPaths {

@@ -25,6 +25,8 @@ const NAMED_MAX: usize = 8;
 const DEPTH_MAX: usize = 8;
 
 /// The progress of a root rotation.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rotation {
@@ -37,6 +39,8 @@ pub struct Rotation {
 }
 
 /// A certificate of the old root that a node may still use.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Waiting {
@@ -55,6 +59,8 @@ pub struct Waiting {
 }
 
 /// Certificates that nodes were seen with: the evidence that they have moved to a new root.
+///
+/// Needs the feature `authority`.
 ///
 /// An authority knows what it issued, not what is in use. Add the nodes' certificate files, or the certificates that
 /// they present in a handshake.
@@ -85,7 +91,7 @@ impl Shown {
     ///
     /// # Examples
     /// ```
-    /// assert!(phalanx::Shown::default().add_pem(b"").is_err());
+    /// assert!(phalanx::certs::Shown::default().add_pem(b"").is_err());
     /// ```
     pub fn add_pem(&mut self, pem: &[u8]) -> Result<(), Error> {
         self.add(pem, "certificate")
@@ -110,7 +116,7 @@ impl Shown {
     ///
     /// # Examples
     /// ```
-    /// assert!(phalanx::Shown::default().add_der(b"").is_err());
+    /// assert!(phalanx::certs::Shown::default().add_der(b"").is_err());
     /// ```
     pub fn add_der(&mut self, der: &[u8]) -> Result<(), Error> {
         self.add_one(CertificateDer::from(der.to_vec()), "certificate")
@@ -153,7 +159,7 @@ impl Shown {
     ///
     /// # Examples
     /// ```
-    /// assert_eq!(phalanx::Shown::default().len(), 0);
+    /// assert_eq!(phalanx::certs::Shown::default().len(), 0);
     /// ```
     #[must_use]
     pub fn len(&self) -> usize {
@@ -164,7 +170,7 @@ impl Shown {
     ///
     /// # Examples
     /// ```
-    /// assert!(phalanx::Shown::default().is_empty());
+    /// assert!(phalanx::certs::Shown::default().is_empty());
     /// ```
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -130,7 +130,7 @@ impl Authority {
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// let authority = phalanx::Authority::generate("edge")?;
+    /// let authority = phalanx::certs::Authority::generate("edge")?;
     /// authority.write_crl(dir.path().join("crl.pem"))?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```

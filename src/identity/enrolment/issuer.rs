@@ -44,10 +44,12 @@ const GRACE: Duration = DAY.saturating_mul(30);
 /// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer). [`Authority::create_issuer`](crate::Authority::create_issuer)
 /// makes one. Whoever has its key can be any node, until the issuer is revoked.
 ///
+/// Needs the feature `authority`.
+///
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::{Authority, Issuer, Validity};
+/// use phalanx::certs::{Authority, Issuer, Validity};
 ///
 /// let dir = tempfile::tempdir()?;
 /// Authority::generate("edge")?.create_issuer("fra", "issuer.example:7947", Validity::days(400))?.write_to(dir.path())?;
@@ -68,6 +70,8 @@ pub struct Issuer {
 }
 
 /// The public facts of an issuer.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct IssuerInfo {

@@ -42,12 +42,14 @@ const COPY_AGAIN: &str = "copy the whole line that phalanx token printed, and no
 
 /// A secret with which a host gets its first certificate from an [`Issuer`](crate::Issuer).
 ///
+/// Needs the feature `authority`.
+///
 /// Give it to a node as [`Config::token_file`](crate::Config::token_file) or in `PHALANX_TOKEN`, or call
 /// [`enrol`](Self::enrol). `Debug` shows only its terms.
 ///
 /// # Examples
 /// ```
-/// use phalanx::{Authority, NodeId, Standing, Token, TokenTerms, Validity};
+/// use phalanx::{NodeId, certs::{Authority, Standing, Token, TokenTerms, Validity}};
 ///
 /// let authority = Authority::generate("edge")?;
 /// authority.create_issuer("fra", "issuer.example:7947", Validity::days(400))?;
@@ -72,6 +74,8 @@ pub struct Token {
 }
 
 /// The public terms of a token.
+///
+/// Needs the feature `authority`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TokenInfo {
@@ -101,10 +105,12 @@ pub struct TokenInfo {
 
 /// The terms for [`Authority::create_token`](crate::Authority::create_token). By default a token lasts an hour.
 ///
+/// Needs the feature `authority`.
+///
 /// # Examples
 /// ```
 /// use std::time::Duration;
-/// use phalanx::{NodeId, TokenTerms};
+/// use phalanx::{NodeId, certs::TokenTerms};
 ///
 /// let terms = TokenTerms::for_group(NodeId::new("edge")?, 500).valid_for(Duration::from_secs(90 * 86_400));
 /// # Ok::<(), phalanx::Error>(())
@@ -324,7 +330,7 @@ impl Token {
     ///
     /// # Examples
     /// ```
-    /// assert!(phalanx::Token::read_file("/no/such/file").is_err());
+    /// assert!(phalanx::certs::Token::read_file("/no/such/file").is_err());
     /// ```
     pub fn read_file(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();

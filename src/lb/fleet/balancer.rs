@@ -15,7 +15,7 @@ use crate::lb::{BalancerStatus, BalancerView, DrainAnswer, PoolMember};
 /// # Examples
 /// ```
 /// use std::collections::BTreeMap;
-/// use phalanx::lb::{Carried, Fleet};
+/// use phalanx::lb::{Fleet, external::Carried};
 /// # fn example(fleet: &Fleet) {
 /// let haproxy = fleet.balancer("haproxy");
 /// let web = Carried { open: 12, obeys: true };
