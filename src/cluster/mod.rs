@@ -199,7 +199,8 @@ impl Cluster {
     /// Waits until this node has the state that two peers (one, in a cluster of two) had when it joined.
     ///
     /// The first node of a cluster is synced after about three seconds if it has no seeds but itself, remembers no
-    /// peers and has not been contacted. A node whose seeds do not answer never assumes that it is the first.
+    /// peers and has not been contacted. A node whose seeds do not answer never assumes that it is the first. After a
+    /// [hand-over](Self::take_over), the inherited state is enough if no peer answers for 2 s.
     ///
     /// Use this as a load balancer's readiness check. A `limit` of zero checks without waiting.
     ///

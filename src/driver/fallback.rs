@@ -20,8 +20,10 @@ pub(super) async fn await_silence(run: Weak<Running>, fallback: Fallback) {
         if alive <= 1 {
             run.fallback.get_or_init(|| fallback);
             tracing::info!(target: "phalanx::node", "no peer answers; the node has only its saved state");
-            if let Some(driver) = run.driver() {
-                driver.watchers.notify_tables(&TableInput::Members);
+            let Some(driver) = run.driver() else { return };
+            driver.watchers.notify_tables(&TableInput::Members);
+            if fallback != Fallback::Saved {
+                run.settle_for_inherited(&driver);
             }
             return;
         }

@@ -259,8 +259,9 @@ impl Driver {
             runtime::check()?;
         }
         self.begin_threads()?; // tables work without a running node
-        self.announce(Transition::Start(tokio::runtime::Handle::try_current().ok().as_ref()));
+        let runtime = tokio::runtime::Handle::try_current().ok();
         if !enabled {
+            self.announce(Transition::Start(runtime.as_ref()));
             return Ok(None);
         }
         let is_inherited = initial.is_some();
@@ -273,6 +274,7 @@ impl Driver {
             }
         };
         let mut attempt = Attempt { driver: self, run_id, through: false };
+        self.announce(Transition::Start(runtime.as_ref()));
         // A disk, a name server or an issuer that does not answer must not hold up a stop.
         let initial = async {
             #[cfg(feature = "authority")]

@@ -65,8 +65,10 @@ const LISTS_WAITING_MAX: usize = 4;
 /// The state that an unsynced node serves from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fallback {
-    /// The state was whole when it was saved or handed over. The cluster may have changed since.
+    /// The state was whole when it was saved. The cluster may have changed since.
     Saved,
+    /// The state is the one that the previous process has served from.
+    Inherited,
     /// The process that handed the state over was synced, and all of its peers had left.
     Latest,
 }
@@ -350,7 +352,7 @@ impl Running {
 
     /// Marks the node as synced once its tables and providers have applied the peers' state.
     fn finish_sync(&self, driver: &Driver, peers: usize) {
-        let (mark, mut taken_over) = mpsc::channel::<()>(1);
+        let (mark, taken_over) = mpsc::channel::<()>(1);
         driver.watchers.notify_tables(&TableInput::Synced);
         driver.watchers.notify_tables(&TableInput::Mark(mark.clone()));
         let must_compare = driver.has_records_to_compare();
@@ -368,15 +370,20 @@ impl Running {
             }
             providers.mark(&mark);
             drop(mark); // tables and providers drop the clones
-            if core_clock::paused().is_some() {
-                // A blocking task keeps paused time from advancing while a provider's thread works.
-                let _ = spawn_blocking(move || taken_over.blocking_recv()).await;
-            } else if timeout(APPLY_MAX, taken_over.recv()).await.is_err() {
-                tracing::warn!(
-                    "a provider has not applied the initial state within {APPLY_MAX:?}; continuing"
-                );
-            }
+            await_marks(taken_over).await;
             synced.send_replace(Some(peers));
+        });
+    }
+
+    /// Ends the waits for a sync once the providers have applied inherited state. An upgrade must not leave a node less
+    /// ready than it was.
+    pub(super) fn settle_for_inherited(&self, driver: &Driver) {
+        let (mark, taken_over) = mpsc::channel::<()>(1);
+        driver.providers.mark(&mark);
+        let synced = Arc::clone(&self.synced);
+        self.spawn(async move {
+            await_marks(taken_over).await;
+            synced.send_modify(|peers| *peers = peers.or(Some(0)));
         });
     }
 
@@ -677,6 +684,16 @@ impl Drop for RuntimeGuard {
             run.note_peers();
             driver.end(run.run_id);
         }
+    }
+}
+
+/// Waits until all tables and providers have dropped their marks.
+async fn await_marks(mut marks: mpsc::Receiver<()>) {
+    if core_clock::paused().is_some() {
+        // A blocking task keeps paused time from advancing while a provider's thread works.
+        let _ = spawn_blocking(move || marks.blocking_recv()).await;
+    } else if timeout(APPLY_MAX, marks.recv()).await.is_err() {
+        tracing::warn!("a provider has not applied the initial state within {APPLY_MAX:?}; continuing");
     }
 }
 

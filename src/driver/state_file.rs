@@ -222,6 +222,7 @@ impl SavedState {
             _ if self.slices.is_empty() => None,
             Basis::Partial => None,
             Basis::Synced if is_inherited && self.summary.peers.is_empty() => Some(Fallback::Latest),
+            Basis::Synced | Basis::Restored if is_inherited => Some(Fallback::Inherited),
             Basis::Synced | Basis::Restored => Some(Fallback::Saved),
         }
     }

@@ -49,10 +49,14 @@ pub(crate) use self::report::Reporter;
 use crate::{NodeId, StateType, proto::Sample};
 
 /// Buckets for the histograms in seconds, from a loopback round trip to the transfer of a large store.
+///
+/// Needs the feature `metrics`.
 pub const SECONDS: [f64; 16] =
     [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
 
 /// Buckets for the histograms in bytes, from a push-pull without differences to one of a million records.
+///
+/// Needs the feature `metrics`.
 pub const BYTES: [f64; 8] =
     [256.0, 1_024.0, 4_096.0, 16_384.0, 65_536.0, 1_048_576.0, 16_777_216.0, 268_435_456.0];
 

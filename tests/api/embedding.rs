@@ -162,6 +162,7 @@ async fn an_upgrade_while_all_peers_are_down_ends_ready_to_serve() {
         until("it is alone", || old.cluster.cluster_size() == 1).await;
         let new = Program::start(&config, &dir).await;
         new.pool.wait_ready(LIMIT).await.unwrap();
+        assert_eq!(new.cluster.wait_synced(LIMIT).await.unwrap().peers, 0);
         assert!(new.fleet.is_synced() && new.pick("web-1").is_some() && new.pick("web-2").is_none());
         assert_eq!(new.fleet.is_current(), has_left, "a lost peer may have changed something");
     }
@@ -183,7 +184,7 @@ async fn saved_state_serves_when_no_peer_answers_if_it_was_whole() {
     for _ in 0..2 {
         let program = site.serve().await;
         assert!(program.pick("web-1").is_some() && program.pick("web-2").is_none());
-        assert!(!program.fleet.is_current());
+        assert!(!program.fleet.is_current() && program.cluster.wait_synced(Duration::ZERO).await.is_err());
         assert_eq!(program.fleet.drains().status("web-2").state, DrainState::Draining, "it knows no peer");
         program.cluster.stop().await.unwrap();
     }
