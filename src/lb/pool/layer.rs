@@ -12,7 +12,6 @@ use tower_service::Service;
 
 use super::Pool;
 use super::body::{Loan, PoolBody};
-use super::roster::{PickScope, PoolRoster};
 use super::slot::Picked;
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -90,8 +89,7 @@ where
         let (head, body) = request.into_parts();
         let mut exchange = Exchange {
             client: self.inner.clone(),
-            roster: Arc::clone(&self.pool.roster),
-            scope: self.pool.scope,
+            pool: Arc::clone(&self.pool),
             head,
             refused: Vec::new(),
             stage: Stage::Over,
@@ -122,8 +120,7 @@ pin_project! {
 struct Exchange<S, In> {
     /// The client for further attempts.
     client: S,
-    roster: Arc<PoolRoster>,
-    scope: PickScope,
+    pool: Arc<Pool>,
     head: Parts,
     /// The backends that could not be reached.
     refused: Vec<String>,
@@ -184,7 +181,9 @@ impl<S, In> Exchange<S, In> {
     fn prepare(&mut self, picked: Picked, body: In) -> Result<Request<PoolBody<In>>, BoxError> {
         let authority =
             picked.authority().ok_or_else(|| format!("no URI can have the address {}", picked.address()))?;
-        let mut head = self.head.clone();
+        // The copy stays here. hyper reuses a request's map for the response, and a copy has no room for that.
+        let copy = self.head.clone();
+        let mut head = std::mem::replace(&mut self.head, copy);
         let mut uri = std::mem::take(&mut head.uri).into_parts();
         uri.authority = Some(authority.clone());
         uri.scheme.get_or_insert(Scheme::HTTP);
@@ -217,7 +216,7 @@ impl<S, In> Exchange<S, In> {
     }
 
     fn pick_another(&self) -> Option<Picked> {
-        self.roster.pick(self.scope, &|slot| self.refused.iter().all(|name| name != slot.name())).ok()
+        self.pool.pick_where(|name, _| self.refused.iter().all(|refused| refused != name)).ok()
     }
 }
 

@@ -37,7 +37,7 @@ const USAGE: &str = "\
 usage: bench floods [NODES SECONDS]
        bench limits [checks|faults]
        bench profile publisher|relay|joiner|idle [SECONDS]
-       bench proxy [ROUNDS]
+       bench proxy [RUNS SECONDS]
        bench signatures [RECORDS UPDATES]
        bench slow-key [PEERS MILLISECONDS]
        bench usable [BACKENDS]";
@@ -51,7 +51,7 @@ fn main() -> Fallible<()> {
         ["limits"] => limits::run(None),
         ["limits", part @ ("checks" | "faults")] => limits::run(Some(part)),
         ["profile", role, ref rest @ ..] => profile::run(role, Duration::from_secs(number(rest, 0, 10)?)),
-        ["proxy", ref rest @ ..] => proxy::run(number(rest, 0, 61)?),
+        ["proxy", ref rest @ ..] => proxy::run(number(rest, 0, 5)?, number(rest, 1, 30)?),
         ["signatures", ref rest @ ..] => signatures::run(number(rest, 0, 100_000)?, number(rest, 1, 500)?),
         ["slow-key", ref rest @ ..] => slow_key::run(number(rest, 0, 7)?, number(rest, 1, 500)?),
         ["usable", ref rest @ ..] => usable::run(number(rest, 0, 10_000)?),

@@ -1,10 +1,12 @@
 //! Compares the proxy of `examples/hyper_proxy.rs` with the same proxy on a fixed list of backends, under `wrk`.
 //!
-//! The two take turns of a second, because the machine's speed varies more than they differ.
+//! The two take short turns, because the machine's speed varies from second to second by more than they differ.
 
 use std::net::SocketAddr;
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::{convert::Infallible, process::Command, sync::Arc, time::Duration};
+use std::time::{Duration, Instant};
+use std::{convert::Infallible, io, sync::Arc, thread};
 
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::http::uri::{Authority as UriAuthority, Scheme};
@@ -14,13 +16,16 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
 use phalanx::lb::{Backend, Fleet, Pool};
 use phalanx::{Authority, Cluster, NodeId};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tower::{BoxError, Service, ServiceBuilder, service_fn};
 
 use crate::{Fallible, LIMIT, config};
 
-pub(crate) fn run(rounds: usize) -> Fallible<()> {
+const TURN: Duration = Duration::from_millis(50);
+
+pub(crate) fn run(runs: usize, seconds: u64) -> Fallible<()> {
     let (of_backends, of_proxies) = (runtime()?, runtime()?);
     let hello = service_fn(|_| async { Ok::<_, Infallible>(Response::new("hello".to_owned())) });
     let backends = (0..3).map(|_| of_backends.block_on(serve(hello))).collect::<Fallible<Vec<_>>>()?;
@@ -30,25 +35,22 @@ pub(crate) fn run(rounds: usize) -> Fallible<()> {
     let with_list = of_proxies.block_on(serve_fixed_list(&backends))?;
 
     let mut ratios = Vec::new();
-    let (mut pool_total, mut list_total) = (0.0, 0.0);
-    for round in 0..rounds.max(1) {
-        let mut fronts = [with_pool, with_list];
-        fronts.rotate_left(round % 2);
-        let mut rates = [wrk(fronts[0])?, wrk(fronts[1])?];
-        rates.rotate_left(round % 2);
-        ratios.push(rates[0] / rates[1]);
-        pool_total += rates[0];
-        list_total += rates[1];
+    for _ in 0..runs.max(1) {
+        let mut loads = [Load::begin(with_pool, seconds)?, Load::begin(with_list, seconds)?];
+        let begun = Instant::now();
+        while begun.elapsed() < Duration::from_secs(seconds) {
+            loads.iter_mut().try_for_each(Load::take_turn)?;
+        }
+        let [pool, list] = loads.map(Load::end);
+        let (pool, list) = (pool?, list?);
+        println!(
+            "requests a second: {pool:.0} with the pool, {list:.0} with a fixed list, ratio {:.3}",
+            pool / list
+        );
+        ratios.push(pool / list);
     }
     ratios.sort_by(f64::total_cmp);
-    let count = ratios.len();
-    let [low, median, high] = [1, 2, 3].map(|quarter| ratios[count * quarter / 4]);
-    println!(
-        "requests a second: {:.0} with the pool, {:.0} with a fixed list",
-        pool_total / count as f64,
-        list_total / count as f64
-    );
-    println!("ratio in {count} rounds: median {median:.3}, quartiles {low:.3} and {high:.3}");
+    println!("median ratio of {} runs: {:.3}", ratios.len(), ratios[ratios.len() / 2]);
     Ok(())
 }
 
@@ -110,15 +112,56 @@ where
     Ok(address)
 }
 
-/// The requests a second that a proxy answers.
-fn wrk(front: SocketAddr) -> Fallible<f64> {
-    let output = Command::new("wrk").args(["-t1", "-c32", "-d1s", &format!("http://{front}/")]).output();
-    let report = String::from_utf8(output.map_err(|error| format!("wrk: {error}; install it"))?.stdout)?;
-    let rate = report.lines().find_map(|line| line.strip_prefix("Requests/sec:"));
-    match rate {
-        Some(rate) if !report.contains("Non-2xx") && !report.contains("Socket errors") => {
-            Ok(rate.trim().parse()?)
+/// A `wrk` that runs only in its turns.
+struct Load {
+    wrk: Child,
+    has_run: Duration,
+}
+
+impl Load {
+    fn begin(front: SocketAddr, seconds: u64) -> Fallible<Self> {
+        let mut command = Command::new("wrk");
+        command.args(["-t1", "-c32", &format!("-d{}s", seconds + 60), &format!("http://{front}/")]);
+        let wrk =
+            command.stdout(Stdio::piped()).spawn().map_err(|error| format!("wrk: {error}; install it"))?;
+        let load = Self { wrk, has_run: Duration::ZERO };
+        load.signal(Signal::STOP)?;
+        Ok(load)
+    }
+
+    fn take_turn(&mut self) -> Fallible<()> {
+        let begun = Instant::now();
+        self.signal(Signal::CONT)?;
+        thread::park_timeout(TURN);
+        self.signal(Signal::STOP)?;
+        self.has_run += begun.elapsed();
+        Ok(())
+    }
+
+    /// Returns the requests a second in its turns.
+    fn end(mut self) -> Fallible<f64> {
+        let begun = Instant::now();
+        self.signal(Signal::INT)?;
+        self.signal(Signal::CONT)?;
+        let report = io::read_to_string(self.wrk.stdout.take().ok_or("wrk has no output")?)?;
+        self.has_run += begun.elapsed();
+        let requests = report.lines().find_map(|line| line.trim().split_once(" requests in"));
+        match requests {
+            Some((count, _)) if !report.contains("Non-2xx") && !report.contains("Socket errors") => {
+                Ok(count.parse::<f64>()? / self.has_run.as_secs_f64())
+            }
+            _ => Err(format!("requests have failed:\n{report}").into()),
         }
-        _ => Err(format!("requests have failed:\n{report}").into()),
+    }
+
+    fn signal(&self, signal: Signal) -> Fallible<()> {
+        Ok(kill_process(Pid::from_child(&self.wrk), signal)?)
+    }
+}
+
+impl Drop for Load {
+    fn drop(&mut self) {
+        let _ = self.wrk.kill(); // it has ended, unless the run has failed
+        let _ = self.wrk.wait();
     }
 }
