@@ -35,8 +35,9 @@ pub(crate) struct Locals {
     /// The program had requests open when the node last left.
     left_with_requests: AtomicBool,
     balancers: RwLock<BTreeMap<String, BalancerView>>,
-    /// This node may decline a drain, so it must decide on an order before it reports progress.
-    pub(crate) may_hold: AtomicBool,
+    /// This node must decide on an order before it reports progress: it may decline a drain, or its program may be
+    /// beginning a request.
+    pub(crate) decides_first: AtomicBool,
     /// The drains that this node does not obey, each with the reason.
     holds: Views<String>,
 }

@@ -384,7 +384,7 @@ impl Drained {
             self.uses.insert(Arc::clone(&target), used);
         }
         // The hook decides whether this node obeys, and closes the gate. A request that passed it before is counted by then.
-        if self.locals.may_hold.load(SeqCst) || self.locals.program.is_counting() {
+        if self.locals.decides_first.load(SeqCst) {
             self.look(&target, changes);
         }
         self.report_load(&target, true, now);

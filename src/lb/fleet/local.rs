@@ -138,7 +138,7 @@ impl Fleet {
     /// [`Error::File`] if the [memory file](super::FleetRules::memory_file) cannot be written. The node is frozen all
     /// the same, but a restart would thaw it.
     pub fn freeze(&self) -> Result<bool, Error> {
-        self.0.drains.locals().may_hold.store(true, SeqCst);
+        self.0.drains.locals().decides_first.store(true, SeqCst);
         self.0.set_frozen(true)
     }
 
@@ -188,7 +188,7 @@ impl Inner {
 
     pub(super) fn note_may_hold(&self) {
         let may_hold = self.local.observe || self.steering.look(Steering::may_deviate);
-        self.drains.locals().may_hold.store(may_hold, SeqCst);
+        self.drains.locals().decides_first.store(may_hold || self.local.is_program, SeqCst);
     }
 
     fn set_frozen(&self, is_frozen: bool) -> Result<bool, Error> {

@@ -33,7 +33,7 @@ impl SimSteering {
         let mut steering = Steering::new(SteeringRules { floors, ..SteeringRules::default() });
         let (views, locals, judge, due) =
             (steering.views(), tables.drains.locals(), tables.health.judge(), Arc::clone(&tables.due));
-        locals.may_hold.store(steering.may_deviate(), SeqCst);
+        locals.decides_first.store(steering.may_deviate(), SeqCst);
         views.follow(move |name, steered| {
             locals.set_hold(name, steered.and_then(|steered| steered.drain_hold.clone()));
             if judge.check_here(name, steered.is_some_and(|steered| steered.is_checked_here)) {
