@@ -3,7 +3,7 @@
 use std::task::{Context, Poll, ready};
 use std::{error::Error, fmt, io, iter, pin::Pin, sync::Arc};
 
-use http::uri::{PathAndQuery, Scheme};
+use http::uri::PathAndQuery;
 use http::{Method, Request, Response, StatusCode, Uri, request::Parts};
 use http_body::Body;
 use pin_project_lite::pin_project;
@@ -12,7 +12,7 @@ use tower_service::Service;
 
 use super::Pool;
 use super::body::{Loan, PoolBody};
-use super::slot::Picked;
+use super::{slot::Picked, spare_head::SpareHead};
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -90,11 +90,12 @@ where
         let mut exchange = Exchange {
             client: self.inner.clone(),
             pool: Arc::clone(&self.pool),
-            head,
+            spare: SpareHead::of(&head),
             refused: Vec::new(),
             stage: Stage::Over,
         };
-        let sent = self.pool.pick().map_err(Into::into).and_then(|picked| exchange.prepare(picked, body));
+        let sent =
+            self.pool.pick().map_err(Into::into).and_then(|picked| exchange.prepare(picked, head, body));
         let sending = match sent {
             Ok(request) => Some(self.inner.call(request)),
             Err(error) => {
@@ -121,7 +122,7 @@ struct Exchange<S, In> {
     /// The client for further attempts.
     client: S,
     pool: Arc<Pool>,
-    head: Parts,
+    spare: SpareHead,
     /// The backends that could not be reached.
     refused: Vec<String>,
     stage: Stage<In>,
@@ -157,14 +158,14 @@ where
             }
             match (std::mem::replace(&mut exchange.stage, Stage::Over), answer) {
                 (Stage::Sending(picked, _), Some(Ok(response))) => {
-                    return Poll::Ready(Ok(counted(response, picked, &exchange.head.method)));
+                    return Poll::Ready(Ok(counted(response, picked, exchange.spare.method())));
                 }
                 (Stage::Sending(picked, loan), Some(Err(error))) => {
                     exchange.fail(&picked, loan, error.into())?;
                 }
                 (Stage::Waiting(body, error), _) => {
                     let Some(picked) = exchange.pick_another() else { return Poll::Ready(Err(error)) };
-                    let request = exchange.prepare(picked, body)?;
+                    let request = exchange.prepare(picked, exchange.spare.restore()?, body)?;
                     this.sending.set(Some(exchange.client.call(request)));
                 }
                 (Stage::Failed(error), _) => return Poll::Ready(Err(error)),
@@ -178,15 +179,17 @@ where
 
 impl<S, In> Exchange<S, In> {
     /// Makes the request for one backend.
-    fn prepare(&mut self, picked: Picked, body: In) -> Result<Request<PoolBody<In>>, BoxError> {
+    fn prepare(
+        &mut self,
+        picked: Picked,
+        mut head: Parts,
+        body: In,
+    ) -> Result<Request<PoolBody<In>>, BoxError> {
         let authority =
             picked.authority().ok_or_else(|| format!("no URI can have the address {}", picked.address()))?;
-        // The copy stays here. hyper reuses a request's map for the response, and a copy has no room for that.
-        let copy = self.head.clone();
-        let mut head = std::mem::replace(&mut self.head, copy);
         let mut uri = std::mem::take(&mut head.uri).into_parts();
+        uri.scheme = Some(self.spare.scheme().clone());
         uri.authority = Some(authority.clone());
-        uri.scheme.get_or_insert(Scheme::HTTP);
         uri.path_and_query.get_or_insert_with(|| PathAndQuery::from_static("/"));
         head.uri = Uri::from_parts(uri)?;
         let loan = Loan::new(body);

@@ -1,7 +1,7 @@
 //! The choice of a backend, for programs.
 //!
 //! `roster` keeps a pool's backends, `weighted` chooses among them, and `slot` counts a request. `checks` runs health checks.
-//! `layer` and `body` do all of it for a tower service.
+//! `layer`, `body` and `spare_head` do all of it for a tower service.
 
 #[cfg(feature = "tower")]
 mod body;
@@ -11,6 +11,8 @@ mod layer;
 mod no_backend;
 pub(super) mod roster;
 pub(super) mod slot;
+#[cfg(feature = "tower")]
+mod spare_head;
 mod weighted;
 
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};

@@ -129,6 +129,8 @@ async fn a_repeated_request_has_its_whole_body_and_a_5xx_opens_no_circuit() -> R
         if request.uri().port_u16() != Some(3) {
             return Err(ErrorKind::ConnectionRefused.into());
         }
+        assert_eq!(request.uri(), "http://127.0.0.1:3/upload?to=7");
+        assert_eq!(request.headers()["host"], "shop.example");
         assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "data");
         Ok(Response::builder().status(500).body(String::new()).unwrap())
     };

@@ -1,0 +1,90 @@
+//! A copy of a request's head, from which another attempt can be made.
+//!
+//! A clone would share the server's read buffer until the response, so that hyper allocates another for each request. That
+//! cost a proxy about a hundredth of its requests a second.
+
+use http::uri::{PathAndQuery, Scheme};
+use http::{Extensions, HeaderName, HeaderValue, Method, Request, Version, request::Parts};
+
+/// Ends each field of the text. No path, name or value of a header can have it.
+const END: u8 = b'\n';
+
+pub(super) struct SpareHead {
+    method: Method,
+    version: Version,
+    scheme: Scheme,
+    extensions: Extensions,
+    /// The path, and then each header's name, and its value after a byte that says whether it is sensitive.
+    text: Vec<u8>,
+}
+
+impl SpareHead {
+    pub(super) fn of(head: &Parts) -> Self {
+        let path = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+        let headers_len: usize =
+            head.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 3).sum();
+        let mut text = Vec::with_capacity(path.len() + headers_len);
+        text.extend_from_slice(path.as_bytes());
+        for (name, value) in &head.headers {
+            text.push(END);
+            text.extend_from_slice(name.as_ref());
+            text.extend_from_slice(&[END, value.is_sensitive().into()]);
+            text.extend_from_slice(value.as_bytes());
+        }
+        Self {
+            method: head.method.clone(),
+            version: head.version,
+            scheme: head.uri.scheme().cloned().unwrap_or(Scheme::HTTP),
+            extensions: head.extensions.clone(),
+            text,
+        }
+    }
+
+    pub(super) const fn method(&self) -> &Method {
+        &self.method
+    }
+
+    pub(super) const fn scheme(&self) -> &Scheme {
+        &self.scheme
+    }
+
+    /// The head, whose URI has only the path and the query.
+    pub(super) fn restore(&self) -> http::Result<Parts> {
+        let mut fields = self.text.split(|byte| *byte == END);
+        let path = PathAndQuery::try_from(fields.next().unwrap_or_default())?;
+        let mut request = Request::builder().method(self.method.clone()).version(self.version).uri(path);
+        while let Some((name, [is_sensitive, value @ ..])) = fields.next().zip(fields.next()) {
+            let mut value = HeaderValue::from_bytes(value)?;
+            value.set_sensitive(*is_sensitive != 0);
+            request = request.header(HeaderName::from_bytes(name)?, value);
+        }
+        let (mut head, ()) = request.body(())?.into_parts();
+        head.extensions = self.extensions.clone();
+        Ok(head)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restored_head_has_all_but_the_authority() {
+        let mut secret = HeaderValue::from_bytes(b"caf\xe9\t: x").unwrap();
+        secret.set_sensitive(true);
+        for uri in ["https://shop.example/a%20b?c=d", "http://shop.example?c=d", "/", "*"] {
+            let request = Request::put(uri).version(Version::HTTP_2).extension(7_u8);
+            let request = request.header("cookie", "a").header("x-empty", "").header("cookie", &secret);
+            let (head, ()) = request.body(()).unwrap().into_parts();
+            let spare = SpareHead::of(&head);
+            let restored = spare.restore().unwrap();
+            assert_eq!(spare.scheme().as_str(), head.uri.scheme_str().unwrap_or("http"));
+            assert_eq!((restored.uri.path(), restored.uri.query()), (head.uri.path(), head.uri.query()));
+            assert_eq!((&restored.method, restored.version), (&head.method, head.version));
+            assert_eq!((&restored.headers, restored.extensions.get()), (&head.headers, Some(&7_u8)));
+            assert!(
+                restored.headers.get_all("cookie").iter().map(HeaderValue::is_sensitive).eq([false, true])
+            );
+        }
+    }
+}
