@@ -4,9 +4,9 @@
 
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
-use std::{convert::Infallible, io, sync::Arc, thread};
+use std::{convert::Infallible, sync::Arc, thread};
 
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::http::uri::{Authority as UriAuthority, Scheme};
@@ -25,9 +25,15 @@ use crate::{Fallible, LIMIT, config};
 
 const TURN: Duration = Duration::from_millis(50);
 
+/// The requests that the backends have answered. The report of `wrk` would count its pauses too.
+static SERVED: AtomicU64 = AtomicU64::new(0);
+
 pub(crate) fn run(runs: usize, seconds: u64) -> Fallible<()> {
     let (of_backends, of_proxies) = (runtime()?, runtime()?);
-    let hello = service_fn(|_| async { Ok::<_, Infallible>(Response::new("hello".to_owned())) });
+    let hello = service_fn(|_| async {
+        SERVED.fetch_add(1, Relaxed);
+        Ok::<_, Infallible>(Response::new("hello".to_owned()))
+    });
     let backends = (0..3).map(|_| of_backends.block_on(serve(hello))).collect::<Fallible<Vec<_>>>()?;
     let (_cluster, pool) = of_proxies.block_on(pool(&backends))?;
     let with_pool =
@@ -41,8 +47,10 @@ pub(crate) fn run(runs: usize, seconds: u64) -> Fallible<()> {
         while begun.elapsed() < Duration::from_secs(seconds) {
             loads.iter_mut().try_for_each(Load::take_turn)?;
         }
-        let [pool, list] = loads.map(Load::end);
-        let (pool, list) = (pool?, list?);
+        let [pool, list] = loads.each_ref().map(Load::rate);
+        if pool == 0.0 || list == 0.0 {
+            return Err("no request has reached the backends".into());
+        }
         println!(
             "requests a second: {pool:.0} with the pool, {list:.0} with a fixed list, ratio {:.3}",
             pool / list
@@ -116,6 +124,7 @@ where
 struct Load {
     wrk: Child,
     has_run: Duration,
+    requests: u64,
 }
 
 impl Load {
@@ -123,35 +132,25 @@ impl Load {
         let mut command = Command::new("wrk");
         command.args(["-t1", "-c32", &format!("-d{}s", seconds + 60), &format!("http://{front}/")]);
         let wrk =
-            command.stdout(Stdio::piped()).spawn().map_err(|error| format!("wrk: {error}; install it"))?;
-        let load = Self { wrk, has_run: Duration::ZERO };
+            command.stdout(Stdio::null()).spawn().map_err(|error| format!("wrk: {error}; install it"))?;
+        let load = Self { wrk, has_run: Duration::ZERO, requests: 0 };
         load.signal(Signal::STOP)?;
         Ok(load)
     }
 
     fn take_turn(&mut self) -> Fallible<()> {
         let begun = Instant::now();
+        let before = SERVED.load(Relaxed);
         self.signal(Signal::CONT)?;
         thread::park_timeout(TURN);
         self.signal(Signal::STOP)?;
+        self.requests += SERVED.load(Relaxed) - before;
         self.has_run += begun.elapsed();
         Ok(())
     }
 
-    /// Returns the requests a second in its turns.
-    fn end(mut self) -> Fallible<f64> {
-        let begun = Instant::now();
-        self.signal(Signal::INT)?;
-        self.signal(Signal::CONT)?;
-        let report = io::read_to_string(self.wrk.stdout.take().ok_or("wrk has no output")?)?;
-        self.has_run += begun.elapsed();
-        let requests = report.lines().find_map(|line| line.trim().split_once(" requests in"));
-        match requests {
-            Some((count, _)) if !report.contains("Non-2xx") && !report.contains("Socket errors") => {
-                Ok(count.parse::<f64>()? / self.has_run.as_secs_f64())
-            }
-            _ => Err(format!("requests have failed:\n{report}").into()),
-        }
+    fn rate(&self) -> f64 {
+        self.requests as f64 / self.has_run.as_secs_f64()
     }
 
     fn signal(&self, signal: Signal) -> Fallible<()> {
@@ -161,7 +160,7 @@ impl Load {
 
 impl Drop for Load {
     fn drop(&mut self) {
-        let _ = self.wrk.kill(); // it has ended, unless the run has failed
+        let _ = self.wrk.kill(); // it may have ended
         let _ = self.wrk.wait();
     }
 }
