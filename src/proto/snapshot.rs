@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::proto::membership::table::{claims::is_future, stored_claim::chain_hash};
-use crate::proto::records::expiry_guesses::ExpiryGuesses;
+use crate::proto::records::{expiry_guesses::ExpiryGuesses, roles::review_soon};
 use crate::proto::{Effect, EntryKey, Now, Protocol, ProtocolConfig, Ranges, Store, Vector};
 use crate::wire::{Chain, Covers, Dots, Malformed, Packet, RecordBatch, SpentDates, codec, kind};
 use crate::{NodeId, StateType};
@@ -184,6 +184,9 @@ impl Protocol {
         self.sync.reset_all(&mut self.io);
         self.restored.file.note_restored(written_ms);
         self.sync_state.note_change(now.time);
+        if self.config.roles.is_on() {
+            review_soon(&mut self.io, now); // the last review saw none of these records
+        }
         let restored = self.restore_parts(slice, written_ms, refused, now);
         refused.is_incomplete |= restored.is_err();
         restored
@@ -238,9 +241,10 @@ impl Protocol {
 mod tests {
     use super::*;
     use crate::{
-        Options, Value,
+        Options, Roles, Value,
         proto::{
             Signed,
+            role_rules::SETTING_TYPE,
             testing::support::{at, core, core_with, drain},
         },
     };
@@ -302,6 +306,25 @@ mod tests {
         write(&mut unsigned, "old", "v", 1);
         pass_on(&unsigned, &mut after, 4);
         assert_eq!(after.states(&"routes".into()).len(), 1);
+    }
+
+    #[test]
+    fn orphans_from_the_state_file_are_published_before_the_next_periodic_review() {
+        let mut before = core("a");
+        write(&mut before, "k", "unsigned", 1);
+        let mut after = core_with("b", |config| {
+            config.roles.mode = Roles::Report;
+            config.roles.further.insert("routes".into());
+        });
+        let published = |core: &Protocol| {
+            let setting = &core.states(&StateType::per_node(SETTING_TYPE))[0];
+            setting.value.decode::<serde_json::Value>().unwrap()["orphans"].take()
+        };
+        after.handle_timeout(at(1));
+        assert_eq!(published(&after), 0);
+        pass_on(&before, &mut after, 2);
+        after.handle_timeout(at(200));
+        assert_eq!(published(&after), 1);
     }
 
     #[test]

@@ -255,8 +255,12 @@ async fn a_running_cluster_goes_from_off_to_enforce_and_loses_no_order() {
             let before = std::mem::replace(&mut orders, agreed(&agents.each_ref(), batches).await);
             assert!(before.iter().all(|order| orders.contains(order)));
         }
-        until(verdict, || run(&desk, &agents[1], "roles", 0).contains(verdict)).await;
-        run(&desk, &agents[1], "roles --check", 0);
+        let check = || desk.command(&["roles", "--check"]).env("PHALANX_SOCKET", &agents[1].socket).output();
+        until(verdict, || {
+            let ran = outcome(&check().unwrap());
+            ran.code == Some(0) && ran.out.contains(verdict)
+        })
+        .await;
     }
     let fresh = join(&desk, "lb-3", "enforce", &[&agents[2]]).await;
     assert_eq!(agreed(&[&fresh], batches).await, orders);

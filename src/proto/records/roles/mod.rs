@@ -125,7 +125,7 @@ impl Protocol {
     }
 }
 
-fn review_soon(io: &mut Io, now: Now) {
+pub(in crate::proto) fn review_soon(io: &mut Io, now: Now) {
     io.timers.set_by(Timer::Review, now.time + REVIEW_SOON);
 }
 
