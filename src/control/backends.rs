@@ -240,7 +240,8 @@ async fn resync(
     sent: &mut BTreeMap<String, Value>,
     client: &mut ControlClient,
 ) -> io::Result<ChangeStream<BackendView>> {
-    let (changes, all) = (fleet.look_at_changes(), fleet.look_at_all());
+    let changes = fleet.look_at_changes();
+    let all = fleet.look_at_all();
     for name in sent.keys().chain(all.keys()).cloned().collect::<BTreeSet<_>>() {
         let view = all.get(&name);
         send_change(name, view, sent, client).await?;

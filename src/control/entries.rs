@@ -132,7 +132,8 @@ pub(super) async fn edit(
             fleet.waive_floor(name)?;
         }
         plan::commit(service, fleet, slice::from_ref(write), &edit.who)?;
-        let (view, entry) = (fleet.look(name), fleet.backends().get(name).unwrap_or_default());
+        let view = fleet.look(name);
+        let entry = fleet.backends().get(name).unwrap_or_default();
         answers.push(EntryChange {
             backend: name.clone(),
             changed: entry != write.old.effective(),

@@ -246,7 +246,10 @@ impl Drained {
 
     /// Adds the load of earlier processes to this one's progress with an order.
     fn with_earlier(&self, target: &str, own: &Progress) -> Progress {
-        let Some(earlier) = self.earlier.as_ref().filter(|_| own.order.is_some()) else { return own.clone() };
+        if own.order.is_none() {
+            return own.clone();
+        }
+        let Some(earlier) = &self.earlier else { return own.clone() };
         let pending = Progress { done: false, apart: false, outlasts: true, ..own.clone() };
         match earlier.get(target) {
             Some(0) => own.clone(),

@@ -211,7 +211,10 @@ impl Inner {
 fn keep_answering(fleet: &Weak<Inner>, listener: &UnixListener, alive: &mpsc::Receiver<()>) {
     loop {
         let accepted = listener.accept();
-        let Some(fleet) = fleet.upgrade().filter(|_| !has_ended(alive)) else { return };
+        if has_ended(alive) {
+            return;
+        }
+        let Some(fleet) = fleet.upgrade() else { return };
         if let Err(error) = accepted.and_then(|(stream, _)| fleet.answer_successor(&stream)) {
             tracing::debug!(error = %OneLine(&error), "cannot tell the new process the open requests");
             let _ = alive.recv_timeout(PAUSE); // file descriptors may have run out

@@ -19,8 +19,10 @@ const CONCURRENT_MAX: usize = 256;
 const ADDRESSES_MAX: usize = 4;
 /// The longest time until a new backend is checked.
 const REVIEW: Duration = Duration::from_secs(1);
-/// An interval is at least tokio's resolution, and at most what an `Instant` can be advanced by everywhere.
-const INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_secs(366 * 24 * 3_600));
+/// The resolution of tokio's timers.
+const INTERVAL_MIN: Duration = Duration::from_millis(1);
+/// An `Instant` can be advanced by this much on every platform.
+const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 
 pub(super) type Probe = dyn Fn(SocketAddr) -> Pin<Box<dyn Future<Output = Health> + Send>> + Send + Sync;
 
@@ -39,7 +41,7 @@ impl PoolChecks {
         every: Duration,
         probe: Box<Probe>,
     ) -> Arc<Self> {
-        let every = every.clamp(INTERVALS.0, INTERVALS.1);
+        let every = every.clamp(INTERVAL_MIN, INTERVAL_MAX);
         Arc::new(Self { fleet, roster, every, probe, places: Semaphore::new(CONCURRENT_MAX) })
     }
 

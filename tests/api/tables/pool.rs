@@ -202,7 +202,12 @@ async fn no_request_begins_after_its_drain_has_completed() -> Result<(), Error> 
         let has_failed = || senders.iter().any(std::thread::ScopedJoinHandle::is_finished);
         for _ in 0..300 {
             fleet.drains().start("web-1", order()).unwrap();
+            let begun = std::time::Instant::now();
             while fleet.drains().status("web-1").state != DrainState::Drained && !has_failed() {
+                if begun.elapsed() > Duration::from_secs(60) {
+                    is_over.store(true, SeqCst); // the scope waits for the senders
+                    panic!("the drain does not complete");
+                }
                 std::thread::yield_now();
             }
             is_drained.store(true, SeqCst);
