@@ -250,6 +250,12 @@ pub struct DrainProgress {
     pub unknown: BTreeMap<NodeId, String>,
     /// The lost nodes that have never confirmed, and are no longer waited for.
     pub unconfirmed: BTreeSet<NodeId>,
+    /// The old workers that may still send a request, and that only a strict wait waits for, by node.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub old_workers: BTreeMap<NodeId, String>,
+    /// The nodes whose confirmation proves less than usual, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub caveats: BTreeMap<NodeId, String>,
 }
 
 /// The answer to `drain`.

@@ -123,6 +123,13 @@ impl FleetBalancers {
         present.peek().is_some() && present.all(lacks)
     }
 
+    /// Says why a node's balancers obey no order, if the node observes or is frozen.
+    pub(super) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
+        let mut statuses = self.0.get(node)?.1.as_ref()?.balancers.values();
+        let ignoring = [BalancerCondition::Observing, BalancerCondition::Frozen];
+        statuses.find(|status| ignoring.contains(&status.condition)).map(|status| status.why.clone())
+    }
+
     /// The pools in which no backend takes requests at some live node.
     pub(super) fn empty_pools(&self) -> impl Iterator<Item = &String> {
         let live = self.0.values().filter(|(info, _)| !is_gone(info));

@@ -1,6 +1,10 @@
 //! Handlers for `drain` and `undrain`. A drain succeeds only on the evidence of every balancer.
 
-use std::{collections::BTreeMap, io, slice, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io, slice,
+    time::Duration,
+};
 
 use serde_json::json;
 use tokio::time::{interval, sleep};
@@ -8,7 +12,7 @@ use tokio::time::{interval, sleep};
 use super::{
     Service,
     answers::{DrainProgress, DrainReport, ForEach, Undrained},
-    balancers::{is_behind_hub, why_gone},
+    balancers::{FleetBalancers, is_behind_hub, why_gone},
     client::{ControlClient, next},
     floor,
     journal::OrderLine,
@@ -20,7 +24,7 @@ use super::{
 };
 use crate::{
     ClusterView, NodeId,
-    lb::{Drain, DrainAnswer, DrainState, DrainView, Fleet, PoolMargin},
+    lb::{Drain, DrainAnswer, DrainState, DrainView, Fleet, NodeProgress, PoolMargin},
 };
 
 /// Interval between progress reports to a client that waits for a drain.
@@ -38,6 +42,19 @@ pub(super) struct DrainRequest {
     pub(super) strict: bool,
 }
 
+/// The ways in which a request ends without a report.
+enum Abort {
+    Refused(Refusal),
+    /// The client has disconnected, perhaps with an error.
+    Gone(io::Result<()>),
+}
+
+impl<T: Into<Refusal>> From<T> for Abort {
+    fn from(refusal: T) -> Self {
+        Self::Refused(refusal.into())
+    }
+}
+
 /// Orders a drain and optionally waits for it, sending progress items meanwhile. Returns `None` if the client has
 /// disconnected; the order stays in force.
 pub(super) async fn drain(
@@ -45,40 +62,26 @@ pub(super) async fn drain(
     request: &DrainRequest,
     client: &mut ControlClient,
 ) -> io::Result<Option<Result<ForEach<DrainReport>, Refusal>>> {
-    let (fleet, targets, emptied) = match give(service, request).await {
-        Ok(given) => given,
-        Err(refusal) => return Ok(Some(Err(refusal))),
+    match carry_out(service, request, client).await {
+        Ok(answer) => Ok(Some(Ok(answer))),
+        Err(Abort::Refused(refusal)) => Ok(Some(Err(refusal))),
+        Err(Abort::Gone(result)) => result.map(|()| None),
+    }
+}
+
+async fn carry_out(
+    service: &Service,
+    request: &DrainRequest,
+    client: &mut ControlClient,
+) -> Result<ForEach<DrainReport>, Abort> {
+    let fleet = service.fleet()?;
+    let mut given = GivenOrders::default();
+    given.extend(service, request, Purpose::Give { force: request.force }).await?;
+    let views = match request.wait {
+        Some(limit) => wait(service, request, &mut given, limit, client).await?,
+        None => given.views(fleet),
     };
-    let mut changes = fleet.drains().changes();
-    let mut limit = std::pin::pin!(sleep(request.wait.unwrap_or_default()));
-    let (mut ticks, mut sent, mut is_over) = (interval(PROGRESS), None, request.wait.is_none());
-    // The answer is made from the views that ended the wait: another client's order may be on its way.
-    let views = loop {
-        let views: Vec<_> = targets.iter().map(|target| fleet.drains().status(&target.key)).collect();
-        let state = |state| targets.iter().zip(&views).find(|(_, view)| view.state == state);
-        if let Some((target, _)) = state(DrainState::Active).filter(|_| request.wait.is_some()) {
-            return Ok(Some(Err(
-                format!("the order to drain {} was cancelled or has expired", target.key).into()
-            )));
-        }
-        let Some((target, view)) = state(DrainState::Draining).filter(|_| !is_over) else { break views };
-        tokio::select! {
-            biased;
-            () = service.stopped() => return Ok(Some(Err(format!("the agent is ending; {} stays drained", target.key).into()))),
-            () = &mut limit => is_over = true,
-            _ = ticks.tick() => {
-                if client.is_gone().await {
-                    return Ok(None);
-                }
-                let now = Some(progress(service, &target.key, view));
-                if now != sent {
-                    client.send(&json!({ "item": now })).await?;
-                    sent = now;
-                }
-            }
-            _ = next(slice::from_mut(&mut changes)) => {}
-        }
-    };
+    let GivenOrders { targets, emptied } = given;
     let is_waiting = views.iter().any(|view| !view.waiting_for.is_empty());
     let is_small = || fleet.pool_sizes().values().map(|(size, _)| size).sum::<usize>() <= DETAILED_MAX;
     let seen = if is_waiting && (request.wait.is_some() || is_small()) {
@@ -86,11 +89,71 @@ pub(super) async fn drain(
     } else {
         None
     };
+    let known = FleetBalancers::of(service.cluster(), fleet);
     let mut reports = Vec::new();
     for (target, view) in targets.iter().zip(&views) {
-        reports.push(report(service, request, target, view, seen.as_ref()).await);
+        let mut report = report(service, request, target, view, seen.as_ref()).await;
+        // The order has not reached these nodes yet, but their records say that they will not obey.
+        for (node, _) in view.nodes.iter().filter(|(_, at)| at.serves && at.open.is_none()) {
+            report.progress.held_by.extend(known.why_ignoring(node).map(|why| (node.clone(), why)));
+        }
+        reports.push(report);
     }
-    Ok(Some(Ok(for_each(fleet, reports, emptied))))
+    Ok(for_each(fleet, reports, emptied))
+}
+
+/// Returns the views that have ended the wait. Later ones could show another client's order.
+async fn wait(
+    service: &Service,
+    request: &DrainRequest,
+    given: &mut GivenOrders,
+    limit: Duration,
+    client: &mut ControlClient,
+) -> Result<Vec<DrainView>, Abort> {
+    let fleet = service.fleet()?;
+    let mut changes = fleet.drains().changes();
+    let mut limit = std::pin::pin!(sleep(limit));
+    let mut ticks = interval(PROGRESS);
+    let mut sent = None;
+    let mut is_over = false;
+    loop {
+        let views = given.views(fleet);
+        if let Some(at) = views.iter().position(|view| view.state == DrainState::Active) {
+            let key = &given.targets[at].key;
+            return Err(format!("the order to drain {key} was cancelled or has expired").into());
+        }
+        let Some(at) = views.iter().position(|view| is_pending(view, request)) else {
+            // The operator means a machine, and that may have got another backend meanwhile.
+            given.extend(service, request, Purpose::Extend).await?;
+            if given.targets.len() == views.len() {
+                return Ok(views);
+            }
+            continue;
+        };
+        if is_over {
+            return Ok(views);
+        }
+        let key = &given.targets[at].key;
+        tokio::select! {
+            biased;
+            () = service.stopped() => return Err(format!("the agent is ending; {key} stays drained").into()),
+            () = &mut limit => is_over = true,
+            _ = ticks.tick() => {
+                if client.is_gone().await {
+                    return Err(Abort::Gone(Ok(())));
+                }
+                let now = Some(progress(service, key, &views[at]));
+                if now != sent {
+                    client.send(&json!({ "item": now })).await.map_err(|error| Abort::Gone(Err(error)))?;
+                    sent = now;
+                }
+                if !request.named.are_names_of(&given.targets) {
+                    given.extend(service, request, Purpose::Extend).await?;
+                }
+            }
+            _ = next(slice::from_mut(&mut changes)) => {}
+        }
+    }
 }
 
 /// Puts the answers on several targets together.
@@ -104,13 +167,44 @@ pub(super) fn for_each<T: Default>(fleet: &Fleet, answers: Vec<T>, emptied: Vec<
     }
 }
 
-/// Gives the orders. Returns their targets, and the pools that they empty.
-async fn give<'a>(
-    service: &'a Service,
-    request: &DrainRequest,
-) -> Result<(&'a Fleet, Vec<OrderTarget>, Vec<PoolMargin>), Refusal> {
-    let (fleet, asked) = (service.fleet()?, &request.drain);
-    let targets = targets::resolve(service, &request.named, Purpose::Give { force: request.force }).await?;
+/// Whether the wait for one target goes on.
+fn is_pending(view: &DrainView, request: &DrainRequest) -> bool {
+    let has_old_worker = || view.nodes.values().any(|node| node.old_worker.is_some());
+    view.state == DrainState::Draining || (request.strict && has_old_worker())
+}
+
+/// The targets of a request that have its order, and the pools that those orders empty.
+#[derive(Default)]
+struct GivenOrders {
+    targets: Vec<OrderTarget>,
+    emptied: Vec<PoolMargin>,
+}
+
+impl GivenOrders {
+    fn views(&self, fleet: &Fleet) -> Vec<DrainView> {
+        self.targets.iter().map(|target| fleet.drains().status(&target.key)).collect()
+    }
+
+    /// Looks the request's words up, and gives the order for each target that is new.
+    async fn extend(
+        &mut self,
+        service: &Service,
+        request: &DrainRequest,
+        purpose: Purpose,
+    ) -> Result<(), Refusal> {
+        let mut targets = targets::resolve(service, &request.named, purpose).await?;
+        let known: BTreeSet<_> = self.targets.iter().map(|target| &target.key).collect();
+        targets.retain(|target| !known.contains(&target.key));
+        if !targets.is_empty() {
+            self.emptied.extend(give(service.fleet()?, &request.drain, &targets).await?);
+            self.targets.extend(targets);
+        }
+        Ok(())
+    }
+}
+
+/// Gives the orders, and returns the pools that they empty.
+async fn give(fleet: &Fleet, asked: &Drain, targets: &[OrderTarget]) -> Result<Vec<PoolMargin>, Refusal> {
     // A source cancels its own order, so an operator's must not repeat that.
     let standing = |target: &OrderTarget| {
         fleet.drains().status(&target.key).orders.into_iter().rfind(|order| !sources::has_given(order))
@@ -118,7 +212,7 @@ async fn give<'a>(
     let new: Vec<_> = targets.iter().filter(|target| standing(target).is_none()).cloned().collect();
     let emptied = floor::check(&new, floor::margins(fleet, &new).await, asked.below_floor)?;
     // Even an order that is in force is written again. This node may have missed its end, and then its progress is stale too.
-    for target in &targets {
+    for target in targets {
         let mut drain = asked.clone();
         drain.proxy_name = fleet.backends().get(&target.key).and_then(|entry| entry.pool).unwrap_or_default();
         match standing(target) {
@@ -139,7 +233,7 @@ async fn give<'a>(
         }
         fleet.drains().start(&target.key, drain)?;
     }
-    Ok((fleet, targets, emptied))
+    Ok(emptied)
 }
 
 fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress {
@@ -153,6 +247,9 @@ fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress
             .map(|info| why_gone(&info));
         unknown.extend(gone.or_else(|| at.unknown.clone()).map(|why| (node.clone(), why)));
     }
+    let notes = |note: fn(&NodeProgress) -> &Option<String>| {
+        view.nodes.iter().filter_map(|(node, at)| Some((node.clone(), note(at).clone()?))).collect()
+    };
     DrainProgress {
         backend: backend.into(),
         state: view.state,
@@ -161,6 +258,8 @@ fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress
         held_by,
         unknown,
         unconfirmed: view.unconfirmed.clone(),
+        old_workers: notes(|at| &at.old_worker),
+        caveats: notes(|at| &at.caveat),
     }
 }
 
@@ -178,6 +277,9 @@ async fn report(
         if nodes.get(node).is_none_or(|info| !is_behind_hub(info)) {
             progress.unknown.entry(node.clone()).or_insert_with(|| "it does not answer".into());
         }
+    }
+    if request.strict {
+        progress.unknown.append(&mut progress.old_workers);
     }
     let unknown = match progress.unknown.first_key_value() {
         Some((node, why)) => Some(format!("at {node}, {why}")),

@@ -32,12 +32,19 @@ impl Named {
         let first = Some(backend).filter(|backend| !backend.is_empty() || zone.is_none());
         Self { words: first.into_iter().chain(also).collect(), zone }
     }
+
+    /// Whether each word is the key of a target, and so means no host and no zone.
+    pub(super) fn are_names_of(&self, targets: &[OrderTarget]) -> bool {
+        self.zone.is_none() && self.words.iter().all(|word| targets.iter().any(|target| target.key == *word))
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The order takes backends out or changes them. With `force`, any name passes.
     Give { force: bool },
+    /// The order was given, and now covers what else its words have come to mean. They may mean nothing any more.
+    Extend,
     /// The order ends a drain.
     Undrain,
     /// The order ends a `disable`.
@@ -46,13 +53,13 @@ pub(super) enum Purpose {
 
 impl Purpose {
     const fn gives(self) -> bool {
-        matches!(self, Self::Give { .. })
+        matches!(self, Self::Give { .. } | Self::Extend)
     }
 
     /// Whether there is an order under this key that the purpose would end.
     fn ends_order_of(self, fleet: &Fleet, key: &str) -> bool {
         match self {
-            Self::Give { .. } => false,
+            Self::Give { .. } | Self::Extend => false,
             Self::Undrain => !fleet.drains().status(key).orders.is_empty(),
             Self::Enable => fleet.backends().get(key).is_some_and(|entry| entry.disabled.is_some()),
         }
@@ -74,19 +81,30 @@ impl OrderTarget {
     }
 }
 
-/// Returns at least one target, in the order of the words.
+/// Returns the targets in the order of the words: at least one, unless the purpose is to extend an order.
 pub(super) async fn resolve(
     service: &Service,
     named: &Named,
     purpose: Purpose,
 ) -> Result<Vec<OrderTarget>, Refusal> {
+    match look_up(service, named, purpose).await {
+        // The search for an unknown word has made the agents read their balancers, where it may be new.
+        Err(Refusal::Unknown { .. }) => look_up(service, named, purpose).await,
+        found => found,
+    }
+}
+
+async fn look_up(service: &Service, named: &Named, purpose: Purpose) -> Result<Vec<OrderTarget>, Refusal> {
     let fleet = service.fleet()?;
     if named.words.len() > WORDS_MAX {
         return Err(format!("an order names at most {WORDS_MAX} backends; give several").into());
     }
     let mut words = named.words.clone();
     if let Some(zone) = &named.zone {
-        words.extend(of_zone(fleet, zone)?);
+        match of_zone(fleet, zone) {
+            Err(refusal) if purpose != Purpose::Extend => return Err(refusal),
+            found => words.extend(found.unwrap_or_default()),
+        }
     }
     let all = servers(fleet, &words).await;
     let mut by_name = BTreeMap::<&String, BTreeSet<PoolServer>>::new();
@@ -100,7 +118,7 @@ pub(super) async fn resolve(
         if found.is_empty() && (purpose.gives() || fleet.backends().get(word).is_none()) {
             found = targets_of(word, servers, purpose)?;
         }
-        if found.is_empty() {
+        if found.is_empty() && purpose != Purpose::Extend {
             if purpose != (Purpose::Give { force: true }) {
                 known(service, word, purpose.gives()).await?;
             }
@@ -109,12 +127,34 @@ pub(super) async fn resolve(
         found.retain(|new| keys.insert(new.key.clone()));
         targets.extend(found);
     }
+    let twins =
+        twins(fleet, &keys).into_iter().filter(|name| purpose.gives() || purpose.ends_order_of(fleet, name));
+    targets.extend(twins.map(OrderTarget::new));
     for target in targets.iter().filter(|_| purpose.gives()) {
         if let Some(fault) = blind_balancer(service, target).await {
             return Err(format!("{fault}; nothing was changed: give the order for that name").into());
         }
     }
     Ok(targets)
+}
+
+/// The other entries that a pool has for the address of one of these. They are the same backend, and follow its orders.
+fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
+    let mut pools_at = BTreeMap::<String, BTreeSet<String>>::new();
+    let pools = |entry: &Backend| listed_servers("", entry).into_iter().map(|server| server.pool);
+    for entry in names.iter().filter_map(|name| fleet.backends().get(name)) {
+        if let Some(address) = &entry.address {
+            pools_at.entry(address.clone()).or_default().extend(pools(&entry));
+        }
+    }
+    if pools_at.is_empty() {
+        return Vec::new();
+    }
+    fleet.backends().select(|name, it| {
+        let shared = pools_at.get(it.entry.address.as_ref()?)?;
+        let is_twin = !names.contains(name) && pools(&it.entry).any(|pool| shared.contains(&pool));
+        is_twin.then(|| name.to_owned())
+    })
 }
 
 /// The names of the listed backends of a zone.

@@ -47,8 +47,8 @@ impl Site {
     async fn new() -> Self {
         let (authority, dir) = (authority(), tempfile::tempdir().unwrap());
         let operator = Program::start(&node(&authority, "lb-1", &[]), &dir).await;
-        for name in ["web-1", "web-2"] {
-            let mut entry = Backend::at("127.0.0.1:9");
+        for (name, address) in [("web-1", "127.0.0.1:9"), ("web-2", "127.0.0.2:9")] {
+            let mut entry = Backend::at(address);
             entry.pool = Some("web".into());
             operator.fleet.backends().set(name, entry).unwrap();
         }

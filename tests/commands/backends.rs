@@ -216,8 +216,8 @@ async fn commands_report_what_an_order_did_and_did_not_change() {
     let desk = Desk::new();
     let one = desk.start("lb-1", &[]).await;
     assert!(desk.fails(&one, &["backends", "add", "web-1"], 3).contains("nothing to add"));
-    for name in ["web-10", "web-2", "web-3"] {
-        desk.ok(&one, &["backends", "add", name, "127.0.0.1:1"]);
+    for number in [10, 2, 3] {
+        desk.ok(&one, &["backends", "add", &format!("web-{number}"), &format!("127.0.0.1:{number}")]);
     }
     assert!(!desk.ok(&one, &["drain", "web-3", "--why", "kernel update"]).contains("waiting for \n"));
     desk.ok(&one, &["drain", "web-3", "--for", "600"]);

@@ -158,18 +158,30 @@ impl Locals {
         targets
     }
 
-    pub(super) fn stand(&self, target: &str) -> LocalLoad {
+    /// The first note on a target in one of the maps of the balancers' reports, with the balancer's name.
+    pub(super) fn note_on(
+        &self,
+        target: &str,
+        notes: fn(&BalancerView) -> &BTreeMap<String, String>,
+    ) -> Option<String> {
+        let balancers = read(&self.balancers);
+        balancers.iter().find_map(|(name, view)| Some(format!("{name}: {}", notes(view).get(target)?)))
+    }
+
+    /// The load on a target, as far as it bears on the order with this id.
+    pub(super) fn stand(&self, target: &str, order: &str) -> LocalLoad {
         let program = self.program.counted(target);
         let balancers = read(&self.balancers);
         let of_program = program.map(|count| {
             if count == 0 { DrainAnswer::Drained } else { DrainAnswer::Open { count, why: None } }
         });
-        let answers = balancers.iter().filter_map(|(name, balancer)| match balancer.answer(target)? {
-            DrainAnswer::Unknown { because } => {
-                Some(DrainAnswer::Unknown { because: format!("{name}: {because}") })
-            }
-            answer => Some(answer),
-        });
+        let answers =
+            balancers.iter().filter_map(|(name, balancer)| match balancer.answer_on(target, order)? {
+                DrainAnswer::Unknown { because } => {
+                    Some(DrainAnswer::Unknown { because: format!("{name}: {because}") })
+                }
+                answer => Some(answer),
+            });
         if let Some(answer) = answers.chain(of_program).reduce(DrainAnswer::and) {
             let counts = balancers.values().filter_map(|balancer| Some(balancer.carried.get(target)?.open));
             return LocalLoad::Has { open: counts.chain(program).sum(), answer };

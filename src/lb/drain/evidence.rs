@@ -180,6 +180,13 @@ pub struct BalancerView {
     /// The draining backends to which requests can still begin, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lingering: BTreeMap<String, String>,
+    /// The drained backends that an old worker may still use although it has left them alone for a while, each with
+    /// that worker's description. A strict wait goes on until it has exited.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub old_workers: BTreeMap<String, String>,
+    /// The drained backends for which the evidence proves less than usual, each with the reason.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub caveats: BTreeMap<String, String>,
     /// A trouble of the whole balancer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<BalancerStatus>,
@@ -195,6 +202,10 @@ pub struct BalancerView {
     /// The pools from which the balancer can take backends; `None` if that is not known.
     #[serde(skip)]
     pub pools: Option<BTreeSet<String>>,
+    /// The [ids](super::Order::id) of the latest orders that were known before the balancer was read. The report confirms
+    /// no other drain, not even by lacking its backend. With `None`, it counts for all.
+    #[serde(skip)]
+    pub read_after: Option<BTreeSet<String>>,
 }
 
 impl BalancerView {
@@ -219,6 +230,17 @@ impl BalancerView {
         })
     }
 
+    /// The balancer's answer on one order for `target`.
+    pub(super) fn answer_on(&self, target: &str, order: &str) -> Option<DrainAnswer> {
+        let is_outdated = !self.is_silent && self.read_after.as_ref().is_some_and(|ids| !ids.contains(order));
+        match self.answer(target) {
+            None | Some(DrainAnswer::Drained) if is_outdated => {
+                Some(DrainAnswer::Open { count: 0, why: None })
+            }
+            answer => answer,
+        }
+    }
+
     /// Takes over all that `part` says of the backends in its `carried`.
     pub(super) fn amend(&mut self, part: Self) {
         for (notes, mut new) in [
@@ -226,6 +248,8 @@ impl BalancerView {
             (&mut self.unusable, part.unusable),
             (&mut self.unknown, part.unknown),
             (&mut self.lingering, part.lingering),
+            (&mut self.old_workers, part.old_workers),
+            (&mut self.caveats, part.caveats),
         ] {
             for name in part.carried.keys() {
                 notes.remove(name);

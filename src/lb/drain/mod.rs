@@ -178,6 +178,13 @@ pub struct NodeProgress {
     /// A balancer of the node that cannot tell whether the target gets requests, with the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
+    /// A balancer's old worker that could not be told of the order, and that `done` disregards because it has left the
+    /// target alone for a while. It may still send a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_worker: Option<String>,
+    /// The reason why `done` proves less than usual at a balancer of the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caveat: Option<String>,
 }
 
 /// A target's drain orders and the nodes' progress.

@@ -44,6 +44,12 @@ pub(crate) struct Progress {
     /// A balancer whose answer is unknown, with the cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     unknown: Option<String>,
+    /// An old worker that `done` disregards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    old_worker: Option<String>,
+    /// The reason why `done` proves less than usual.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    caveat: Option<String>,
 }
 
 /// The open requests of the processes that had this node before, by target. A missing target is unknown.
@@ -265,8 +271,11 @@ impl Drained {
     /// Reports progress from the local load, if that is counted. Returns whether the report changed.
     fn report_load(&mut self, target: &Arc<str>, is_due: bool, now: Moment) -> bool {
         let Some(order) = self.newest(target) else { return false };
-        let (order, held, reported) = (Some(order), self.locals.hold(target), self.reported(target));
-        let (progress, used) = match self.locals.stand(target) {
+        let load = self.locals.stand(target, &self.orders[target][&order].order.id);
+        let order = Some(order);
+        let held = self.locals.hold(target);
+        let reported = self.reported(target);
+        let (progress, used) = match load {
             LocalLoad::Unknown if reported.apart || (held.is_none() && reported.held.is_none()) => {
                 return false;
             }
@@ -280,7 +289,13 @@ impl Drained {
                 let done = answer == DrainAnswer::Drained && held.is_none();
                 let unknown =
                     if let DrainAnswer::Unknown { because } = answer { Some(because) } else { None };
-                (Progress { order, open, done, apart: false, outlasts: !done, held, unknown }, Use::Has)
+                let old_worker = self.locals.note_on(target, |view| &view.old_workers);
+                let caveat = self.locals.note_on(target, |view| &view.caveats);
+                let outlasts = !done;
+                (
+                    Progress { order, open, done, apart: false, outlasts, held, unknown, old_worker, caveat },
+                    Use::Has,
+                )
             }
         };
         self.uses.insert(Arc::clone(target), used);
@@ -513,7 +528,7 @@ impl Drained {
                 view.state = DrainState::Draining;
                 view.waiting_for.insert(node.clone());
             }
-            let progress = NodeProgress {
+            let mut shown = NodeProgress {
                 zone: peer.zone.clone(),
                 open: of_order.then_some(progress.open),
                 done,
@@ -521,8 +536,14 @@ impl Drained {
                 is_missing: !peer.is_here(),
                 held: progress.held.filter(|_| of_order),
                 unknown: progress.unknown.filter(|_| of_order),
+                old_worker: None,
+                caveat: None,
             };
-            view.nodes.insert(node.clone(), progress);
+            if done {
+                shown.old_worker = progress.old_worker;
+                shown.caveat = progress.caveat;
+            }
+            view.nodes.insert(node.clone(), shown);
         }
         let mut stored: Vec<_> = orders.iter().collect();
         stored.sort_by_key(|(name, stored)| (stored.version, *name));

@@ -104,7 +104,13 @@ pub(super) fn show_progress(item: Value, json: bool) {
 
 fn still_open(progress: &DrainProgress) -> String {
     let nodes: Vec<_> = progress.waiting_for.iter().map(NodeId::as_str).collect();
-    let awaited = if nodes.is_empty() { "the cluster to confirm".into() } else { nodes.join(", ") };
+    let awaited = if !nodes.is_empty() {
+        nodes.join(", ")
+    } else if progress.unknown.is_empty() {
+        "the cluster to confirm".into()
+    } else {
+        "old workers to exit".into()
+    };
     let text = format!(
         "{} open; waiting for {awaited}",
         plural(usize::try_from(progress.open).unwrap_or(usize::MAX), "connection")
@@ -142,6 +148,9 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
         (DrainAnswer::Drained, _) if !lost.is_empty() => {
             format!("{backend} is drained at every balancer that can be reached")
         }
+        (DrainAnswer::Drained, _) if !progress.old_workers.is_empty() => {
+            format!("{backend} is drained at every process that could be told")
+        }
         (DrainAnswer::Drained, _) if one.served_by == 0 => {
             format!("{backend} is drained: no balancer has it")
         }
@@ -156,6 +165,8 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
     if answer != DrainAnswer::Drained {
         lines.push(format!("  {}", still_open(progress)));
     }
+    let notes = progress.old_workers.iter().chain(&progress.caveats);
+    lines.extend(notes.map(|(node, note)| clean(&format!("  {node}/{note}"))));
     let balancers = || one.balancers.iter().flatten();
     lines.extend(balancers().map(standing));
     let unnamed =
