@@ -10,9 +10,9 @@ use tokio::{
 };
 
 use crate::support::{
-    agents::{Agent, Desk},
+    agents::{Agent, Desk, PHALANX},
     balancers::{
-        Program,
+        CONTAINER, Program,
         http::{Backend, Client, Load, message},
     },
     wait::{Wait, until},
@@ -27,6 +27,8 @@ pub(crate) struct Host {
     pub(crate) load: Option<Load>,
     /// The agent at which commands run.
     pub(crate) agent: Option<Agent>,
+    /// The agent is to run in a container, from which it sees no process of the balancer.
+    pub(crate) is_agent_apart: bool,
     pub(crate) program: Program,
     /// web-1, web-2 and web-3. The last is another machine: 127.0.0.2.
     pub(crate) backends: [Backend; 3],
@@ -47,7 +49,14 @@ impl Host {
     pub(crate) async fn new(program: impl FnOnce(&Desk, &[Backend]) -> Option<Program>) -> Option<Self> {
         let (desk, far) = (Desk::new(), Backend::start_at("web-3", "127.0.0.2").await);
         let backends = [Backend::start("web-1").await, Backend::start("web-2").await, far];
-        Some(Self { load: None, agent: None, program: program(&desk, &backends)?, backends, desk })
+        Some(Self {
+            load: None,
+            agent: None,
+            is_agent_apart: false,
+            program: program(&desk, &backends)?,
+            backends,
+            desk,
+        })
     }
 
     /// Starts the agent lb-1, adds the first `listed` backends to pool web, and starts the program and the traffic.
@@ -66,7 +75,17 @@ impl Host {
     /// Starts the agent lb-1 alone. `settings` continue its table `[agent]`.
     pub(crate) async fn start_agent(&mut self, settings: &str) {
         self.desk.configure("lb-1", "bind-port = 0", &format!("{settings}\n{}", self.program.table));
-        self.agent = Some(self.desk.start_configured("lb-1").await);
+        let apart = || {
+            let arguments = [&CONTAINER[1..], &[PHALANX, "agent", "--config", "lb-1.toml"]].concat();
+            self.desk
+                .agent("lb-1", self.desk.logged("lb-1", &mut self.desk.command_of(CONTAINER[0], &arguments)))
+        };
+        let agent = if self.is_agent_apart {
+            self.desk.serving("lb-1", apart).await
+        } else {
+            self.desk.start_configured("lb-1").await
+        };
+        self.agent = Some(agent);
     }
 
     /// Waits until the agent has reached the balancer, and that follows the fleet.
@@ -108,6 +127,11 @@ impl Host {
     #[track_caller]
     pub(crate) fn fails(&self, arguments: &[&str]) -> String {
         self.desk.fails(self.agent.as_ref().unwrap(), arguments, 1)
+    }
+
+    /// The output of `phalanx doctor` for the agent's configuration.
+    pub(crate) fn doctor(&self) -> String {
+        self.desk.run_line("doctor --config lb-1.toml").out
     }
 
     /// Asserts that `drain --wait` succeeds, and that the following traffic does not reach these backends.

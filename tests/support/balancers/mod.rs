@@ -4,6 +4,7 @@
 
 pub(crate) mod host;
 pub(crate) mod http;
+pub(crate) mod http2;
 pub(crate) mod pair;
 pub(crate) mod relays;
 pub(crate) mod request;
@@ -20,7 +21,12 @@ use std::{
 };
 
 use crate::support::{
-    agents::Desk, balancers::http::Backend, ports::reserved_port, process::Process, skip::find, wait::until,
+    agents::Desk,
+    balancers::http::Backend,
+    ports::reserved_port,
+    process::Process,
+    skip::{find, skip},
+    wait::until,
 };
 
 /// HAProxy's configuration, with placeholders.
@@ -28,6 +34,19 @@ pub(crate) const HAPROXY_CFG: &str = include_str!("haproxy.cfg");
 pub(crate) const NGINX_CONF: &str = include_str!("nginx.conf");
 /// The manual's template for nginx.
 pub(crate) const UPSTREAM_TEMPLATE: &str = include_str!("upstream.conf.tmpl");
+
+/// Runs a program with process ids of its own, so that it sees no other process.
+pub(crate) const CONTAINER: [&str; 5] = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"];
+
+/// Whether this user may use [`CONTAINER`]. Skips the test if not.
+pub(crate) fn has_containers() -> bool {
+    let tried = Command::new(CONTAINER[0]).args(&CONTAINER[1..]).arg("true").output();
+    let works = tried.is_ok_and(|run| run.status.success());
+    if !works {
+        skip("process namespaces need root");
+    }
+    works
+}
 
 /// A balancer, killed when dropped.
 pub(crate) struct Program {
@@ -39,6 +58,8 @@ pub(crate) struct Program {
     /// The agent's file, without which the balancer does not start.
     pub(crate) generated: Option<PathBuf>,
     pub(crate) arguments: String,
+    /// A command that runs the program, such as [`CONTAINER`].
+    pub(crate) wrapper: &'static [&'static str],
     binary: PathBuf,
     dir: PathBuf,
     process: Option<Process>,
@@ -46,8 +67,17 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn new(name: &'static str, kind: &str, dir: &Path) -> Option<Self> {
-        let (binary, front, table, arguments) = (find(kind)?, reserved_port(), String::new(), String::new());
-        Some(Self { name, front, table, generated: None, binary, arguments, dir: dir.into(), process: None })
+        Some(Self {
+            name,
+            front: reserved_port(),
+            table: String::new(),
+            generated: None,
+            arguments: String::new(),
+            wrapper: &[],
+            binary: find(kind)?,
+            dir: dir.into(),
+            process: None,
+        })
     }
 
     fn write(&self, file: &str, text: &str) {
@@ -148,18 +178,27 @@ impl Program {
         self.binary = link;
     }
 
-    pub(crate) async fn start(&mut self) {
-        until("the agent has written its file", || self.generated.as_deref().is_none_or(Path::exists)).await;
+    /// Starts a process of the program with `more` arguments, which the caller owns.
+    pub(crate) fn spawn(&self, more: &[&str]) -> Process {
         let log =
             fs::File::options().create(true).append(true).open(self.dir.join(format!("{}.log", self.name)));
-        let mut command = Command::new(&self.binary);
+        let mut words = self.wrapper.iter().map(Path::new).chain([self.binary.as_path()]);
+        let mut command = Command::new(words.next().unwrap());
         command
+            .args(words)
             .args(self.arguments.split(' '))
+            .args(more)
             .current_dir(&self.dir)
             .envs(["XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, &self.dir))) // Caddy writes there
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        let process = self.process.insert(Process::spawn(command.stderr(log.unwrap())));
+        Process::spawn(command.stderr(log.unwrap()))
+    }
+
+    pub(crate) async fn start(&mut self) {
+        until("the agent has written its file", || self.generated.as_deref().is_none_or(Path::exists)).await;
+        let process = self.spawn(&[]);
+        let process = self.process.insert(process);
         until(&format!("{} listens", self.name), || {
             assert!(!process.has_ended(), "{} has ended", self.name);
             TcpStream::connect(self.front).is_ok()
@@ -207,13 +246,23 @@ impl Program {
         .await;
     }
 
+    /// The ids of the processes that the program has started.
+    pub(crate) fn children(&self) -> Vec<String> {
+        let children =
+            fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.process.as_ref().unwrap().id()))
+                .unwrap();
+        children.split_whitespace().map(Into::into).collect()
+    }
+
     pub(crate) fn signal(&self, name: &str) {
         self.process.as_ref().unwrap().signal(name);
     }
 
-    fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         let Some(mut process) = self.process.take() else { return };
-        if matches!(self.name, "envoy" | "pingora" | "traefik" | "caddy" | "redis") {
+        if !self.wrapper.is_empty()
+            || matches!(self.name, "envoy" | "pingora" | "traefik" | "caddy" | "redis")
+        {
             return process.kill();
         }
         // SIGKILL would orphan a master's workers. SIGTERM is repeated because a reloading master may miss it.

@@ -174,7 +174,7 @@ async fn a_restarted_agent_keeps_backends_that_are_listed_by_host_name() {
     let mut agent = desk.start_configured("lb-1").await;
     until("the agent is synced", || desk.json(&agent, &["backends"])["current"] == true).await;
     desk.ok(&agent, &["disable", "web-1"]);
-    until("the file changes", || has("DRAINING")).await;
+    until("the file changes", || has("\"endpoints\": []")).await;
     agent.signal("TERM");
     agent.ended().await;
     assert_eq!(desk.log("lb-1").matches("wrote Envoy's endpoints").count(), 1, "{}", desk.log("lb-1"));

@@ -9,6 +9,7 @@ mod limits;
 mod own_files;
 mod renewal;
 mod roles;
+mod slots;
 mod stick_tables;
 mod story;
 mod twin;

@@ -207,3 +207,41 @@ async fn files_that_phalanx_did_not_write_stay_until_their_pool_has_a_backend() 
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn doctor_names_each_section_that_lacks_what_the_agent_relies_on() {
+    let Some(host) = Host::with_servers("", "server one @0").await else { return };
+    assert!(!host.doctor().contains("haproxy:"), "{}", host.doctor());
+    host.set_servers(
+        "server one @0\nbackend forced\n option persist\n server one @0\n\
+         backend literal\n server slot1 127.0.0.1:1 disabled\n\
+         backend forgetful\n server slot1 unused.invalid:1 init-addr 127.0.0.1\n\
+         defaults other\n timeout connect 1s\nbackend later\n server one @0",
+    );
+    host.edit("haproxy.cfg", "haproxy.state", "other.state");
+    host.program.reload_haproxy().await;
+    let said = host.doctor();
+    for text in [
+        "its `server-state-file` is not",
+        "section forced has `option persist`",
+        "section literal has slots without a dummy host name",
+        "section forgetful has slots without",
+        "section later lacks `load-server-state-from-file global`, so a reload or restart forgets drains",
+    ] {
+        assert!(said.contains(text), "{text}:\n{said}");
+    }
+    assert!(!said.contains("section web"), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drain_at_another_node_does_not_claim_that_observers_obey() {
+    let Some(host) = Host::with_servers("observe = true", "server one @0\nserver two @1").await else {
+        return;
+    };
+    let operator = host.desk.start("operator", &[host.agent.as_ref().unwrap()]).await;
+    until("it observes", || host.desk.run(&operator, &["get", "lb-balancers"], "").out.contains("observing"))
+        .await;
+    let said = host.desk.ok(&operator, &["drain", "one"]);
+    assert!(said.starts_with("one is ordered to drain, but not every balancer obeys"), "{said}");
+    assert!(said.contains("only observes"), "{said}");
+}

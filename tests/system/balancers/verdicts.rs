@@ -68,12 +68,35 @@ async fn generated_files_lose_their_verdicts_when_the_agent_stops_or_cannot_foll
         }
         desk.ok(&agent, &["disable", "d"]);
         let read = |name| fs::read_to_string(desk.path(name)).unwrap_or_default();
-        let files = || (read("out"), read("eds/web.json").matches("\"UNHEALTHY").count());
-        until("b is out", || files() == ("ready down ready disabled ".into(), 1)).await;
+        let files = || (read("out"), read("eds/web.json").matches("HEALTHY").count());
+        until("b is out", || files() == ("ready down ready disabled ".into(), 2)).await;
         agent.signal(signal);
         agent.ended().await;
         // A restarted agent finds an empty cluster.
         let _restarted = if signal == "KILL" { Some(desk.start_configured("lb-1").await) } else { None };
-        until("only the order stays", || files() == ("ready ready ready disabled ".into(), 0)).await;
+        until("only the order stays", || files() == ("ready ready ready disabled ".into(), 3)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_template_that_fails_to_render_loses_a_verdict_that_has_ended() {
+    let desk = Desk::new();
+    fs::write(desk.path("in"), "{% for b in backends %}{{ b.labels.rack }}={{ b.state }} {% endfor %}")
+        .unwrap();
+    let tables = "[[check]]\nhttp = '/health'\ninterval = 0.2\n[[template]]\nsource = 'in'\ntarget = 'out'";
+    desk.configure("lb-1", "bind-port = 0", tables);
+    let agent = desk.start_configured("lb-1").await;
+    let backends = [Backend::start("a").await, Backend::start("b").await];
+    backends[1].is_healthy.store(false, SeqCst);
+    for backend in &backends {
+        let label = format!("rack={}", backend.name);
+        desk.ok(&agent, &["backends", "add", backend.name, &backend.address.to_string(), "--label", &label]);
+    }
+    let file = || fs::read_to_string(desk.path("out")).unwrap_or_default();
+    until("b is out", || file() == "a=ready b=down ").await;
+    desk.ok(&agent, &["backends", "add", "c", &Backend::start("c").await.address.to_string()]);
+    until("the rendering fails", || desk.log("lb-1").contains("has no label")).await;
+    assert_eq!(file(), "a=ready b=down ");
+    backends[1].is_healthy.store(true, SeqCst);
+    until("the verdict is lifted", || file() == "a=ready b=ready ").await;
 }

@@ -1,12 +1,16 @@
 //! Reads the durations, addresses and paths of the agent's tables as people type them.
 
 use std::{
+    marker::PhantomData,
     net::SocketAddr,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use serde::{Deserialize, Deserializer, de::Error as _};
+use serde::{
+    Deserialize, Deserializer,
+    de::{self, Error as _},
+};
 
 use crate::{
     client::{
@@ -58,4 +62,29 @@ pub(super) fn path_below(dir: &Path, path: &Path) -> PathBuf {
     // An earlier version has made a directory called `~`, and a balancer may read from there.
     let is_literal = path.starts_with("~") && dir.join("~").is_dir();
     path.to_str().filter(|_| !is_literal).map_or_else(|| dir.join(path), |text| located(text, Some(dir)))
+}
+
+/// Reads `[table]` and `[[table]]`.
+pub(super) fn one_or_more<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    struct Tables<T>(PhantomData<T>);
+
+    impl<'de, T: Deserialize<'de>> de::Visitor<'de> for Tables<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a table")
+        }
+
+        fn visit_map<A: de::MapAccess<'de>>(self, table: A) -> Result<Vec<T>, A::Error> {
+            T::deserialize(de::value::MapAccessDeserializer::new(table)).map(|one| vec![one])
+        }
+
+        fn visit_seq<A: de::SeqAccess<'de>>(self, mut tables: A) -> Result<Vec<T>, A::Error> {
+            std::iter::from_fn(|| tables.next_element().transpose()).collect()
+        }
+    }
+
+    deserializer.deserialize_any(Tables(PhantomData))
 }

@@ -14,6 +14,7 @@ mod notify;
 mod policy;
 mod reload;
 mod settings;
+mod shell;
 mod sources;
 mod stick_tables;
 mod sync;

@@ -124,11 +124,11 @@ struct File {
     agent: AgentSettings,
     #[serde(default)]
     check: Vec<checks::CheckSettings>,
-    #[serde(default, deserialize_with = "balancers::one_or_more")]
+    #[serde(default, deserialize_with = "super::input::one_or_more")]
     haproxy: Vec<balancers::HaProxy>,
-    #[serde(default, deserialize_with = "balancers::one_or_more")]
+    #[serde(default, deserialize_with = "super::input::one_or_more")]
     envoy: Vec<balancers::Envoy>,
-    #[serde(default, deserialize_with = "balancers::one_or_more")]
+    #[serde(default, deserialize_with = "super::input::one_or_more")]
     template: Vec<balancers::Template>,
     #[serde(rename = "haproxy-peer")]
     haproxy_peer: Option<StickTableSettings>,
@@ -137,7 +137,7 @@ struct File {
     #[serde(default)]
     health: HealthSettings,
     issuer: Option<IssuerSettings>,
-    #[serde(default, deserialize_with = "balancers::one_or_more")]
+    #[serde(default, deserialize_with = "super::input::one_or_more")]
     source: Vec<SourceSettings>,
 }
 

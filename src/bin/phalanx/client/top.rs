@@ -38,7 +38,7 @@ const PART_ROWS: usize = 8;
 /// Rows needed to start another section.
 const ROWS_MIN: usize = 4;
 /// Types of records that the table of backends shows, or that are internal.
-const OF_BACKENDS: [&str; 10] = [
+const OF_BACKENDS: [&str; 11] = [
     "backend",
     "health",
     "circuit-breaker",
@@ -46,6 +46,7 @@ const OF_BACKENDS: [&str; 10] = [
     "lb-drain-progress",
     "lb-balancers",
     "lb-order",
+    "lb-slots",
     "lb-source",
     "lb-roles",
     "lb-forget",

@@ -14,13 +14,13 @@ use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 use crate::support::{
     balancers::{
         HAPROXY_CFG, Program,
-        host::{Host, REST, end_request},
+        host::{Host, REST},
         http::{Client, Load},
     },
     wait::until,
 };
 
-const PLAIN: &str = "backend web\n server web-1 @0\n server web-2 @1";
+pub(super) const PLAIN: &str = "backend web\n server web-1 @0\n server web-2 @1";
 const SLOTS: &str = "backend web\n server web-1 @0\n server-template slot 1-2 unused.invalid:80 init-addr last,127.0.0.1 disabled";
 
 /// Configures an HAProxy whose frontend sends requests to section web. `sections` continues that frontend.
@@ -133,52 +133,6 @@ async fn an_agent_check_that_answers_ready_undoes_no_drain_and_resumes_after_it(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_old_worker_holds_only_the_drain_of_the_backend_that_it_uses() {
-    let Some(host) = started(PLAIN).await else { return };
-    let request = host.open_request(1).await;
-    host.program.reload_haproxy().await;
-    host.drain(&["web-1"], &[0]).await;
-    host.undrain("web-1", 0).await;
-    host.waits("web-2", &["1 open"]);
-    request.finish().await;
-    host.drain(&["web-2"], &[1]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_old_worker_with_a_client_that_has_not_asked_yet_holds_a_drain() {
-    let Some(host) = started(PLAIN).await else { return };
-    let client = host.begin_request("").await;
-    host.program.reload_haproxy().await;
-    host.waits("web-1", &["the replaced worker", "has clients"]);
-    assert!(end_request(client, "GET / HTTP/1.1\r\nHost: test\r\n\r\n").await.is_some());
-    host.drain(&["web-1"], &[0]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn an_old_worker_of_a_renamed_program_without_master_socket_is_unknown_until_it_ends() {
-    let Some(mut host) = configured(PLAIN).await else { return };
-    host.program.rename("balancer");
-    host.program.table = host.program.table.replace("master = 'haproxy-master.sock'", "");
-    start(&mut host).await;
-    let request = host.open_request(0).await;
-    host.program.reload_haproxy().await;
-    host.is_unknown("web-1", "only a `master` socket could count it");
-    request.finish().await;
-    host.drain(&["web-1"], &[0]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_request_stays_counted_when_a_reload_renames_its_section() {
-    let Some(host) = started(PLAIN).await else { return };
-    let request = host.open_request(0).await;
-    host.edit("haproxy.cfg", "backend web", "backend site");
-    host.program.reload_haproxy().await;
-    host.waits("web-1", &["1 open"]);
-    request.finish().await;
-    host.drain(&["web-1"], &[0]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_request_stays_counted_when_the_address_changes() {
     let Some(mut host) = configured(SLOTS).await else { return };
     host.start(2).await;
@@ -190,6 +144,21 @@ async fn a_request_in_a_slot_stays_counted_when_the_entry_is_removed() {
     let Some(mut host) = configured(SLOTS).await else { return };
     host.start(2).await;
     super::remove_the_entry_under_a_request(&host).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_dynamic_server_that_is_deleted_and_added_again_is_drained_again() {
+    let Some(host) = started(PLAIN).await else { return };
+    let add = format!("add server web/new {}; enable server web/new", host.backends[2].address);
+    host.program.ask_haproxy(&add);
+    host.uses(2).await;
+    host.drain(&["new"], &[2]).await;
+    until("it is deleted", || {
+        host.program.ask_haproxy("disable server web/new; del server web/new").contains("deleted")
+    })
+    .await;
+    host.program.ask_haproxy(&add);
+    until("it has the order", || states(&host, "new") == ["DRAIN"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -233,21 +202,6 @@ async fn a_drain_reaches_200_sections_through_a_small_buffer() {
     start(&mut host).await;
     host.drain(&["web-1"], &[0]).await;
     assert_eq!(states(&host, "web-1"), ["DRAIN"; 201]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn then_close_ends_an_open_request_also_in_an_old_worker() {
-    let Some(host) = started(PLAIN).await else { return };
-    for is_old in [false, true] {
-        let (request, other) = (host.open_request(0).await, host.open_request(1).await);
-        if is_old {
-            host.program.reload_haproxy().await;
-        }
-        host.drain(&["web-1", "--then-close", "1s"], &[0]).await;
-        request.ends_unanswered().await;
-        other.finish().await;
-        host.undrain("web-1", 0).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -5,10 +5,14 @@
 
 mod envoy;
 mod haproxy;
+mod harmless;
 mod large;
+mod machines;
 mod nginx;
+mod old_workers;
 mod pools;
 mod recipes;
+mod rolling;
 mod templates;
 
 use crate::support::balancers::host::Host;

@@ -1,5 +1,7 @@
 //! Drains through nginx.
 
+use std::process::Command;
+
 use crate::support::{
     balancers::{
         Program,
@@ -51,22 +53,22 @@ async fn an_old_worker_with_a_client_that_is_still_uploading_holds_a_drain() {
     let Some(host) = started().await else { return };
     // nginx reads the whole body before it chooses a backend.
     let client = host.begin_request("POST / HTTP/1.1\r\nHost: test\r\nContent-Length: 2\r\n\r\na").await;
-    host.waits("web-1", &["the replaced worker", "has clients"]);
+    host.is_unknown("web-1", "the old worker");
     assert!(end_request(client, "b").await.is_some());
     host.drain(&["web-1"], &[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn neither_idle_connections_nor_a_stream_to_another_backend_hold_a_drain() {
+async fn idle_connections_hold_no_drain_but_a_request_that_could_be_retried_there_does() {
     let Some(mut host) = configured().await else { return };
     host.edit(TEMPLATE, "upstream web {", "upstream web {\n    keepalive 8;");
     host.start(2).await;
     host.settle().await;
     host.uses(0).await;
     let request = host.open_request(1).await;
-    let drained = host.drain(&["web-1"], &[0]).await;
+    host.is_unknown("web-1", "the old worker");
     request.finish().await;
-    host.spares(&drained).await;
+    host.drain(&["web-1", "--strict"], &[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -88,14 +90,12 @@ async fn a_backend_that_only_the_template_names_is_counted_at_the_address_writte
     host.write(TEMPLATE, &format!("upstream web {{\n{server}\nserver @1;\n}}\n"));
     host.start(0).await;
     host.settle().await;
-    // A worker whose file the agent has not confirmed yet would hold the drain with its request to the other server.
-    host.drain(&["db"], &[0]).await;
-    host.undrain("db", 0).await;
     let (request, other) = (host.open_request(0).await, host.open_request(1).await);
     host.waits("db", &["1 open"]);
     request.finish().await;
-    host.drain(&["db"], &[0]).await;
+    host.is_unknown("db", "the old worker");
     other.finish().await;
+    host.drain(&["db"], &[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -121,4 +121,43 @@ async fn the_agents_own_hanging_check_holds_no_drain() {
     host.run(&["backends", "add", "web-3", &backend.address.to_string(), "--pool", "web"]);
     until("its first check hangs", || backend.slow_requests() > 0).await;
     host.drain(&["web-3"], &[2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn workers_whose_master_was_killed_hold_a_drain() {
+    let Some(mut host) = configured().await else { return };
+    // Its orphans must not share a process group with the nginx of other tests.
+    host.program.wrapper = &["setsid"];
+    host.start(2).await;
+    host.settle().await;
+    let workers = Orphans(host.program.children());
+    host.program.kill();
+    host.is_unknown("web-1", "the reload failed");
+    host.uses(0).await;
+    drop(workers);
+    host.drain(&["web-1"], &[0]).await;
+}
+
+/// Processes that are killed when this is dropped.
+struct Orphans(Vec<String>);
+
+impl Drop for Orphans {
+    fn drop(&mut self) {
+        let _ = Command::new("kill").arg("-KILL").args(&self.0).status(); // they may have ended
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_nginx_that_does_not_include_the_file_is_unknown() {
+    let Some(mut host) = configured().await else { return };
+    let correct = host.edit("nginx.conf", "include upstream.conf;", "upstream web { server @0; server @1; }");
+    host.start(2).await;
+    host.is_unknown("web-1", "no process \"nginx\" that reads");
+    assert!(host.doctor().contains("no process \"nginx\" that reads the file"));
+    std::fs::create_dir(host.desk.path("sites")).unwrap();
+    std::os::unix::fs::symlink("../upstream.conf", host.desk.path("sites/web")).unwrap();
+    host.write("sites.conf", "include sites/*;");
+    host.write("nginx.conf", &correct.replace("upstream.conf", "sites.conf"));
+    host.program.restart().await;
+    host.drain(&["web-1"], &[0]).await;
 }

@@ -15,8 +15,8 @@ use tokio::{
 use crate::support::balancers::http::message;
 
 /// Each pool has three backends.
-const POOLS: [&str; 11] =
-    ["db", "shop", "mail", "tcp", "sticky", "dns", "slots", "unchecked", "checked", "plain", "web"];
+const POOLS: [&str; 12] =
+    ["db", "shop", "mail", "tcp", "sticky", "chat", "dns", "slots", "unchecked", "checked", "plain", "web"];
 /// The index of the backend that has the role `primary`. It never dies.
 const PRIMARY: usize = 2;
 

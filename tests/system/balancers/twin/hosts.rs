@@ -13,8 +13,8 @@ use crate::support::{
 
 /// The name of the twin without an agent.
 pub(super) const ALONE: &str = "alone";
-const HAPROXY_FRONTS: [&str; 9] =
-    ["writes", "reads", "services", "mail", "backup", "sticky", "dns", "slots", "unchecked"];
+const HAPROXY_FRONTS: [&str; 10] =
+    ["writes", "reads", "services", "mail", "backup", "sticky", "tracking", "dns", "slots", "unchecked"];
 
 pub(super) struct Host {
     /// HAProxy first, and nginx last.

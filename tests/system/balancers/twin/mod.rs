@@ -16,6 +16,7 @@ use self::{
 use crate::support::{
     agents::{Agent, Desk},
     balancers::{http::Client, site::TURN},
+    ports::reserved_port,
     wait::{LIMIT, until},
 };
 
@@ -28,13 +29,14 @@ enum Judge {
 }
 
 /// The front, the description and the judge of each configuration.
-const CONFIGURATIONS: [(&str, &str, Judge); 12] = [
+const CONFIGURATIONS: [(&str, &str, Judge); 13] = [
     ("writes", "HAProxy, role checks: writes", Judge::Balancer),
     ("reads", "HAProxy, role checks: reads", Judge::Balancer),
     ("mail", "HAProxy, many services on a machine: checked", Judge::Balancer),
     ("services", "HAProxy, many services on a machine: unchecked", Judge::Nobody),
     ("backup", "HAProxy, TCP with `backup`", Judge::Balancer),
     ("sticky", "HAProxy, sticky", Judge::Balancer),
+    ("tracking", "HAProxy, `track`", Judge::Balancer),
     ("dns", "HAProxy, DNS template", Judge::Balancer),
     ("slots", "HAProxy, slots", Judge::Balancer),
     ("checked", "Envoy with its own checks", Judge::Balancer),
@@ -113,6 +115,28 @@ impl Twins {
         self.measure("the agent starts").await;
         self.synced().await;
         self.settle(|judge| judge == Judge::Agents).await;
+    }
+
+    /// Runs a command at `lb-1`. Spaces separate its arguments.
+    fn order(&self, line: &str) {
+        self.desk.ok(&self.agents[0], &line.split(' ').collect::<Vec<_>>());
+    }
+
+    /// Gives orders that the twin without agents does not need.
+    async fn deploy(&mut self) {
+        self.order("disable db-2");
+        self.order("drain chat-1");
+        self.order(&format!("backends add slots-0 {}", self.backends.of("shop")[0]));
+        self.measure("a replica is disabled, a tracked server drained, and a slot's backend moved").await;
+        self.order("enable db-2");
+        self.order("undrain chat-1");
+        for number in 0..4 {
+            self.order(&format!("backends add new-{number} {} --pool plain", reserved_port()));
+        }
+        self.measure("both return, and a pool gets backends that are still starting").await;
+        for number in 0..4 {
+            self.order(&format!("backends remove new-{number} --below-floor"));
+        }
     }
 
     /// Changes the backends, and sends requests until the balancers have noticed.
@@ -199,6 +223,7 @@ async fn balancers_with_agents_fail_no_more_requests_than_alone() {
     let _turn = TURN.lock().await;
     let Some(mut twins) = Twins::start().await else { return };
     twins.measure("nothing is wrong").await;
+    twins.deploy().await;
 
     twins.change(Some(0), &[]).await;
     twins.measure("a backend dies").await;
@@ -211,6 +236,13 @@ async fn balancers_with_agents_fail_no_more_requests_than_alone() {
         host.programs[2].signal("HUP");
     }
     twins.measure("a reload").await;
+    twins.desk.write("haproxy-0.state", "1\n");
+    for (host, name) in twins.hosts.iter().zip(["haproxy-0.cfg", "haproxy-1.cfg"]) {
+        twins.desk.write(name, twins.desk.read(name).replace("nbthread 1", "nbthread 1\n    zero-warning"));
+        host.programs[0].reload_haproxy().await;
+    }
+    twins.settle(|judge| judge == Judge::Agents).await;
+    twins.measure("a reload with `zero-warning`").await;
 
     twins.agents[0].signal("STOP");
     twins.measure("the agent hangs").await;

@@ -2,25 +2,29 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
+    fs,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
 use phalanx::lb::{
-    BackendView, Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer,
-    LoadQueries, LoadQuery, PoolMember, PoolServer,
+    Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery, PoolMember,
+    PoolServer,
 };
 use tokio::time::Instant;
 
 use super::{
     continuity::Continuity,
-    desired::{DesiredChanges, DesiredState},
+    desired::DesiredState,
+    file::{beside, replace},
     inbox::{ChangeInbox, times},
+    ledger::AddressLedger,
     node::LocalNode,
-    report::{BalancerReport, Gate, note},
-    scopes::{InPool, Scopes, is_scope},
-    target::{DesiredBackend, DesiredBackends, is_order},
+    report::{BalancerReport, note},
+    scopes::{InPool, Scopes},
+    target::{DesiredBackend, DesiredBackends},
+    witness::{Census, DrainFacts, Gate, Testimony, Witness, decide},
 };
 use crate::agent::{clock, sync::lock};
 
@@ -31,6 +35,9 @@ const ADRIFT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
 const POLL_EACH: Duration = Duration::from_micros(100);
 const POLL_MAX: Duration = Duration::from_secs(1);
+/// The pause between two readings grows to this while a drain waits. That can last for days, and each census costs tens of
+/// milliseconds, because the kernel walks its whole table of sockets.
+const AWAITED_MAX: Duration = Duration::from_millis(400);
 
 /// The pause between two looks at this many backends, while something waits for them.
 pub(super) fn polling_pause(backends: usize) -> Duration {
@@ -41,6 +48,9 @@ pub(super) struct Bridge {
     pub(super) node: LocalNode,
     pub(super) balancer: Balancer,
     pub(super) scopes: Scopes,
+    pub(super) witness: Witness,
+    /// The file in which the witness's ledger outlives the agent, and its contents.
+    ledger_file: Option<(PathBuf, Vec<u8>)>,
     inbox: Arc<ChangeInbox>,
     desired: DesiredState,
     queries: LoadQueries,
@@ -53,9 +63,14 @@ pub(super) struct Bridge {
     /// The number of the balancer's servers.
     size: usize,
     pools: OwnPools,
-    /// From the last report: the pools that the balancer can use, and the load of the backends whose order it obeys.
+    /// From the last report: the pools that the balancer can use, the orders that it covered, and since when one of
+    /// those has needed another reading.
     usable_pools: Option<BTreeSet<String>>,
-    obeyed: BTreeMap<String, u64>,
+    reported_orders: BTreeSet<String>,
+    pending_since: Option<Instant>,
+    /// The time that the last reading and its report took.
+    took: Duration,
+    logged: Option<String>,
 }
 
 /// The backends of a balancer's own configuration, by pool and name.
@@ -64,26 +79,38 @@ pub(super) type OwnPools = BTreeMap<String, BTreeMap<String, PoolMember>>;
 impl Bridge {
     /// Registers a balancer whose state outlives the agent in `file`.
     pub(super) fn new(node: &LocalNode, name: &str, file: Option<&Path>) -> Self {
-        let (balancer, inbox, mut view) =
-            (node.fleet.balancer(name), Arc::default(), BalancerView::default());
+        let balancer = node.fleet.balancer(name);
+        let inbox = Arc::default();
         lock(&node.inboxes).push(Arc::clone(&inbox));
-        (view.is_silent, view.knows_scopes) = (true, true);
+        let mut view = BalancerView::default();
+        view.is_silent = true;
+        view.knows_scopes = true;
         balancer.report_all(view);
+        let file = if node.fleet.is_observing() { None } else { file };
+        let ledger_file = file.map(|file| beside(file, "addresses"));
+        let saved = ledger_file.as_ref().and_then(|path| fs::read(path).ok()).unwrap_or_default();
+        let mut witness = Witness::default();
+        witness.ledger = AddressLedger::restored(&saved);
         let bridge = Self {
             node: node.clone(),
             queries: balancer.load_queries(),
             balancer,
             scopes: Scopes::default(),
+            witness,
+            ledger_file: ledger_file.map(|path| (path, saved)),
             inbox,
-            desired: DesiredState::new(),
+            desired: DesiredState::default(),
             asked: Vec::new(),
-            continuity: file.filter(|_| !node.fleet.is_observing()).map(Continuity::new),
+            continuity: file.map(Continuity::new),
             has_resolved: false,
             known_at: clock::now(),
             size: 0,
             pools: OwnPools::new(),
             usable_pools: None,
-            obeyed: BTreeMap::new(),
+            reported_orders: BTreeSet::new(),
+            pending_since: None,
+            took: Duration::ZERO,
+            logged: None,
         };
         bridge.report_unsteered();
         bridge
@@ -98,17 +125,19 @@ impl Bridge {
         self.known_at.elapsed() >= ADRIFT && !self.is_observing()
     }
 
-    /// Brings the desired state up to date, and returns its changes since they were last returned. `None` if it is
-    /// unknown, and the balancer must keep its orders.
-    pub(super) fn refresh(&mut self) -> Option<DesiredChanges> {
+    /// Brings the desired state up to date, and returns whether it has changed since that was last returned. `None` if it
+    /// is unknown, and the balancer must keep its orders.
+    ///
+    /// The next report confirms the drains that this finds, so the driver must read its balancer in between.
+    pub(super) fn refresh(&mut self) -> Option<bool> {
         if !self.node.fleet.is_synced() {
-            self.desired.changes.has_others = true;
+            self.desired.has_changed = true;
             return None;
         }
         for name in self.desired.take_stale(&self.node.fleet) {
-            let view = self.view(&name);
-            self.desired.update(&view, &self.node);
+            self.desired.update(&self.node.fleet.view(&name), &self.node);
         }
+        self.witness.keep_drains(|target| self.desired.is_ordered(target));
         let has_orders = self.targets().values().any(|it| it.has_drain || (it.is_listed && !it.is_leaving));
         let is_intact = self.node.fleet.is_frozen()
             || self.continuity.as_mut().is_none_or(|guard| guard.admit(&self.node.cluster, has_orders));
@@ -118,11 +147,8 @@ impl Bridge {
             return None;
         }
         self.known_at = clock::now();
-        let mut changes = std::mem::take(&mut self.desired.changes);
-        // An order on a scope concerns other backends, and the floor may let a held one pass at any time.
-        changes.has_others |=
-            !self.scopes.held.is_empty() || changes.states.iter().any(|name| is_scope(name));
-        Some(changes)
+        // The floor may let a held order on a scope pass at any time.
+        Some(std::mem::take(&mut self.desired.has_changed) || !self.scopes.held.is_empty())
     }
 
     /// The desired state as of the last [`Self::refresh`].
@@ -130,34 +156,16 @@ impl Bridge {
         &self.desired.all
     }
 
-    /// Reads a backend's view. If its order has ended, first takes back the report that the balancer obeys it. Otherwise
-    /// the next order could be confirmed by that report while the driver is putting the backend back.
-    fn view(&mut self, name: &str) -> BackendView {
-        let view = self.node.fleet.view(name);
-        if is_order(view.state) {
-            return view;
-        }
-        let Some(open) = self.obeyed.remove(name) else { return view };
-        let mut part = BalancerView::default();
-        part.carried.insert(name.into(), Carried { open, obeys: false });
-        self.balancer.report_part(part);
-        self.desired.changes.states.insert(name.into()); // even if an equal order follows at once
-        self.node.fleet.view(name)
-    }
-
     /// The desired state for a balancer that takes all its backends from the shared list: each backend once for each of its
     /// pools. Those that the balancer `has` get the orders on their scopes.
     pub(super) fn listed_targets(
         &mut self,
-        changes: &DesiredChanges,
         has: impl Fn(&DesiredBackend) -> bool,
     ) -> Vec<Arc<DesiredBackend>> {
         let mut targets: Vec<_> = self.targets().values().flat_map(DesiredBackend::in_each_pool).collect();
-        if changes.has_others {
-            let servers: Vec<_> = targets.iter().filter(|it| has(it)).map(|it| it.server()).collect();
-            self.follow_scopes(&servers);
-        }
-        for target in targets.iter_mut().filter(|_| !self.scopes.is_empty()) {
+        let servers: Vec<_> = targets.iter().filter(|it| has(it)).map(|it| it.server()).collect();
+        self.follow_scopes(&servers);
+        for target in &mut targets {
             if let Some(scoped) = self.scopes.applied(&target.in_pool(), Some(target)) {
                 *target =
                     Arc::new(DesiredBackend { weight: scoped.scope_weight.or(scoped.weight), ..scoped });
@@ -199,14 +207,23 @@ impl Bridge {
         }
     }
 
-    /// The backends and scopes whose drain waits for this balancer's next report. One that this node does not obey waits
-    /// for something else.
-    pub(super) fn awaited_drains(&self) -> BTreeSet<String> {
-        let waits = |name: &&String| {
-            self.desired.is_ordered(name)
-                && self.balancer.answer(name).is_some_and(|answer| answer != DrainAnswer::Drained)
-        };
-        self.desired.draining.iter().filter(|_| !self.is_observing()).filter(waits).cloned().collect()
+    /// Notes that the balancer's file differs from the fleet at a backend. An observer says what it would write.
+    pub(super) fn differ(&self, report: &mut BalancerReport, target: &DesiredBackend, text: &str) {
+        let text =
+            if self.is_observing() { format!("{text}, with it {}", target.state) } else { text.into() };
+        report.view.differs.insert(target.name.clone(), text);
+    }
+
+    pub(super) fn has_drains(&self) -> bool {
+        !self.desired.draining.is_empty()
+    }
+
+    /// The time after the last report at which a drain wants the next; `None` if no drain waits for this balancer.
+    pub(super) fn awaited_after(&self) -> Option<Duration> {
+        if self.desired.draining.values().any(|order| !self.reported_orders.contains(order)) {
+            return Some(Duration::ZERO);
+        }
+        Some(AWAITED_MAX.min(self.pending_since?.elapsed() / 4).max(self.took))
     }
 
     /// Returns the queries for the balancer's load. The driver drops them once it has reported a fresh count.
@@ -214,18 +231,36 @@ impl Bridge {
         std::mem::take(&mut self.asked)
     }
 
-    /// Notes at each backend whose connections are to be ended that this balancer cannot do that.
-    pub(super) fn cannot_close(&self, report: &mut BalancerReport) {
-        let is_open = |name: &&String| report.view.carried.get(*name).is_some_and(|it| it.open > 0);
-        for name in self.desired.closing.keys().filter(is_open) {
-            note(&mut report.view.lingering, name, "this balancer cannot be told to close them");
-        }
-    }
-
     /// Replaces the balancer's connection counts, check results and differences from the fleet.
-    pub(super) fn report(&mut self, BalancerReport { mut view, findings }: BalancerReport) {
-        self.obeyed.clear();
-        self.complete(&mut view);
+    pub(super) fn report(&mut self, report: BalancerReport) {
+        let BalancerReport { mut view, mut facts, former, findings, can_close } = report;
+        // Notes are shown for each reported backend, so one that the serving process lacks is reported too.
+        let ledger = &self.witness.ledger;
+        let remembered =
+            self.desired.draining.keys().filter(|name| !facts.contains_key(*name) && ledger.knows(name));
+        let others = view.differs.keys().chain(view.unusable.keys()).chain(ledger.users()).chain(remembered);
+        for name in others.cloned().collect::<Vec<_>>() {
+            facts.entry(name).or_insert_with(|| DrainFacts { gate: former.clone(), ..DrainFacts::default() });
+        }
+        let since = self.pending_since.take().unwrap_or_else(clock::now);
+        for (name, facts) in facts {
+            if self.testify(&mut view, name, facts) {
+                self.pending_since = Some(since);
+            }
+        }
+        for (name, why) in self.desired.held.iter().chain(&self.scopes.held) {
+            if view.carried.contains_key(name) {
+                note(&mut view.differs, name, why);
+            }
+        }
+        view.lingering.extend(self.scopes.held.clone());
+        for name in self.desired.closing.keys() {
+            if !can_close && view.carried.get(name).is_some_and(|carried| carried.open > 0) {
+                note(&mut view.lingering, name, "this balancer cannot be told to close them");
+            }
+        }
+        self.reported_orders = self.desired.draining.values().cloned().collect();
+        view.read_after = Some(self.reported_orders.clone());
         view.knows_scopes = true;
         self.usable_pools.clone_from(&view.pools);
         // An observer's findings would steer the balancers of other nodes.
@@ -233,43 +268,45 @@ impl Bridge {
             self.node.findings.report(&self.node.fleet, self.balancer.name(), findings);
         }
         self.balancer.report_all(view);
+        self.save_ledger();
+        self.took = self.known_at.elapsed();
     }
 
-    /// Replaces the counts and differences of these backends alone. The report must have all of their servers.
-    pub(super) fn report_part(
-        &mut self,
-        names: &BTreeSet<String>,
-        BalancerReport { mut view, .. }: BalancerReport,
-    ) {
-        view.carried.retain(|name, _| names.contains(name));
-        self.obeyed.retain(|name, _| !view.carried.contains_key(name));
-        self.complete(&mut view);
-        self.balancer.report_part(view);
-    }
-
-    /// Adds to a driver's report what this node knows of the orders.
-    fn complete(&mut self, view: &mut BalancerView) {
-        // Notes are shown for each reported backend, so one that the balancer lacks is reported too.
-        for name in view.differs.keys().chain(view.unusable.keys()) {
-            view.carried.entry(name.clone()).or_insert(Carried { open: 0, obeys: true });
-        }
-        let held = self.desired.held.iter().chain(&self.scopes.held);
-        for (name, why) in held.filter(|(name, _)| view.carried.contains_key(*name)) {
-            note(&mut view.differs, name, why);
-        }
-        view.lingering.extend(self.scopes.held.clone());
+    /// Enters a target's load into the view, and the witness's answer if it has a drain. Returns whether that waits.
+    fn testify(&mut self, view: &mut BalancerView, name: String, mut facts: DrainFacts) -> bool {
+        facts.open += self.witness.ledger.open(&name);
         // A server may be closed for another reason than an order, and open again at any time.
-        for (name, carried) in view.carried.iter_mut().filter(|(_, carried)| carried.obeys) {
-            carried.obeys = self.desired.is_ordered(name);
-            self.obeyed.extend(carried.obeys.then(|| (name.clone(), carried.open)));
+        let is_ordered = self.desired.is_ordered(&name);
+        view.carried
+            .insert(name.clone(), Carried { open: facts.open, obeys: is_ordered && facts.gate.is_closed() });
+        if !is_ordered || !self.desired.draining.contains_key(&name) {
+            return false;
         }
-        for notes in [&mut view.unknown, &mut view.lingering] {
-            notes.retain(|name, _| self.desired.draining.contains(name));
+        self.witness.complete(&name, &mut facts);
+        let testimony = decide(facts);
+        let is_pending = !matches!(testimony, Testimony::Drained { .. });
+        let (notes, text) = match testimony {
+            Testimony::Drained { caveat } => (&mut view.caveats, caveat),
+            Testimony::DrainedButFor(worker) => (&mut view.old_workers, Some(worker)),
+            Testimony::Open { why } => (&mut view.lingering, why),
+            Testimony::Unknown { because } => (&mut view.unknown, Some(because)),
+        };
+        notes.extend(text.map(|text| (name, text)));
+        is_pending
+    }
+
+    fn save_ledger(&mut self) {
+        let Some((path, written)) = &mut self.ledger_file else { return };
+        let saved = self.witness.ledger.saved();
+        // A directory that cannot be written is reported for the balancer's own file.
+        if saved != *written && replace(path, &saved).is_ok() {
+            *written = saved;
         }
     }
 
     /// Reports that a balancer which has answered before does not run. It has no connections, and starts from its files.
     pub(super) fn report_stopped(&mut self, why: &str) {
+        self.witness.count(Census::default(), true, clock::now());
         let mut report = BalancerReport::default();
         report.view.fault = Some(BalancerStatus::new(BalancerCondition::Stopped, why));
         report.view.pools = self.usable_pools.take();
@@ -291,6 +328,17 @@ impl Bridge {
         } else {
             self.report_silence(BalancerCondition::Starting, "its agent does not have the fleet's state yet");
         }
+    }
+
+    /// Logs the driver's present fault or its end, unless that is no news.
+    pub(super) fn log(&mut self, fault: Option<String>) {
+        let balancer = self.balancer.name();
+        match &fault {
+            _ if fault == self.logged => {}
+            None => tracing::info!(balancer, "the balancer's fault has ended"),
+            Some(fault) => tracing::warn!(balancer, "{fault}"),
+        }
+        self.logged = fault;
     }
 
     /// Lets the next [`Self::refresh`] read every change, even while the list has not come to rest.

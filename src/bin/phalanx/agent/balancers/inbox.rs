@@ -11,7 +11,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::target::is_order;
+use super::target::{is_order, order_id};
 use crate::agent::{clock, sync::lock};
 
 /// The list is at rest after this long without a change: a base, and an increment per backend.
@@ -21,13 +21,11 @@ const REST_EACH: Duration = Duration::from_micros(20);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The backends that must be read again.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct StaleBackends {
     pub(super) names: BTreeSet<String>,
-    /// Changes were lost, or none has been read yet.
+    /// Changes were lost, or a host name has other addresses.
     pub(super) is_all: bool,
-    /// A host name has other addresses.
-    pub(super) is_resolved: bool,
 }
 
 #[derive(Default)]
@@ -47,20 +45,23 @@ struct Unread {
 impl ChangeInbox {
     pub(super) fn note(&self, change: &Change<BackendView>) {
         let Change::Changed { key, old, new, .. } = change else {
-            return self.add(true, |stale| stale.is_all = true);
+            return self.add(None, true);
         };
         let [old, new] = [old, new]
-            .map(|view| view.as_ref().map_or((false, false), |it| (is_order(it.state), it.drain.is_some())));
-        self.add(old != new, |stale| _ = stale.names.insert(key.clone()));
+            .map(|view| view.as_ref().map_or((false, None), |it| (is_order(it.state), order_id(it))));
+        self.add(Some(key), old != new);
     }
 
     pub(super) fn note_lookup(&self) {
-        self.add(false, |stale| stale.is_resolved = true);
+        self.add(None, false);
     }
 
-    fn add(&self, is_order: bool, add: impl FnOnce(&mut StaleBackends)) {
-        let (mut unread, now) = (lock(&self.unread), clock::now());
-        add(&mut unread.stale);
+    /// Notes a change of one backend, or else of all.
+    fn add(&self, name: Option<&String>, is_order: bool) {
+        let mut unread = lock(&self.unread);
+        let now = clock::now();
+        unread.stale.is_all |= name.is_none();
+        unread.stale.names.extend(name.cloned());
         if is_order || unread.span.is_none() {
             self.is_sooner.notify_one();
         }
@@ -92,7 +93,6 @@ impl ChangeInbox {
         let new = std::mem::take(&mut *lock(&self.unread)).stale;
         stale.names.extend(new.names);
         stale.is_all |= new.is_all;
-        stale.is_resolved |= new.is_resolved;
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
             }
         }
         assert_eq!(looks, 3);
-        inbox.add(true, |_| {});
+        inbox.add(None, true);
         timeout(Duration::ZERO, inbox.due(10_000)).await.unwrap();
     }
 }

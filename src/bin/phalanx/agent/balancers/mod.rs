@@ -9,24 +9,25 @@ mod findings;
 mod haproxy;
 mod http;
 mod inbox;
+mod ledger;
 mod node;
 mod process;
 mod report;
 mod scopes;
+mod sockets;
 mod target;
 mod template;
 mod thread;
+mod witness;
 
 use std::{
     collections::BTreeSet,
     future::ready,
-    marker::PhantomData,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::SeqCst},
 };
 
 use phalanx::{Cluster, Subscription, lb::Fleet};
-use serde::{Deserialize, Deserializer, de};
 use tokio::{sync::watch, task::JoinSet};
 
 use self::{bridge::Bridge, findings::Findings, node::LocalNode, thread::DriverThread};
@@ -34,7 +35,7 @@ pub(super) use self::{
     envoy::EnvoySettings as Envoy, file::beside, haproxy::HaProxySettings as HaProxy,
     template::TemplateSettings as Template,
 };
-use crate::agent::{Names, checks::CheckSettings, sync::lock};
+use crate::agent::{Names, checks::CheckSettings, input::path_below, sync::lock};
 
 /// The `[haproxy]`, `[envoy]` and `[[template]]` tables of the agent's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,12 +47,16 @@ pub(super) struct BalancerSettings {
 
 impl BalancerSettings {
     /// Resolves relative paths against `dir`, the directory of the configuration file.
-    pub(super) fn below(self, dir: &Path) -> Self {
-        Self {
-            haproxy: self.haproxy.into_iter().map(|settings| settings.below(dir)).collect(),
-            envoy: self.envoy.into_iter().map(|settings| settings.below(dir)).collect(),
-            template: self.template.into_iter().map(|settings| settings.below(dir)).collect(),
+    pub(super) fn below(mut self, dir: &Path) -> Self {
+        let haproxy = self.haproxy.iter_mut().flat_map(HaProxy::paths);
+        let envoy = self.envoy.iter_mut().map(|settings| &mut settings.endpoints);
+        for path in haproxy.chain(envoy).chain(self.template.iter_mut().flat_map(Template::paths)) {
+            *path = path_below(dir, path);
         }
+        for settings in &mut self.template {
+            settings.dir = dir.into();
+        }
+        self
     }
 
     /// Fails if a template cannot be read or parsed.
@@ -62,14 +67,16 @@ impl BalancerSettings {
     /// Tries what the agent will do with each balancer, and changes nothing. Returns a warning for each thing that fails.
     pub(super) async fn examine(&self) -> Vec<String> {
         let mut warnings = Vec::new();
+        let mut add =
+            |name: &str, found: Vec<String>| warnings.extend(found.iter().map(|it| format!("{name}: {it}")));
         for settings in &self.haproxy {
-            warnings.extend(haproxy::examine(settings).await);
+            add(&settings.name, haproxy::examine(settings).await);
         }
         for settings in &self.envoy {
-            warnings.extend(envoy::examine(settings).await);
+            add(&settings.name, envoy::examine(settings).await);
         }
         for settings in &self.template {
-            warnings.extend(settings.examine().await);
+            add(&settings.name, settings.examine().await);
         }
         let state_files = self.haproxy.iter().filter_map(|settings| settings.state_file.as_ref());
         let mut seen = BTreeSet::new();
@@ -92,31 +99,6 @@ impl BalancerSettings {
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
-}
-
-/// Reads `[table]` and `[[table]]`.
-pub(super) fn one_or_more<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Vec<T>, D::Error> {
-    struct Tables<T>(PhantomData<T>);
-
-    impl<'de, T: Deserialize<'de>> de::Visitor<'de> for Tables<T> {
-        type Value = Vec<T>;
-
-        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("a table")
-        }
-
-        fn visit_map<A: de::MapAccess<'de>>(self, table: A) -> Result<Vec<T>, A::Error> {
-            T::deserialize(de::value::MapAccessDeserializer::new(table)).map(|one| vec![one])
-        }
-
-        fn visit_seq<A: de::SeqAccess<'de>>(self, mut tables: A) -> Result<Vec<T>, A::Error> {
-            std::iter::from_fn(|| tables.next_element().transpose()).collect()
-        }
-    }
-
-    deserializer.deserialize_any(Tables(PhantomData))
 }
 
 /// The parts of the agent's configuration that concern its balancers.
@@ -142,14 +124,14 @@ impl Balancers {
         setup: BalancerSetup<'_>,
         ended: &watch::Receiver<bool>,
     ) -> Self {
-        let BalancerSetup { settings, checks, shared_pools, memory_file } = setup;
+        let settings = setup.settings;
         let node = LocalNode {
             cluster: cluster.clone(),
             fleet: fleet.clone(),
             findings: Findings::default(),
             names: names.clone(),
-            checks: checks.into(),
-            shared_pools: shared_pools.into(),
+            checks: setup.checks.into(),
+            shared_pools: setup.shared_pools.into(),
             inboxes: Arc::default(),
             health_changes: Arc::default(),
             resolved: names.changes(),
@@ -165,7 +147,7 @@ impl Balancers {
             let bridge = Bridge::new(&node, &settings.name, settings.state_file.as_deref());
             let notes = match &settings.state_file {
                 Some(state_file) => beside(state_file, "notes"),
-                None => format!("{}-haproxy-{}", memory_file.display(), number + 1).into(),
+                None => format!("{}-haproxy-{}", setup.memory_file.display(), number + 1).into(),
             };
             let new = haproxy::HaProxy::new(bridge, settings, notes);
             all.drivers.push(DriverThread::prepare(new, haproxy::HaProxy::run).await);

@@ -2,30 +2,63 @@
 
 use std::{fs, path::PathBuf};
 
-/// A running process. Its time of start tells it from a later one with the same id.
+/// The positions in `/proc/ID/stat`, counted after the name, which may hold anything.
+const STATE: usize = 0;
+const PARENT: usize = 1;
+const GROUP: usize = 2;
+const STARTED: usize = 19;
+
+/// A running process, in the order of their starts. That time tells it from a later one with the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostProcess {
-    pub(super) id: u32,
     started: u64,
+    pub(super) id: u32,
+}
+
+/// A field of a process that has not ended.
+fn field<T: std::str::FromStr>(id: u32, at: usize) -> Option<T> {
+    let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+    let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
+    if fields[STATE] == "Z" {
+        return None;
+    }
+    fields.get(at)?.parse().ok()
+}
+
+fn name_of(id: u32) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{id}/comm")).unwrap_or_default()).trim_end().into()
 }
 
 impl HostProcess {
-    /// Returns the process with its parent's id; `None` if it has ended or is hidden from the agent.
-    pub(super) fn with_parent(id: u32) -> Option<(Self, u32)> {
-        let stat = fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-        // The fields after the name, which may hold anything: the state, the parent, and as the twentieth the start.
-        let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
-        let process = Self { id, started: fields.get(19)?.parse().ok()? };
-        (fields[0] != "Z").then_some((process, fields[1].parse().ok()?))
-    }
-
+    /// `None` if the process has ended or is hidden from the agent.
     pub(super) fn of(id: u32) -> Option<Self> {
-        Self::with_parent(id).map(|(process, _)| process)
+        Some(Self { id, started: field(id, STARTED)? })
     }
 
-    pub(super) fn all_ids() -> impl Iterator<Item = u32> {
+    /// All processes with a name that `is_wanted`. Linux keeps 15 bytes of a name.
+    pub(super) fn named(is_wanted: impl Fn(&str) -> bool) -> Vec<Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        ids.filter(|id| is_wanted(&name_of(*id))).filter_map(Self::of).collect()
+    }
+
+    pub(super) fn name(self) -> String {
+        name_of(self.id)
+    }
+
+    pub(super) fn parent(self) -> Option<Self> {
+        Self::of(field(self.id, PARENT)?)
+    }
+
+    pub(super) fn group(self) -> Option<u32> {
+        field(self.id, GROUP)
+    }
+
+    /// The id by which the process knows itself, which is another one in a container.
+    pub(super) fn own_id(self) -> u32 {
+        let status = fs::read_to_string(self.path("status")).unwrap_or_default();
+        let ids = status.lines().find(|line| line.starts_with("NSpid:"));
+        ids.and_then(|ids| ids.split_whitespace().last()?.parse().ok()).unwrap_or(self.id)
     }
 
     pub(super) fn is_alive(self) -> bool {
@@ -34,6 +67,10 @@ impl HostProcess {
 
     pub(super) fn path(self, file: &str) -> PathBuf {
         format!("/proc/{}/{file}", self.id).into()
+    }
+
+    pub(super) fn title(self) -> String {
+        self.words().join(" ")
     }
 
     /// The arguments, or the title with which the process has replaced them, split at blanks.

@@ -1,42 +1,34 @@
-//! Collects a driver's evidence on each backend into the report that the fleet gets.
+//! Collects what a driver has read from the process that serves, for each backend.
 
 use std::collections::BTreeMap;
 
-use phalanx::lb::{BalancerCondition, BalancerStatus, BalancerView, Carried};
+use phalanx::lb::{BalancerCondition, BalancerStatus, BalancerView};
 
-use super::findings::Finding;
+use super::{
+    findings::Finding,
+    witness::{DrainFacts, Gate},
+};
 
-/// Whether a new request to a server can begin.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Gate {
-    Closed,
-    /// Requests can begin; the text says why they can in spite of an order.
-    Open(Option<String>),
-    /// The balancer refuses the order, or cannot tell; the text is the cause.
-    Unknown(String),
-}
-
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct BalancerReport {
     pub(super) view: BalancerView,
+    /// The facts on each backend, and on each scope that has an order.
+    pub(super) facts: BTreeMap<String, DrainFacts>,
+    /// The gate of the backends that only the witness remembers.
+    pub(super) former: Gate,
     /// The results of the balancer's own checks, by the target under which they are shared.
     pub(super) findings: BTreeMap<String, Finding>,
+    /// The balancer can be told to end connections.
+    pub(super) can_close: bool,
 }
 
 impl BalancerReport {
     /// Adds one of the places from which a target gets requests.
     pub(super) fn count(&mut self, target: &str, open: u64, gate: &Gate) {
-        let carried = self.view.carried.entry(target.into()).or_insert(Carried { open: 0, obeys: true });
-        carried.open += open;
-        carried.obeys &= *gate == Gate::Closed;
-        match gate {
-            Gate::Open(Some(why)) => {
-                self.view.lingering.entry(target.into()).or_insert_with(|| why.clone());
-            }
-            Gate::Unknown(cause) => {
-                self.view.unknown.entry(target.into()).or_insert_with(|| cause.clone());
-            }
-            Gate::Closed | Gate::Open(None) => {}
+        let facts = self.facts.entry(target.into()).or_default();
+        facts.open += open;
+        if *gate > facts.gate {
+            facts.gate = gate.clone();
         }
     }
 

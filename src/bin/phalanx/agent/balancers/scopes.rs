@@ -13,11 +13,11 @@ use super::target::{DesiredBackend, DesiredBackends};
 pub(super) type InPool = (String, String);
 
 /// Whether the target of an order may be a scope.
-pub(super) fn is_scope(name: &str) -> bool {
+fn is_scope(name: &str) -> bool {
     name.contains(['/', ':'])
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Scopes {
     /// The orders on the scopes of each server.
     orders: BTreeMap<InPool, Vec<DesiredBackend>>,
@@ -69,10 +69,6 @@ impl Scopes {
                 self.orders.insert(place, orders);
             }
         }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.orders.is_empty()
     }
 
     /// The scopes of a server that have an order.

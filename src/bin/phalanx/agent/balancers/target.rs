@@ -110,11 +110,6 @@ impl DesiredBackend {
         Self { name: name.into(), ..Self::default() }
     }
 
-    pub(super) fn differs_only_in_state(&self, other: &Self) -> bool {
-        let Self { state, has_drain, below_floor, is_listed, .. } = *other;
-        Self { state, has_drain, below_floor, is_listed, why: other.why.clone(), ..self.clone() } == *other
-    }
-
     pub(super) fn pools(&self) -> impl Iterator<Item = &str> {
         self.pool.iter().chain(&self.other_pools).map(String::as_str)
     }
@@ -178,6 +173,11 @@ impl DesiredBackend {
 /// Whether a state is the result of an order.
 pub(super) const fn is_order(state: BackendState) -> bool {
     !matches!(state, BackendState::Ready | BackendState::Down | BackendState::Broken)
+}
+
+/// The id of the backend's latest drain.
+pub(super) fn order_id(view: &BackendView) -> Option<&String> {
+    Some(&view.drain.as_ref()?.orders.last()?.id)
 }
 
 /// Returns a function that scales weights proportionally so that none exceeds `limit`.

@@ -2,13 +2,9 @@
 
 use std::{io, path::Path, process::Stdio};
 
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, copy, sink},
-    process::Command,
-};
+use tokio::io::{AsyncRead, AsyncReadExt as _, copy, sink};
 
-use crate::shown;
+use crate::{agent::shell::ShellCommand, shown};
 
 /// The longest output, in bytes: 400 for each backend of a full list.
 const OUTPUT_MAX: u64 = 8 << 20;
@@ -16,29 +12,14 @@ const OUTPUT_MAX: u64 = 8 << 20;
 const ERRORS_MAX: u64 = 16 << 10;
 const SHOWN_MAX: usize = 300;
 
-/// Ends the processes of a command that is given up.
-struct Unfinished(Option<Pid>);
-
-impl Drop for Unfinished {
-    fn drop(&mut self) {
-        if let Some(group) = self.0 {
-            let _ = kill_process_group(group, Signal::KILL); // it may have just ended
-        }
-    }
-}
-
 /// Returns the output of a command that succeeds. Dropping the future ends the command.
 pub(super) async fn run(line: &str, dir: &Path) -> Result<Vec<u8>, String> {
-    let mut command = Command::new("sh");
-    command.args(["-c", line]).current_dir(Path::new(".").join(dir)).env_remove(crate::ca::enrol::VARIABLE);
-    command.process_group(0).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let ran = async {
-        let mut child = command.spawn()?;
-        let mut unfinished = Unfinished(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
-        let (out, err) = child.stdout.take().zip(child.stderr.take()).ok_or(io::ErrorKind::BrokenPipe)?;
+        let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
+        let pipes = command.child.stdout.take().zip(command.child.stderr.take());
+        let (out, err) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
         let (output, last_error) = tokio::try_join!(bounded(out), last_line(err))?;
-        let status = child.wait().await?;
-        unfinished.0 = None;
+        let status = command.wait().await?;
         if status.success() { Ok(output) } else { Err(io::Error::other(format!("{status}{last_error}"))) }
     };
     ran.await.map_err(|error| format!("the command failed: {error}"))

@@ -7,146 +7,91 @@ use std::{
 };
 
 use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 
 use crate::agent::balancers::http::get;
-
-const CLUSTERS_PATH: &str = "/clusters?format=json";
-/// The longest list of clusters in a query, in bytes.
-const FILTER_MAX: usize = 2_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Endpoint {
     /// Active requests and TCP-proxied connections. Idle pooled connections do not count.
     pub(super) open: u64,
-    /// The health status that Envoy last read from the EDS file.
-    pub(super) status: String,
+    pub(super) is_draining: bool,
+    /// The file lacks the endpoint, and Envoy keeps it for as long as its checks pass.
+    pub(super) is_kept: bool,
+    pub(super) zone: Option<String>,
     /// The result of Envoy's active health checks, if any.
     pub(super) is_up: Option<bool>,
 }
 
-impl Endpoint {
-    pub(super) fn is_idle(&self) -> bool {
-        self.status == "DRAINING" && self.open == 0
-    }
-}
-
 /// A pool as Envoy has it.
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub(super) struct LoadedPool {
-    /// The clusters that read the pool: those with that `service_name`, or without one and of that name.
-    pub(super) clusters: Vec<String>,
-    /// One of them has active health checks.
+    /// A cluster reads the pool: one with that `service_name`, or without one and of that name.
+    pub(super) is_read: bool,
+    /// Such a cluster has active health checks.
     pub(super) is_checked: bool,
     /// The endpoints, summed over the clusters.
     pub(super) endpoints: BTreeMap<SocketAddr, Endpoint>,
 }
 
-impl LoadedPool {
-    /// Whether Envoy is known not to check the pool.
-    pub(super) const fn is_unchecked(&self) -> bool {
-        !self.clusters.is_empty() && !self.is_checked
-    }
-}
-
 /// The gauges that show cheaply whether anything has happened.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct ClusterGauges {
-    /// The numbers of each cluster's endpoints: all, healthy, degraded and not yet checked, in Envoy's order.
-    members: BTreeMap<String, Vec<u64>>,
+    /// The lines with the numbers of each cluster's endpoints: all, healthy, degraded and not yet checked.
+    pub(super) members: String,
     uptime: u64,
-    /// The old process of a hot restart still has connections, which it does not show here.
-    pub(super) has_parent: bool,
+    epoch: u64,
+    /// 0 is live, 1 draining, and higher ones are stages of the start. These two are set every few seconds.
+    state: Option<u64>,
+    parent_connections: Option<u64>,
 }
 
 impl ClusterGauges {
     pub(super) async fn read(admin: &str) -> io::Result<Self> {
-        let path =
-            "/stats?usedonly&type=Gauges&filter=membership_%7Cserver.parent_connections%7Cserver.uptime";
+        let path = "/stats?usedonly&type=Gauges&filter=membership_%7Cserver.(parent_c%7Cuptime%7Chot_restart_e%7Cstate)";
         let mut gauges = Self::default();
         for line in String::from_utf8_lossy(&get(admin, path).await?).lines() {
-            let Some((name, Ok(value))) = line.rsplit_once(": ").map(|(name, it)| (name, it.parse())) else {
-                continue;
-            };
-            match (name, name.strip_prefix("cluster.").and_then(|name| name.rsplit_once(".membership_"))) {
-                (_, Some((cluster, _))) => gauges.members.entry(cluster.into()).or_default().push(value),
-                ("server.uptime", _) => gauges.uptime = value,
-                ("server.parent_connections", _) => gauges.has_parent = value > 0,
-                _ => {}
+            let (name, value) = line.rsplit_once(": ").unwrap_or_default();
+            match name {
+                "server.uptime" => gauges.uptime = value.parse().unwrap_or_default(),
+                "server.hot_restart_epoch" => gauges.epoch = value.parse().unwrap_or_default(),
+                "server.state" => gauges.state = value.parse().ok(),
+                "server.parent_connections" => gauges.parent_connections = value.parse().ok(),
+                _ => gauges.members.push_str(line),
             }
         }
         Ok(gauges)
     }
 
-    pub(super) fn clusters(&self) -> usize {
-        self.members.len()
+    /// Whether the old process of a hot restart may still serve. It does not show its requests here.
+    pub(super) fn may_have_parent(&self) -> bool {
+        self.epoch > 0 && (self.parent_connections != Some(0) || !matches!(self.state, Some(0 | 1)))
     }
 
-    pub(super) fn of(&self, cluster: &str) -> Option<&Vec<u64>> {
-        self.members.get(&in_statistics(cluster))
-    }
-
-    /// Whether these are of the same processes and clusters as earlier ones.
-    pub(super) fn continues(&self, earlier: &Self) -> bool {
-        self.uptime >= earlier.uptime
-            && self.has_parent == earlier.has_parent
-            && self.members.keys().eq(earlier.members.keys())
+    /// Whether these are of the same process as earlier ones.
+    pub(super) const fn continues(&self, earlier: &Self) -> bool {
+        self.uptime >= earlier.uptime && self.epoch == earlier.epoch
     }
 }
 
-/// The name of a cluster in Envoy's statistics.
-fn in_statistics(cluster: &str) -> String {
-    cluster.replace(':', "_")
-}
-
-/// The clusters whose panic threshold is 0. Any other uses all its endpoints when few are healthy, even draining ones.
-pub(super) async fn clusters_without_panic(admin: &str) -> io::Result<BTreeSet<String>> {
-    let mut names = BTreeSet::new();
+/// The configuration of every cluster.
+pub(super) async fn cluster_configs(admin: &str) -> io::Result<Vec<Value>> {
+    let mut all = Vec::new();
     for resource in ["static_clusters", "dynamic_active_clusters"] {
-        let path = format!("/config_dump?resource={resource}&mask=cluster.name,cluster.common_lb_config");
-        names.extend(without_panic(&serde_json::from_slice(&get(admin, &path).await?)?));
+        let dump: Value =
+            serde_json::from_slice(&get(admin, &format!("/config_dump?resource={resource}")).await?)?;
+        all.extend(dump["configs"].as_array().into_iter().flatten().map(|config| config["cluster"].clone()));
     }
-    Ok(names)
+    Ok(all)
 }
 
-fn without_panic(dump: &serde_json::Value) -> Vec<String> {
-    let clusters = dump["configs"].as_array().into_iter().flatten().map(|config| &config["cluster"]);
-    // A value of 0 is omitted from the threshold's object.
-    let is_zero = |threshold: &serde_json::Value| {
-        threshold.is_object() && threshold["value"].as_f64().is_none_or(|value| value < 1.0)
-    };
-    let clusters =
-        clusters.filter(|cluster| is_zero(&cluster["common_lb_config"]["healthy_panic_threshold"]));
-    clusters.filter_map(|cluster| Some(cluster["name"].as_str()?.into())).collect()
-}
-
-/// The clusters with active health checks, which only the statistics show.
-pub(super) async fn checked_clusters(admin: &str) -> io::Result<BTreeSet<String>> {
+pub(super) async fn pools(admin: &str) -> io::Result<BTreeMap<String, LoadedPool>> {
+    // Only the statistics show which clusters have active health checks.
+    let counters = get(admin, "/stats?type=Counters&filter=health_check.attempt").await?;
     let name =
         |line: &str| Some(line.strip_prefix("cluster.")?.rsplit_once(".health_check.attempt:")?.0.into());
-    let counters = get(admin, "/stats?type=Counters&filter=health_check.attempt").await?;
-    Ok(String::from_utf8_lossy(&counters).lines().filter_map(name).collect())
-}
-
-pub(super) async fn pools(
-    admin: &str,
-    checked: &BTreeSet<String>,
-) -> io::Result<BTreeMap<String, LoadedPool>> {
-    read(&get(admin, CLUSTERS_PATH).await?, checked)
-}
-
-/// Reads at least these clusters. An Envoy that does not know the filter answers with all.
-pub(super) async fn pools_of(
-    admin: &str,
-    clusters: impl Iterator<Item = &String>,
-    checked: &BTreeSet<String>,
-) -> io::Result<BTreeMap<String, LoadedPool>> {
-    // A dot matches any character, so nothing in a name needs an escape in the pattern or the URL.
-    let pattern = |name: &String| name.replace(|c: char| !c.is_ascii_alphanumeric(), ".");
-    match clusters.map(pattern).collect::<Vec<_>>().join("%7C") {
-        names if names.is_empty() => Ok(BTreeMap::new()),
-        names if names.len() > FILTER_MAX => pools(admin, checked).await,
-        names => read(&get(admin, &format!("{CLUSTERS_PATH}&filter=%5E({names})$")).await?, checked),
-    }
+    let checked = String::from_utf8_lossy(&counters).lines().filter_map(name).collect();
+    read(&get(admin, "/clusters?format=json").await?, &checked)
 }
 
 #[derive(Deserialize)]
@@ -170,6 +115,13 @@ struct Host {
     open: u64,
     #[serde(default)]
     health_status: Health,
+    #[serde(default)]
+    locality: Locality,
+}
+
+#[derive(Default, Deserialize)]
+struct Locality {
+    zone: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -203,6 +155,7 @@ struct Health {
     eds_health_status: String,
     failed_active_health_check: bool,
     pending_active_hc: bool,
+    pending_dynamic_removal: bool,
 }
 
 fn read(answer: &[u8], checked: &BTreeSet<String>) -> io::Result<BTreeMap<String, LoadedPool>> {
@@ -211,24 +164,24 @@ fn read(answer: &[u8], checked: &BTreeSet<String>) -> io::Result<BTreeMap<String
     })?;
     let mut pools = BTreeMap::<_, LoadedPool>::new();
     for cluster in clusters.cluster_statuses {
-        let has_checks = checked.contains(&in_statistics(&cluster.name));
+        let has_checks = checked.contains(&cluster.name.replace(':', "_")); // its name in the statistics
         let name = cluster.eds_service_name.filter(|name| !name.is_empty());
-        let pool = pools.entry(name.unwrap_or_else(|| cluster.name.clone())).or_default();
+        let pool = pools.entry(name.unwrap_or(cluster.name)).or_default();
         pool.is_checked |= has_checks;
-        for Host { address, open, health_status } in cluster.host_statuses {
+        for Host { address, open, health_status, locality } in cluster.host_statuses {
             let Some(address) = address.socket_address else { continue };
             let Ok(ip) = address.address.parse() else { continue };
-            let endpoint = pool.endpoints.entry(SocketAddr::new(ip, address.port_value)).or_default();
+            let new = Endpoint { is_draining: true, zone: locality.zone, ..Endpoint::default() };
+            let endpoint = pool.endpoints.entry(SocketAddr::new(ip, address.port_value)).or_insert(new);
             endpoint.open += open;
             // The clusters load a file one after the other. One that still uses the endpoint decides.
-            if matches!(endpoint.status.as_str(), "" | "DRAINING") {
-                endpoint.status = health_status.eds_health_status;
-            }
+            endpoint.is_draining &= health_status.eds_health_status == "DRAINING";
+            endpoint.is_kept |= health_status.pending_dynamic_removal;
             let is_up = (has_checks && !health_status.pending_active_hc)
                 .then_some(!health_status.failed_active_health_check);
             endpoint.is_up = endpoint.is_up.max(is_up);
         }
-        pool.clusters.push(cluster.name);
+        pool.is_read = true;
     }
     Ok(pools)
 }
@@ -252,11 +205,11 @@ mod tests {
         for (checks, is_up) in [("", [None; 2]), ("web", [Some(false), Some(true)])] {
             let [busy, idle] = is_up;
             let web = &read(CLUSTERS.as_bytes(), &[checks.into()].into()).unwrap()["web"];
-            let busy = Endpoint { open: 2, status: "DRAINING".into(), is_up: busy };
-            let idle = Endpoint { open: 0, status: "HEALTHY".into(), is_up: idle };
+            let busy = Endpoint { open: 2, is_draining: true, is_up: busy, ..Endpoint::default() };
+            let idle = Endpoint { is_up: idle, ..Endpoint::default() };
             let expected = [(key("127.0.0.1:42001"), busy), (key("[::1]:42002"), idle)];
             assert_eq!(web.endpoints, BTreeMap::from(expected));
-            assert_eq!(web.is_unchecked(), checks.is_empty());
+            assert_eq!(web.is_checked, !checks.is_empty());
         }
     }
 }

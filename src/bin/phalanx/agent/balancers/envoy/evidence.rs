@@ -1,14 +1,15 @@
-//! Turns the state of Envoy's endpoints into the report on each backend.
+//! Gathers the facts on each backend from Envoy's endpoints and its sockets.
 
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use phalanx::lb::BalancerCondition;
 
-use super::{Envoy, eds, pool::PoolFile};
-use crate::agent::balancers::{
-    findings::Finding,
-    report::{BalancerReport, Gate},
-    target::DesiredBackend,
+use super::{Envoy, endpoints_file::PoolFile, processes::EnvoyProcesses};
+use crate::agent::{
+    balancers::{
+        findings::Finding, ledger::Upstream, report::BalancerReport, target::DesiredBackend, witness::Gate,
+    },
+    clock,
 };
 
 /// Envoy loads a file within milliseconds. After this long it is taken not to watch it.
@@ -18,75 +19,88 @@ pub(super) fn unread(pool: &str) -> String {
     format!("no cluster of Envoy has the name or the service_name {pool:?}")
 }
 
+pub(super) const BY_COUNTERS: &str = "only Envoy's own counters were read, which miss a request that waits for its \
+    connection or began before a change of its cluster or zone";
+
 impl Envoy {
-    /// `fault` says why the files cannot be written. With `only`, no other backend has changed in the fleet.
-    pub(super) fn report(&mut self, fault: Option<&str>, mut only: Option<&BTreeSet<String>>) {
+    /// `fault` says why the files cannot be written.
+    pub(super) fn report(&mut self, fault: Option<&str>) {
         if !self.is_steered {
             return self.bridge.report_unsteered();
         }
-        for pool in self.pools.values_mut() {
-            let trouble = fault.map(Into::into).or_else(|| pool.find_trouble(self.bridge.is_observing()));
-            if std::mem::take(&mut pool.needs_full_report) || pool.trouble != trouble {
-                (pool.trouble, only) = (trouble, None);
-            }
+        if self.bridge.awaited_after().is_some() || self.bridge.witness.ledger.has_history() {
+            self.take_census();
         }
-        match only {
-            Some(names) if names.is_empty() => {}
-            Some(names) if self.bridge.scopes.is_empty() => {
-                let mut report = BalancerReport::default();
-                for pool in self.pools.values() {
-                    for target in names.iter().filter_map(|name| pool.find(name)) {
-                        self.report_listed(&mut report, pool, target);
-                    }
-                }
-                self.bridge.cannot_close(&mut report);
-                self.bridge.report_part(names, report);
-            }
-            _ => self.report_all(),
-        }
-    }
-
-    fn report_all(&mut self) {
         let mut report = BalancerReport::default();
-        report.view.servers =
-            self.pools.values().flat_map(|pool| &pool.listed).map(|it| it.server()).collect();
         report.view.pools = Some(self.pools.keys().cloned().collect());
-        for pool in self.pools.values() {
-            for target in &pool.listed {
-                self.report_listed(&mut report, pool, target);
+        for file in self.pools.values() {
+            let trouble = fault.map(Into::into).or_else(|| self.trouble(file));
+            for target in &file.pool.listed {
+                self.report_listed(&mut report, file, target, trouble.as_ref());
             }
-            for (address, backend) in &pool.addresses {
-                let target = pool.find(backend);
-                if target.is_none_or(|target| target.address != Some(*address)) {
-                    let (open, gate) = self.load(pool, *address);
-                    let target = target.or(self.bridge.targets().get(backend).map(AsRef::as_ref));
-                    let server = target.map_or((pool.name.clone(), backend.clone()), DesiredBackend::in_pool);
-                    self.bridge.count(&mut report, &server, open, &gate);
-                }
+            if file.pool.loaded.is_read {
+                report.former = report.former.max(self.gate(file, None, trouble.as_ref()));
             }
-            report.add_fault(BalancerCondition::Outdated, pool.trouble.clone());
+            report.add_fault(BalancerCondition::Outdated, trouble);
         }
-        self.bridge.cannot_close(&mut report);
         self.bridge.report(report);
     }
 
-    fn report_listed(&self, report: &mut BalancerReport, pool: &PoolFile, target: &DesiredBackend) {
-        let (backend, name) = (|| target.name.clone(), &pool.name);
-        let Some(address) = target.address else {
-            report.view.differs.insert(backend(), format!("{name} lacks it: its address is not known"));
-            return self.bridge.count(report, &target.in_pool(), 0, &Gate::Closed);
-        };
-        let (open, gate) = self.load(pool, address);
-        self.bridge.count(report, &target.in_pool(), open, &gate);
-        if let Some(difference) = pool.difference.as_ref().or(pool.trouble.as_ref()) {
-            let status = if self.bridge.is_observing() {
-                format!(", with it {}", eds::status(target))
-            } else {
-                String::new()
-            };
-            report.view.differs.insert(backend(), format!("{difference}{status}"));
+    /// The reason why Envoy does not have a pool as the fleet wants it.
+    fn trouble(&self, PoolFile { name, pool, difference, file, .. }: &PoolFile) -> Option<String> {
+        if !pool.loaded.is_read {
+            return (!pool.listed.is_empty()).then(|| unread(name));
         }
-        let Some(is_up) = pool.loaded.endpoints.get(&address).and_then(|endpoint| endpoint.is_up) else {
+        if self.bridge.is_observing() || (pool.listed.is_empty() && difference.is_some()) {
+            return None;
+        }
+        let is_late = !pool.is_loaded() && self.changed_at.elapsed() >= LOADS_WITHIN;
+        difference
+            .clone()
+            .or_else(|| is_late.then(|| format!("Envoy has not loaded {}", file.path().display())))
+    }
+
+    /// Envoy keeps idle connections to the endpoints that it has, so its own counters stand for the sockets of those.
+    fn take_census(&mut self) {
+        self.processes.search(&self.settings.endpoints);
+        let mut census = self.processes.census().unwrap_or_default();
+        census.open.retain(|upstream| !self.has_endpoint(upstream.remote));
+        for PoolFile { pool, .. } in self.pools.values() {
+            let is_listed = |address| pool.listed.iter().any(|target| target.address == Some(address));
+            for (&remote, _) in pool.written.iter().filter(|(at, serves)| !**serves && !is_listed(**at)) {
+                census.open.extend((0..pool.open(remote)).map(|id| Upstream { remote, id }));
+            }
+        }
+        let is_loaded = self.pools.values().all(|it| it.pool.is_settled());
+        self.bridge.witness.count(census, is_loaded, clock::now());
+    }
+
+    fn has_endpoint(&self, address: SocketAddr) -> bool {
+        self.pools.values().any(|file| file.pool.loaded.endpoints.contains_key(&address))
+    }
+
+    fn report_listed(
+        &self,
+        report: &mut BalancerReport,
+        file: &PoolFile,
+        target: &DesiredBackend,
+        trouble: Option<&String>,
+    ) {
+        let backend = || target.name.clone();
+        let open = target.address.map_or(0, |address| file.pool.open(address));
+        self.bridge.count(report, &target.in_pool(), open, &self.gate(file, Some(target), trouble));
+        report.view.servers.push(target.server());
+        let Some(address) = target.address else {
+            report
+                .view
+                .differs
+                .insert(backend(), format!("{} lacks it: its address is not known", file.name));
+            return;
+        };
+        if let Some(difference) = file.difference.as_ref().or(trouble) {
+            self.bridge.differ(report, target, difference);
+        }
+        let Some(is_up) = file.pool.loaded.endpoints.get(&address).and_then(|endpoint| endpoint.is_up) else {
             return;
         };
         // The result is shared for all pools of the backend, so it fails only if it does in each.
@@ -95,36 +109,24 @@ impl Envoy {
             report.findings.insert(backend(), Finding { is_up, reason, pool: None, address: Some(address) });
         }
         if !is_up && target.is_ready() {
-            report.view.unusable.insert(backend(), format!("Envoy's own checks fail in {name}"));
+            report.view.unusable.insert(backend(), format!("Envoy's own checks fail in {}", file.name));
         }
     }
 
-    /// The open requests at an address of a pool, and whether more can begin.
-    fn load(&self, pool: &PoolFile, address: SocketAddr) -> (u64, Gate) {
-        let endpoint = pool.loaded.endpoints.get(&address);
-        // In a panic Envoy uses every endpoint that it has.
-        let is_open = endpoint.is_some_and(|it| {
-            it.status != "DRAINING" || (pool.may_panic && pool.addresses.contains_key(&address))
-        });
-        let gate = match &pool.trouble {
-            _ if self.gauges.has_parent => {
-                Gate::Unknown("the old process of a hot restart still has connections".into())
-            }
-            Some(cause) if is_open || pool.loaded.clusters.is_empty() => Gate::Unknown(cause.clone()),
-            _ if is_open => Gate::Open(None),
-            _ => Gate::Closed,
-        };
-        (endpoint.map_or(0, |endpoint| endpoint.open), gate)
-    }
-}
-
-impl PoolFile {
-    /// The reason why Envoy does not have the pool as the fleet wants it.
-    fn find_trouble(&self, is_observing: bool) -> Option<String> {
-        let is_late = self.lags_since.is_some_and(|since| self.read_at >= since + LOADS_WITHIN);
-        (self.loaded.clusters.is_empty().then(|| unread(&self.name)))
-            .or_else(|| self.difference.clone().filter(|_| !is_observing))
-            .filter(|_| !self.listed.is_empty())
-            .or_else(|| is_late.then(|| format!("Envoy has not loaded {}", self.file.path().display())))
+    /// Whether a request can begin to a listed backend of a pool, or else to one that has left it.
+    fn gate(&self, file: &PoolFile, target: Option<&DesiredBackend>, trouble: Option<&String>) -> Gate {
+        let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
+        if !sees_sockets && self.gauges.may_have_parent() {
+            return Gate::Unknown("the old process of a hot restart may still serve".into());
+        }
+        if !target.map_or(file.pool.is_loaded(), |target| file.pool.is_closed(target)) {
+            return trouble.cloned().map_or(Gate::Open(None), Gate::Unknown);
+        }
+        let address = target.and_then(|target| target.address);
+        if sees_sockets && !address.is_some_and(|address| self.has_endpoint(address)) {
+            Gate::Closed
+        } else {
+            Gate::Unproven(BY_COUNTERS.into())
+        }
     }
 }

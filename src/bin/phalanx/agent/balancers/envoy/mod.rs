@@ -1,30 +1,33 @@
-//! Drives an Envoy through endpoint (EDS) files, and reads back its checks and active requests.
+//! Drives an Envoy through endpoint (EDS) files, and reads back its endpoints, checks and connections.
 //!
-//! `pool` writes one file, `polling` asks Envoy, and `evidence` reports.
+//! `pool` decides what a file has, `endpoints_file` writes it, `polling` asks Envoy, and `evidence` reports.
 
 mod admin;
 mod eds;
+mod endpoints_file;
 mod evidence;
+mod examine;
 mod polling;
 mod pool;
+mod processes;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
     fs, io,
-    path::{Path, PathBuf},
+    net::SocketAddr,
+    path::PathBuf,
 };
 
 use phalanx::lb::BalancerCondition;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use self::{
-    admin::{ClusterGauges, LoadedPool},
-    pool::PoolFile,
-};
+pub(super) use self::examine::examine;
+use self::{admin::ClusterGauges, eds::Parting, endpoints_file::PoolFile, processes::EnvoyProcesses};
 use crate::agent::{
-    balancers::{bridge::Bridge, desired::DesiredChanges, file, target::DesiredBackend},
-    input::path_below,
+    balancers::{bridge::Bridge, target::DesiredBackend},
+    clock,
 };
 
 /// An `[[envoy]]` table.
@@ -47,38 +50,11 @@ fn name() -> String {
 }
 
 impl EnvoySettings {
-    pub(in crate::agent) fn below(mut self, dir: &Path) -> Self {
-        self.endpoints = path_below(dir, &self.endpoints);
-        self
-    }
-
     /// The pool of a listed backend. A backend that names none has one only if there is a single pool.
     fn pool_of<'a>(&'a self, target: &'a DesiredBackend) -> Option<&'a String> {
         let only = self.pools.first().filter(|_| self.pools.len() == 1);
         target.pool.as_ref().or(only).filter(|_| target.is_listed)
     }
-}
-
-/// Returns a warning for each thing that the agent could not do.
-pub(super) async fn examine(settings: &EnvoySettings) -> Vec<String> {
-    let (admin, mut warnings) = (&settings.admin, Vec::new());
-    match admin::pools(admin, &BTreeSet::new()).await {
-        _ if admin.contains('/') => warnings.push(format!("admin = {admin:?} is a URL; write HOST:PORT")),
-        Err(error) => {
-            warnings.push(format!("Envoy does not answer at {admin} ({error}); drains wait until it does"));
-        }
-        Ok(loaded) => {
-            let unread = settings.pools.iter().filter(|pool| !loaded.contains_key(*pool));
-            warnings.extend(unread.map(|pool| evidence::unread(pool)));
-        }
-    }
-    // The agent creates the directory, so the nearest one that exists decides.
-    let file = settings.endpoints.join("*.json");
-    let first_new = file
-        .ancestors()
-        .find(|path| path.parent().is_none_or(|dir| dir.as_os_str().is_empty() || dir.exists()));
-    warnings.extend(first_new.and_then(file::unwritable));
-    warnings.into_iter().map(|warning| format!("{}: {warning}", settings.name)).collect()
 }
 
 struct Envoy {
@@ -87,17 +63,21 @@ struct Envoy {
     pools: BTreeMap<String, PoolFile>,
     /// The pools have had the fleet's state.
     is_steered: bool,
+    /// The list or Envoy's endpoints may have changed since the files were rendered.
+    is_stale: bool,
     gauges: ClusterGauges,
-    /// From the last read of everything: its time, the clusters with health checks, and the number of endpoints. The time is
-    /// `None` after a fault.
+    /// When the endpoints were last read, and their number. The time is `None` after a fault.
     read_at: Option<Instant>,
-    checked: BTreeSet<String>,
     size: usize,
-    /// Envoy has answered this run of the agent. Until then, a closed port may as well be a wrong one.
+    /// The gauges' numbers of endpoints at that time; empty once someone has asked for fresh counts.
+    members_read: String,
+    /// When Envoy last started, or a pool that it had loaded changed.
+    changed_at: Instant,
+    /// Envoy has answered since the agent started or saw it stop, so it may have requests open.
     has_answered: bool,
-    /// The clusters that are known never to panic, and when that was read.
-    calm: Option<(BTreeSet<String>, Instant)>,
-    fault: Option<String>,
+    processes: EnvoyProcesses,
+    /// The addresses that an order takes out of one pool and leaves in another. A socket does not show its pool.
+    shared: BTreeSet<SocketAddr>,
 }
 
 pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
@@ -107,31 +87,34 @@ pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
         pools: settings.pools.iter().map(pool).collect(),
         settings,
         is_steered: false,
+        is_stale: true,
         gauges: ClusterGauges::default(),
         read_at: None,
-        checked: BTreeSet::new(),
+        members_read: String::new(),
+        changed_at: clock::now(),
         size: 0,
         has_answered: false,
-        calm: None,
-        fault: None,
+        processes: EnvoyProcesses::default(),
+        shared: BTreeSet::new(),
     };
-    if let Err(error) = envoy.make_files() {
-        envoy.warn(unwritable(&error));
-    }
+    let fault = envoy.make_files().err().map(unwritable);
+    envoy.bridge.log(fault);
     // Before the first write, or a restart of the agent would lift the verdicts for a moment.
-    let _ = envoy.read(&BTreeSet::new(), false).await; // the first poll reports a fault
+    envoy.has_answered = envoy.read(false).await.is_ok(); // the first poll reports a fault
+    for file in envoy.pools.values_mut() {
+        file.pool.adopt_loaded();
+    }
     loop {
         envoy.poll().await;
         if !envoy.bridge.wait(envoy.pause()).await {
             break;
         }
     }
-    if let Err(error) = envoy.lift_verdicts() {
-        envoy.warn(unwritable(&error));
-    }
+    let fault = envoy.lift_verdicts().err().map(unwritable);
+    envoy.bridge.log(fault);
 }
 
-fn unwritable(error: &io::Error) -> String {
+fn unwritable(error: impl Display) -> String {
     format!("cannot write the endpoint files: {error}")
 }
 
@@ -143,86 +126,97 @@ impl Envoy {
         }
         fs::create_dir_all(&self.settings.endpoints)?;
         for (name, pool) in self.pools.iter_mut().filter(|(_, pool)| !pool.file.path().exists()) {
-            pool.file.settle(eds::endpoints(name, &[]).as_bytes())?;
+            pool.file.settle(eds::endpoints(name, &[], &Parting::new()).as_bytes())?;
         }
         Ok(())
     }
 
     async fn poll(&mut self) {
-        let (queries, changes) = (self.bridge.take_queries(), self.bridge.refresh());
-        let written = match &changes {
-            Some(changes) => self.follow(changes),
-            None if self.bridge.is_adrift() => self.lift_verdicts(),
-            None => Ok(()),
+        let queries = self.bridge.take_queries();
+        let has_changed = self.bridge.refresh();
+        let written = match has_changed {
+            Some(has_changed) => self.follow(has_changed),
+            None if self.bridge.is_adrift() => self.lift_verdicts().map(|()| false),
+            None => Ok(false),
         };
-        let (mut fault, mut awaited) =
-            (written.err().map(|error| unwritable(&error)), self.bridge.awaited_drains());
-        awaited.extend(changes.iter().flat_map(|changes| &changes.states).cloned());
-        match self.read(&awaited, !queries.is_empty()).await {
-            Ok(has_read_all) => {
+        let has_news = has_changed != Some(false) || !matches!(written, Ok(false));
+        let mut fault = written.err().map(unwritable);
+        match self.read(!queries.is_empty()).await {
+            Ok(has_read) => {
                 self.has_answered = true;
-                let is_partial = !has_read_all && changes.is_none_or(|changes| !changes.has_others);
-                self.report(fault.as_deref(), is_partial.then_some(&awaited));
-            }
-            Err(error) => fault = fault.clone().or(Some(self.on_silence(&error, fault.as_deref()))),
-        }
-        match fault {
-            Some(fault) => self.warn(fault),
-            None => self.fault = None,
-        }
-    }
-
-    /// Gives each pool its backends, and writes the files that are out of date.
-    fn follow(&mut self, changes: &DesiredChanges) -> io::Result<()> {
-        if changes.has_others || !changes.states.iter().all(|name| self.follow_one(name)) {
-            let has = |it: &DesiredBackend| {
-                self.settings.pool_of(it).is_some_and(|pool| self.pools.contains_key(pool))
-            };
-            let mut listed: HashMap<_, _> =
-                self.settings.pools.iter().map(|pool| (pool.as_str(), Vec::new())).collect();
-            for target in self.bridge.listed_targets(changes, has) {
-                if let Some(pool) =
-                    self.settings.pool_of(&target).and_then(|pool| listed.get_mut(pool.as_str()))
-                {
-                    pool.push(target);
+                if has_news || has_read || self.bridge.awaited_after().is_some() {
+                    self.report(fault.as_deref());
                 }
             }
-            for (name, pool) in &mut self.pools {
-                pool.set_listed(listed.remove(name.as_str()).unwrap_or_default());
+            Err(error) => {
+                let silence = self.on_silence(&error, fault.as_deref());
+                fault.get_or_insert(silence);
             }
-            self.is_steered = true;
         }
-        self.pools.values_mut().try_for_each(|pool| pool.update(&self.bridge.node))
+        self.bridge.log(fault);
     }
 
-    /// Gives a backend's pools its new state. Returns `false` if that is not enough.
-    fn follow_one(&mut self, name: &str) -> bool {
-        let target = self
-            .bridge
-            .targets()
-            .get(name)
-            .filter(|it| it.address.is_some() && self.bridge.scopes.is_empty());
-        let Some(target) = target else { return false };
-        target.in_each_pool().all(|target| {
-            let pool = self.settings.pool_of(&target).and_then(|pool| self.pools.get_mut(pool));
-            pool.is_none_or(|pool| pool.replace(target))
-        })
+    /// Renders the files that are out of date, and returns whether that has changed anything.
+    fn follow(&mut self, has_changed: bool) -> io::Result<bool> {
+        if has_changed {
+            self.list_backends();
+        }
+        let sees_sockets = matches!(self.processes, EnvoyProcesses::Seen(_));
+        let is_counted =
+            |address: &SocketAddr| self.has_answered && (!sees_sockets || self.shared.contains(address));
+        let mut has_rendered = false;
+        for file in self.pools.values_mut() {
+            let was_touched = file.file.is_touched();
+            if was_touched || self.is_stale {
+                let was_loaded = file.pool.is_loaded();
+                let difference = file.write(&self.bridge.node, is_counted)?;
+                has_rendered |= difference != file.difference || was_loaded != file.pool.is_loaded();
+                file.difference = difference;
+            }
+        }
+        self.is_stale = false;
+        if has_rendered {
+            self.changed_at = clock::now();
+        }
+        Ok(has_rendered)
+    }
+
+    /// Gives each pool its backends.
+    fn list_backends(&mut self) {
+        let has =
+            |it: &DesiredBackend| self.settings.pool_of(it).is_some_and(|pool| self.pools.contains_key(pool));
+        let mut targets = self.bridge.listed_targets(has);
+        targets.retain(|target| has(target));
+        let addresses = || targets.iter().filter_map(|target| Some((target.address?, target)));
+        self.bridge.witness.ledger.set_listed(addresses().map(|(at, it)| (at, it.name.clone())).collect());
+        let [ordered, others]: [BTreeSet<_>; 2] = [true, false].map(|is_ordered| {
+            addresses().filter(|(_, it)| it.is_ordered() == is_ordered).map(|(at, _)| at).collect()
+        });
+        self.shared = &ordered & &others;
+        for file in self.pools.values_mut() {
+            file.pool.listed.clear();
+        }
+        for target in targets {
+            if let Some(file) = self.settings.pool_of(&target).and_then(|pool| self.pools.get_mut(pool)) {
+                file.pool.listed.push(target);
+            }
+        }
+        self.is_stale = true;
+        self.is_steered = true;
     }
 
     /// Reports an Envoy that has not answered, and returns the text for the log. `fault` says why the files cannot be written.
     fn on_silence(&mut self, error: &io::Error, fault: Option<&str>) -> String {
         self.read_at = None;
-        if error.kind() != io::ErrorKind::ConnectionRefused || !self.has_answered {
+        if !self.processes.are_gone(&self.settings.endpoints) {
             let why = format!("Envoy does not answer at {}: {error}", self.settings.admin);
             self.bridge.report_silence(BalancerCondition::Unreachable, why);
             return format!("Envoy does not answer, and drains wait for it: {error}");
         }
         // A stopped Envoy has no connections and reads the files when it starts.
-        self.calm = None;
-        for pool in self.pools.values_mut().filter(|pool| !pool.loaded.endpoints.is_empty()) {
-            pool.set_loaded(LoadedPool { endpoints: BTreeMap::new(), ..pool.loaded.clone() });
-            pool.set_calm(&BTreeSet::new());
-            pool.lags_since = None;
+        if std::mem::take(&mut self.has_answered) {
+            self.pools.values_mut().for_each(|file| file.pool.forget_endpoints());
+            self.is_stale = true;
         }
         match fault {
             Some(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
@@ -233,14 +227,9 @@ impl Envoy {
     }
 
     fn lift_verdicts(&mut self) -> io::Result<()> {
-        self.pools.values_mut().filter(|_| !self.bridge.is_observing()).try_for_each(PoolFile::lift_verdicts)
-    }
-
-    /// Logs a fault unless it repeats the previous one.
-    fn warn(&mut self, fault: String) {
-        if self.fault.as_ref() != Some(&fault) {
-            tracing::warn!(envoy = self.bridge.balancer.name(), "{fault}");
-            self.fault = Some(fault);
+        if self.bridge.is_observing() {
+            return Ok(());
         }
+        self.pools.values_mut().try_for_each(PoolFile::lift_verdicts)
     }
 }

@@ -1,5 +1,5 @@
 //! Reads from HAProxy's configuration files what its runtime socket does not tell: the servers' configured addresses, and
-//! the sections that keep clients on a server.
+//! the settings that the agent relies on.
 //!
 //! HAProxy takes a server's port from its row in the state file, and a row cannot omit it. With the configured port at
 //! hand, a row does not undo an edit of the configuration. A server whose line is not plain stays unknown.
@@ -12,7 +12,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::report::{Row, ServerId};
+use super::report::{AdminState, Row, ServerId};
+use crate::agent::balancers::process::HostProcess;
 
 /// The host and port of a `server` line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +24,6 @@ pub(super) struct ServerLine {
 
 impl ServerLine {
     fn read(address: &str) -> Option<Self> {
-        let address = address.trim_matches(['"', '\'']);
         let address = address.strip_prefix("ipv4@").or(address.strip_prefix("ipv6@")).unwrap_or(address);
         let (host, port) = address.rsplit_once(':')?;
         // `+80` is an offset from the client's port.
@@ -57,7 +57,19 @@ pub(super) enum Persistence {
     Forced,
 }
 
-#[derive(Debug, Default)]
+/// The settings of a `backend` or `listen` section, with those of its `defaults`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Section {
+    pub(super) persistence: Persistence,
+    /// It has `load-server-state-from-file global`.
+    pub(super) loads_state: bool,
+    /// A server has `on-marked-down`, whose only action is `shutdown-sessions`.
+    pub(super) shuts_sessions_down: bool,
+    /// The `init-addr` of its slots does not begin with `last`.
+    pub(super) forgets_slots: bool,
+}
+
+#[derive(Default)]
 pub(super) struct ConfigFiles {
     /// The files and directories that HAProxy was started with.
     paths: Vec<PathBuf>,
@@ -65,22 +77,24 @@ pub(super) struct ConfigFiles {
     stamps: Vec<(PathBuf, SystemTime, u64)>,
     /// `None` for a server that is defined more than once, as under `.if`.
     servers: BTreeMap<ServerId, Option<ServerLine>>,
-    pub(super) persistence: BTreeMap<String, Persistence>,
+    /// Empty if the files cannot be read.
+    pub(super) sections: BTreeMap<String, Section>,
+    /// The `server-state-file`, below the `server-state-base`.
+    pub(super) state_file: Option<PathBuf>,
+    /// With `zero-warning` or `-dW`, HAProxy does not start if a row of the state file makes it warn.
+    pub(super) forbids_warnings: bool,
+    has_flag_against_warnings: bool,
 }
 
 impl ConfigFiles {
-    /// Takes the paths from the setting, or else from the command line of the process.
-    pub(super) fn locate(&mut self, setting: Option<&Path>, process: Option<u32>) {
-        let of_process = || {
-            let dir = PathBuf::from(format!("/proc/{}", process?));
-            let arguments = fs::read_to_string(dir.join("cmdline")).ok()?;
-            // An unreadable working directory leaves relative paths unreadable.
-            let cwd = fs::read_link(dir.join("cwd")).unwrap_or_else(|_| dir.join("cwd"));
-            Some(files_in(&arguments).map(|file| cwd.join(file)).collect())
-        };
-        if let Some(paths) = setting.map(|path| vec![path.into()]).or_else(of_process) {
+    /// Takes the paths from the setting, or else from the command line of the worker.
+    pub(super) fn locate(&mut self, setting: Option<&Path>, worker: Option<HostProcess>) {
+        if let Some(paths) = setting.map(|path| vec![path.into()]).or_else(|| worker.map(paths_of)) {
             self.paths = paths;
         }
+        self.has_flag_against_warnings = worker.is_some_and(|it| it.words().iter().any(|word| word == "-dW"));
+        self.stamps.clear();
+        self.refresh();
     }
 
     /// Reads the files again if they have changed, and returns whether they have.
@@ -104,7 +118,7 @@ impl ConfigFiles {
         if is_changed {
             let texts = stamps.iter().filter_map(|(file, ..)| fs::read(file).ok());
             let text: String = texts.map(|text| String::from_utf8_lossy(&text).into_owned() + "\n").collect();
-            (self.servers, self.persistence) = (servers(&text), persistence(&text));
+            self.parse(&text);
             self.stamps = stamps;
         }
         is_changed
@@ -120,10 +134,84 @@ impl ConfigFiles {
         self.stamps.iter().all(|(_, modified, _)| modified.elapsed().is_ok_and(|age| age >= uptime))
     }
 
+    /// The state in which a row lets a server start that is to be in `state`. HAProxy warns of a row that enables a
+    /// `disabled` server, and 2.6 of one with `drain`; none warns of `maint`.
+    pub(super) fn start_for(&self, row: &Row, state: AdminState) -> AdminState {
+        let is_enabling = self.forbids_warnings && row.is_disabled();
+        let may_forbid = self.forbids_warnings || self.sections.is_empty();
+        if is_enabling || (may_forbid && state == AdminState::Drain) { AdminState::Maint } else { state }
+    }
+
+    fn parse(&mut self, text: &str) {
+        let lines: Vec<Vec<_>> = text.lines().map(words).collect();
+        let value = |keyword| lines.iter().rfind(|words| words.first() == Some(&keyword))?.get(1);
+        let base = Path::new(value("server-state-base").unwrap_or(&""));
+        self.state_file = value("server-state-file").map(|file| base.join(file));
+        self.forbids_warnings = self.has_flag_against_warnings || lines.contains(&vec!["zero-warning"]);
+        self.sections.clear();
+        self.servers.clear();
+        let mut defaults = BTreeMap::<&str, Section>::new();
+        // `peers` and `ring` have `server` lines too.
+        let is_head = |words: &[&str]| {
+            matches!(words, ["defaults" | "backend" | "listen" | "frontend" | "peers" | "ring", ..])
+        };
+        for lines in lines.chunk_by(|_, next| !is_head(next)) {
+            let from = match lines[0][..] {
+                [.., "from", name] => defaults.get(name),
+                ["defaults", ..] => None,
+                _ => defaults.get(""),
+            };
+            let mut section = from.cloned().unwrap_or_default();
+            for words in lines {
+                section.read(words);
+            }
+            match lines[0][..] {
+                // The latest `defaults` applies to the sections that name none.
+                ["defaults", ..] => {
+                    defaults.extend(["", lines[0].get(1).unwrap_or(&"")].map(|it| (it, section.clone())));
+                }
+                ["backend" | "listen", pool, ..] => {
+                    self.sections.insert(pool.into(), section);
+                    self.read_servers(pool, lines);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn read_servers(&mut self, pool: &str, lines: &[Vec<&str>]) {
+        for words in lines {
+            let (names, address) = match words[..] {
+                ["server", name, address, ..] => (vec![name.to_owned()], address),
+                ["server-template", prefix, range, address, ..] => {
+                    let (first, last) = range.split_once('-').unwrap_or(("1", range));
+                    let numbers =
+                        first.parse::<u16>().ok().zip(last.parse().ok()).into_iter().flat_map(|(a, b)| a..=b);
+                    (numbers.map(|number| format!("{prefix}{number}")).collect(), address)
+                }
+                _ => continue,
+            };
+            for name in names {
+                let known = self.servers.entry((pool.into(), name.into()));
+                known.and_modify(|line| *line = None).or_insert_with(|| ServerLine::read(address));
+            }
+        }
+    }
+
     #[cfg(test)]
     pub(super) fn of(text: &str) -> Self {
-        Self { servers: servers(text), ..Self::default() }
+        let mut config = Self::default();
+        config.parse(text);
+        config
     }
+}
+
+/// The configuration files on a process's command line.
+pub(super) fn paths_of(process: HostProcess) -> Vec<PathBuf> {
+    let arguments = fs::read_to_string(process.path("cmdline")).unwrap_or_default();
+    // An unreadable working directory leaves relative paths unreadable.
+    let cwd = fs::read_link(process.path("cwd")).unwrap_or_else(|_| process.path("cwd"));
+    files_in(&arguments).map(|file| cwd.join(file)).collect()
 }
 
 /// The configuration files among NUL-separated arguments: each after `-f`, and all after `--`.
@@ -133,61 +221,32 @@ fn files_in(arguments: &str) -> impl Iterator<Item = &str> {
     flagged.chain(all().skip_while(|argument| *argument != "--").skip(1)).filter(|file| !file.is_empty())
 }
 
-/// The persistence of each section. That of any `defaults` counts for all later sections, which errs towards waiting.
-fn persistence(text: &str) -> BTreeMap<String, Persistence> {
-    let (mut sections, mut defaults, mut section) = (BTreeMap::new(), Persistence::None, None);
-    for line in text.lines() {
-        let words: Vec<_> = line.split('#').next().unwrap_or_default().split_whitespace().take(2).collect();
-        let found = match words[..] {
-            ["backend" | "listen", name] => {
-                section = Some(name.trim_matches(['"', '\'']));
-                defaults
-            }
-            ["defaults" | "frontend", ..] => {
-                section = None;
-                continue;
-            }
-            ["cookie" | "use-server" | "persist", _] | ["stick", "on" | "match"] => Persistence::Sticky,
-            ["option", "persist"] | ["force-persist", _] => Persistence::Forced,
-            _ => continue,
-        };
-        let known = match section {
-            Some(name) => sections.entry(name.to_owned()).or_default(),
-            None => &mut defaults,
-        };
-        *known = found.max(*known);
-    }
-    sections
+/// The words of a line, without its comment and their quotes.
+fn words(line: &str) -> Vec<&str> {
+    let words = line.split('#').next().unwrap_or_default().split_whitespace();
+    words.map(|word| word.trim_matches(['"', '\''])).collect()
 }
 
-fn servers(text: &str) -> BTreeMap<ServerId, Option<ServerLine>> {
-    let (mut servers, mut section) = (BTreeMap::new(), None);
-    for line in text.lines() {
-        let words: Vec<_> = line.split('#').next().unwrap_or_default().split_whitespace().take(4).collect();
-        let (names, address) = match words[..] {
-            ["backend" | "listen", name, ..] => {
-                section = Some(name.trim_matches(['"', '\'']));
-                continue;
+impl Section {
+    fn read(&mut self, words: &[&str]) {
+        let persistence = match words {
+            ["cookie" | "use-server" | "persist", _, ..] | ["stick", "on" | "match", ..] => {
+                Persistence::Sticky
             }
-            // These sections have `server` lines too.
-            ["peers" | "ring" | "frontend" | "defaults", ..] => {
-                section = None;
-                continue;
-            }
-            ["server", name, address, ..] => (vec![name.trim_matches(['"', '\'']).to_owned()], address),
-            ["server-template", prefix, range, address] => {
-                let (first, last) = range.split_once('-').unwrap_or(("1", range));
-                let numbers =
-                    first.parse::<u16>().ok().zip(last.parse().ok()).into_iter().flat_map(|(a, b)| a..=b);
-                (numbers.map(|number| format!("{prefix}{number}")).collect(), address)
-            }
-            _ => continue,
+            ["option", "persist"] | ["force-persist", ..] => Persistence::Forced,
+            _ => Persistence::None,
         };
-        for place in names.into_iter().filter_map(|name| Some((section?.into(), name.into()))) {
-            servers.entry(place).and_modify(|line| *line = None).or_insert_with(|| ServerLine::read(address));
+        self.persistence = self.persistence.max(persistence);
+        self.shuts_sessions_down |= words.contains(&"on-marked-down");
+        if let ["load-server-state-from-file", source] = words {
+            self.loads_state = *source == "global";
+        }
+        if let Some([_, methods]) = words.windows(2).find(|pair| pair[0] == "init-addr")
+            && (words[0] == "default-server" || words.iter().any(|word| word.contains(".invalid")))
+        {
+            self.forgets_slots = !methods.starts_with("last");
         }
     }
-    servers
 }
 
 #[cfg(test)]
@@ -199,8 +258,8 @@ mod tests {
         let text = "backend plain\n stick-table type ip size 1k\n # cookie S\n server a b:1 cookie a\n\
             listen db\n stick on dst\nbackend routed\n use-server a if { path /a }\nbackend forced\n option persist\n\
             defaults\n cookie S insert\nbackend later\n";
-        let found = persistence(text);
-        let found = ["plain", "db", "routed", "forced", "later"].map(|name| found[name]);
+        let found = ConfigFiles::of(text).sections;
+        let found = ["plain", "db", "routed", "forced", "later"].map(|name| found[name].persistence);
         assert_eq!(
             found,
             [
@@ -211,6 +270,20 @@ mod tests {
                 Persistence::Sticky
             ]
         );
+    }
+
+    #[test]
+    fn a_section_has_the_settings_of_the_latest_defaults_or_of_those_that_it_names() {
+        let config = ConfigFiles::of(
+            "global\n server-state-base /var/lib\n server-state-file \"state\"\n # zero-warning\n\
+             defaults base\n load-server-state-from-file global\nbackend a\nbackend b\n load-server-state-from-file none\n\
+             defaults tcp\nbackend c\nbackend d from base\ndefaults more from base\nlisten e\n",
+        );
+        assert_eq!(
+            ["a", "b", "c", "d", "e"].map(|name| config.sections[name].loads_state),
+            [true, false, false, true, true]
+        );
+        assert_eq!((config.state_file, config.forbids_warnings), (Some("/var/lib/state".into()), false));
     }
 
     #[test]

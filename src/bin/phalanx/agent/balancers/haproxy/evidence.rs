@@ -1,33 +1,40 @@
-//! Turns the state of HAProxy's workers into the report on each backend.
+//! Gathers the facts on each backend from HAProxy's current worker and the processes beside it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use phalanx::lb::{BalancerCondition, BalancerStatus};
 
 use super::{
     HaProxy,
-    old::{OldServer, OldTraffic},
-    report::{AdminState, Row},
+    report::{AdminState, Row, ServerId},
 };
-use crate::agent::balancers::{
-    report::{BalancerReport, Gate, note},
-    scopes::InPool,
+use crate::agent::{
+    balancers::{
+        ledger::Addresses,
+        report::{BalancerReport, note},
+        scopes::InPool,
+        witness::{Census, Gate},
+    },
+    clock,
 };
 
 impl HaProxy {
     pub(super) async fn report(&mut self) {
-        let old = self.old.poll().await;
+        self.count_old_workers().await;
         let findings =
             self.results.update(&self.last, &self.reconciler.slots, self.bridge.targets(), &self.settings);
-        let mut report = BalancerReport { findings, ..BalancerReport::default() };
-        (report.view.differs, report.view.unusable) = (self.differences.clone(), self.unusable.clone());
+        let mut report = BalancerReport { findings, can_close: true, ..BalancerReport::default() };
+        report.view.differs.clone_from(&self.plan.differences);
+        report.view.unusable.clone_from(&self.plan.unusable);
         report.view.pools = Some(self.last.sections(&self.settings).into_keys().map(Into::into).collect());
-        self.count_current(&mut report, &old);
-        self.count_old(&mut report, &old).await;
-        if let Some(why) = self.last.refusal().filter(|_| !self.bridge.is_observing()) {
+        self.count_current(&mut report);
+        if let Some(why) = self.refusal() {
             report.view.differs.values_mut().for_each(|text| text.clone_from(&why));
-            (report.view.is_silent, report.view.fault) =
-                (true, Some(BalancerStatus::new(BalancerCondition::Refusing, why)));
+            report.view.is_silent = true;
+            report.view.fault = Some(BalancerStatus::new(BalancerCondition::Refusing, why));
         }
         report.view.servers = self.reconciler.pool_servers(&self.last, &self.settings);
         self.bridge.report(report);
@@ -41,10 +48,16 @@ impl HaProxy {
         })
     }
 
-    fn count_current(&mut self, report: &mut BalancerReport, old: &OldTraffic) {
-        let (mut fails_everywhere, mut scopes) = (BTreeMap::new(), BTreeMap::new());
+    pub(super) fn addresses(&self) -> Addresses {
+        self.backends().filter_map(|(row, (_, name))| Some((row.address()?, name))).collect()
+    }
+
+    fn count_current(&mut self, report: &mut BalancerReport) {
+        let mut fails_everywhere = BTreeMap::new();
+        let mut scopes = BTreeMap::new();
         for (row, backend) in self.backends() {
-            let (place, traffic) = (row.place(), self.last.traffic_of(row));
+            let place = row.place();
+            let traffic = self.last.traffic_of(row);
             let is_disobeyed = row.order() == AdminState::Ready && self.reconciler.wanted(&place).is_some();
             let refusal = self.refused.get(&place).cloned();
             if let Some(refusal) = &refusal {
@@ -53,9 +66,9 @@ impl HaProxy {
             let trouble = refusal.or_else(|| {
                 is_disobeyed.then(|| format!("{}/{} takes requests in spite of an order", place.0, place.1))
             });
-            let gate = match (self.sticky.gate(row, self.settings.sticky_timeout()), &trouble, &old.unknown) {
-                (Gate::Open(_), Some(cause), _) | (_, _, Some(cause)) => Gate::Unknown(cause.clone()),
-                (gate, ..) => gate,
+            let gate = match (self.sticky.gate(row, traffic, self.settings.sticky_timeout()), &trouble) {
+                (Gate::Open(_), Some(cause)) => Gate::Unknown(cause.clone()),
+                (gate, _) => gate,
             };
             report.add_fault(BalancerCondition::Refusing, trouble);
             self.bridge.count(report, &backend, traffic.open, &gate);
@@ -80,43 +93,31 @@ impl HaProxy {
         }
     }
 
-    /// Counts an old worker's server for the backend of its name, and for those at its address: a reload may have renamed
-    /// the server or its section.
-    async fn count_old(&self, report: &mut BalancerReport, old: &OldTraffic) {
-        if old.servers.is_empty() {
-            return;
+    /// Takes a census, unless nothing depends on it. The current worker counts its own connections.
+    async fn count_old_workers(&mut self) {
+        // The ledger has addresses only from a reload until its old workers have exited.
+        let is_needed = self.bridge.has_drains() || !self.bridge.witness.ledger.known.is_empty();
+        let census = if is_needed { self.processes.census(&self.last).await } else { Census::default() };
+        if !census.open.is_empty() && !self.bridge.is_observing() {
+            self.close_in(&census.old).await;
         }
-        let sections: BTreeSet<_> = self.last.rows.iter().map(Row::pool).collect();
-        let mut by_address = BTreeMap::<_, Vec<_>>::new();
-        for (row, backend) in self.backends() {
-            by_address.entry(row.address()).or_default().push((row.place(), backend));
-        }
-        for server in &old.servers {
-            let OldServer { worker, place: (pool, _), name, traffic, has_loose_clients } = server;
-            let is_renamed = !sections.contains(&**pool);
-            let may_begin = *has_loose_clients
-                && (traffic.is_open || (traffic.is_draining && self.sticky.may_exist(pool)));
-            if !(is_renamed || self.settings.has_pool(pool)) || (traffic.open == 0 && !may_begin) {
-                continue;
-            }
-            let at_address =
-                by_address.get(&traffic.address).filter(|_| traffic.address.is_some()).into_iter().flatten();
-            let heirs: Vec<_> = at_address.filter(|((of, _), _)| is_renamed || of == pool).collect();
-            let mut backends: BTreeMap<_, _> =
-                heirs.iter().map(|(_, backend)| (&backend.1, backend.clone())).collect();
-            backends.entry(name).or_insert_with(|| (pool.to_string(), name.clone()));
-            let why = format!("the replaced worker {worker} has clients that may still be sent there");
-            let gate = if may_begin { Gate::Open(Some(why)) } else { Gate::Closed };
-            for backend in backends.values() {
-                self.bridge.count(report, backend, traffic.open, &gate);
-            }
-            let is_closing = heirs
-                .iter()
-                .any(|(place, _)| self.reconciler.wanted(place).is_some_and(|(_, is_closing)| is_closing))
-                || self.bridge.targets().get(name).is_some_and(|target| target.is_closing);
-            if is_closing && traffic.open > 0 && !self.bridge.is_observing() {
-                self.old.close(server).await;
-            }
+        let listed = if census.old.is_empty() { Addresses::new() } else { self.addresses() };
+        self.bridge.witness.ledger.set_listed(listed);
+        self.bridge.witness.count(census, true, clock::now());
+    }
+
+    /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may have renamed a server,
+    /// and a slot may have had another backend, so the section and the address tell them.
+    async fn close_in(&mut self, workers: &BTreeSet<u32>) {
+        let rows =
+            self.last.rows.iter().filter(|row| matches!(self.reconciler.wanted(&row.id), Some((_, true))));
+        let closing: Vec<_> = rows.map(|row| (row.pool(), row.address())).collect();
+        let targets = self.bridge.targets();
+        let is_closing = |(pool, name): &ServerId, address: SocketAddr| {
+            closing.contains(&(pool, Some(address))) || targets.get(&**name).is_some_and(|it| it.is_closing)
+        };
+        if targets.values().any(|target| target.is_closing) {
+            self.processes.close(workers, is_closing).await;
         }
     }
 }

@@ -1,41 +1,122 @@
-//! Tries an HAProxy's sockets and files for `phalanx doctor`.
+//! Tries an HAProxy's sockets and files for `phalanx doctor`, and checks what the agent relies on in its configuration.
 
-use super::{old::listed_workers, settings::HaProxySettings, socket::runtime_state};
-use crate::agent::balancers::file::unwritable;
+use std::path::Path;
 
-/// Returns a warning for each thing that the agent could not do.
+use super::{
+    config::{ConfigFiles, Persistence},
+    processes::{HaProxyProcesses, listed_workers},
+    report::{Row, RuntimeState},
+    settings::HaProxySettings,
+    slots::UNRESOLVED,
+    socket::runtime_state,
+};
+use crate::agent::balancers::{file::unwritable, sockets::connections_of};
+
+const FORGETS: &str = "so a reload or restart forgets drains until the agent has reached it";
+
+/// Returns a warning for each thing that the agent could not do, or that does not hold.
 pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> Vec<String> {
-    let (socket, mut warnings) = (settings.socket.display(), Vec::new());
-    match runtime_state(&settings.socket, &[]).await {
+    let socket = settings.socket.display();
+    let mut warnings = Vec::new();
+    let report = runtime_state(&settings.socket, &[]).await;
+    match &report {
+        Ok(report) if report.process.is_some() => {}
+        Ok(_) => warnings.push(format!("{socket} is not HAProxy's stats socket")),
         Err(error) => {
             warnings
                 .push(format!("HAProxy does not answer at {socket} ({error}); drains wait until it does"));
-        }
-        Ok(report) if report.process.is_none() => {
-            warnings.push(format!("{socket} is not HAProxy's stats socket"));
-        }
-        Ok(report) => {
-            warnings.extend(report.refusal());
-            let sections = report.sections(settings);
-            let missing = settings.pools.iter().filter(|pool| !sections.contains_key(pool.as_str()));
-            warnings.extend(
-                missing.map(|pool| format!("HAProxy has no section {pool:?} with servers; correct `pools`")),
-            );
         }
     }
     if let Some(master) = &settings.master
         && listed_workers(master).await.is_none()
     {
-        warnings.push(format!(
-            "no master answers at {}; after a reload, drains wait for the old workers to end",
-            master.display()
-        ));
+        warnings.push(format!("no master answers at {}; drains wait until one does", master.display()));
     }
     let state_file = settings.state_file.as_deref().and_then(unwritable);
     warnings.extend(state_file.map(|fault| format!("{fault}, or a restarted HAProxy forgets drains")));
-    let unreadable =
-        settings.config.iter().filter_map(|path| Some((path.display(), std::fs::File::open(path).err()?)));
+    if let Some(path) = &settings.config
+        && let Err(error) = std::fs::File::open(path)
+    {
+        warnings.push(format!("{} cannot be read ({error}); correct `config`", path.display()));
+    }
+    if let Ok(report) = report
+        && let Some(id) = report.process
+    {
+        warnings.extend(report.refusal());
+        let worker = HaProxyProcesses::default().replace(None, id, settings).await;
+        match worker {
+            None => warnings
+                .push("its processes are hidden from the agent, so drains wait while it is stopped".into()),
+            Some(worker) if settings.master.is_none() && connections_of(&[worker]).is_err() => warnings.push(
+                "its sockets are hidden from the agent, so drains wait until old workers exit; set `master`"
+                    .into(),
+            ),
+            Some(_) => {}
+        }
+        let mut config = ConfigFiles::default();
+        config.locate(settings.config.as_deref(), worker);
+        warnings.extend(unmet(settings, &report, &config));
+    }
     warnings
-        .extend(unreadable.map(|(path, error)| format!("{path} cannot be read ({error}); correct `config`")));
-    warnings.into_iter().map(|warning| format!("{}: {warning}", settings.name)).collect()
+}
+
+/// The manual's demands on the configuration that it does not meet, each with what is lost.
+fn unmet(settings: &HaProxySettings, report: &RuntimeState, config: &ConfigFiles) -> Vec<String> {
+    let sections = report.sections(settings);
+    let missing = settings.pools.iter().filter(|pool| !sections.contains_key(pool.as_str()));
+    let mut unmet: Vec<_> = missing
+        .map(|pool| format!("HAProxy has no section {pool:?} with servers; correct `pools`"))
+        .collect();
+    if config.sections.is_empty() {
+        unmet.push(
+            "its configuration cannot be read, so the agent must guess at sticky sections and `zero-warning`, \
+             and cannot tell whether it loads the state file; set `config`"
+                .into(),
+        );
+        return unmet;
+    }
+    match (&settings.state_file, &config.state_file) {
+        (None, _) => unmet.push(format!("`state-file` is not set, {FORGETS}")),
+        (Some(ours), _) if config.forbids_warnings && !ours.exists() => {
+            unmet.push(format!(
+                "{} is missing, so under `zero-warning` HAProxy 2.6 would not start",
+                ours.display()
+            ));
+        }
+        (Some(ours), Some(its)) if is_same_file(ours, its) => {}
+        (Some(ours), _) => {
+            unmet.push(format!("its `server-state-file` is not {}, {FORGETS}", ours.display()));
+        }
+    }
+    for (pool, rows) in sections {
+        let Some(section) = config.sections.get(pool) else { continue };
+        let is_slot = |row: &&Row| settings.is_slot_name(row.name()) && (row.is_disabled() || row.is_dummy());
+        let any_slot = |has: fn(&Row) -> bool| rows.iter().copied().filter(is_slot).any(has);
+        let demands = [
+            (!section.loads_state, &*format!("lacks `load-server-state-from-file global`, {FORGETS}")),
+            (
+                section.persistence == Persistence::Forced,
+                "has `option persist` or `force-persist`, so no drain ends",
+            ),
+            (any_slot(|row| row.is_unresolved() || row.address().is_none()), UNRESOLVED),
+            (
+                any_slot(|row| row.host_name().is_none()) || (section.forgets_slots && any_slot(|_| true)),
+                "has slots without a dummy host name and `init-addr last,127.0.0.1`, so a reload loses their addresses",
+            ),
+            (
+                config.forbids_warnings && any_slot(Row::is_disabled),
+                "has `disabled` slots, which `zero-warning` keeps off after a reload until the agent has reached it; \
+                 remove `disabled`",
+            ),
+        ];
+        let found = demands.into_iter().filter(|(is_unmet, _)| *is_unmet);
+        unmet.extend(found.map(|(_, text)| format!("section {pool} {text}")));
+    }
+    unmet
+}
+
+/// HAProxy's working directory at its start is not known, so a relative path of it is compared by its name.
+fn is_same_file(ours: &Path, its: &Path) -> bool {
+    let dir = |path: &Path| std::path::absolute(path).ok()?.parent()?.canonicalize().ok();
+    ours.file_name() == its.file_name() && (its.is_relative() || dir(ours) == dir(its))
 }

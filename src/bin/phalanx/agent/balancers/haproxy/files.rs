@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
     fs,
-    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash},
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     net::SocketAddr,
     path::PathBuf,
 };
@@ -30,10 +30,12 @@ const NOTES_HEAD: &str = "# phalanx notes, format 2\n";
 const NOTES: &str = "# phalanx notes ";
 /// In format 1, the prefix of a row that HAProxy was not to read.
 const UNMODIFIED: &str = "#unmodified:";
+const UNSAVED: &str = "the state file cannot be written: a restart of HAProxy would not obey at once";
 
 /// The values that phalanx set on a server, saved so that a restarted agent can distinguish them from manual changes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent fields of a stored format")]
 pub(super) struct Notes {
     pub(super) order: Option<AdminState>,
     /// `order` was set for reasons of health, and must not outlast the agent.
@@ -44,6 +46,9 @@ pub(super) struct Notes {
     pub(super) configured: Option<SocketAddr>,
     /// The server starts in maintenance, because HAProxy restores only the port of a server that has no host name.
     pub(super) is_held: bool,
+    /// The server starts in maintenance, because HAProxy would warn of its state, and refuse to start.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) avoids_warning: bool,
     /// The server's `agent-check` was switched off for an order.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) pauses_agent_check: bool,
@@ -55,11 +60,10 @@ pub(super) struct Notes {
 pub(super) struct StateFiles {
     state: Option<PathBuf>,
     notes: PathBuf,
-    /// The hashes of what the notes and the state file were last written from; `None` after a failure, or if they may have been overwritten.
+    /// The hashes of the notes and the state file as they were last written; `None` if they may have been overwritten.
     written: [Option<u64>; 2],
     /// The servers that have had a row since HAProxy started, or before.
     pub(super) pinned: BTreeSet<ServerId>,
-    has_warned: bool,
 }
 
 impl StateFiles {
@@ -74,7 +78,7 @@ impl StateFiles {
         let own = fs::read_to_string(&notes).ok().filter(|_| !is_format_1);
         let (rows, saved) = read(own.as_ref().unwrap_or(&of_state));
         let pinned = of_state.lines().filter_map(Row::read).map(|row| row.place()).collect();
-        (Self { state, notes, written: [None, None], pinned, has_warned: false }, rows, saved)
+        (Self { state, notes, written: [None, None], pinned }, rows, saved)
     }
 
     /// Has the state file written again. An operator's dump for a reload stays until the new process has read it.
@@ -87,30 +91,22 @@ impl StateFiles {
         report: &RuntimeState,
         notes: &BTreeMap<&ServerId, &Notes>,
         config: &ConfigFiles,
-    ) {
+    ) -> Result<(), String> {
         let rows = state_rows(report, notes, config);
-        let state = || rows.values().fold(STATE_HEAD.to_owned(), |text, row| text + row + "\n");
-        let files: [(_, _, &dyn Fn() -> String); 2] = [
-            (Some(&self.notes), hash((&report.rows, notes)), &|| notes_file(&report.rows, notes)),
-            (self.state.as_ref(), hash(&rows), &state),
-        ];
-        self.pinned.extend(rows.keys().cloned());
-        let mut fault = None;
-        for ((path, hash, text), written) in files.into_iter().zip(&mut self.written) {
-            let Some(path) = path.filter(|path| *written != Some(hash) || !path.exists()) else { continue };
-            let result = file::replace(path, text().as_bytes());
-            *written = result.is_ok().then_some(hash);
-            fault = result.err().map(|error| (error, path.display())).or(fault);
+        let state = rows.values().fold(STATE_HEAD.to_owned(), |text, row| text + row + "\n");
+        self.pinned.extend(rows.into_keys());
+        let files = [(Some(&self.notes), notes_file(&report.rows, notes)), (self.state.as_ref(), state)];
+        let mut result = Ok(());
+        for ((path, text), written) in files.into_iter().zip(&mut self.written) {
+            let hash = Some(BuildHasherDefault::<DefaultHasher>::default().hash_one(&text));
+            let Some(path) = path.filter(|path| *written != hash || !path.exists()) else { continue };
+            match file::replace(path, text.as_bytes()) {
+                Ok(()) => *written = hash,
+                Err(error) => result = Err(format!("{UNSAVED} ({}: {error})", path.display())),
+            }
         }
-        if let Some((error, path)) = fault.as_ref().filter(|_| !self.has_warned) {
-            tracing::warn!(%error, %path, "the state file cannot be written: a restart of HAProxy would not obey at once");
-        }
-        self.has_warned = fault.is_some();
+        result
     }
-}
-
-fn hash(value: impl Hash) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
 
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
@@ -139,8 +135,6 @@ fn state_rows(
 ) -> BTreeMap<ServerId, String> {
     let open = report.traffic.iter().filter(|(_, traffic)| traffic.is_open);
     let serving: BTreeSet<_> = open.map(|((pool, _), _)| pool).collect();
-    let down: BTreeSet<_> =
-        report.traffic.iter().filter(|(_, it)| it.is_down).map(|(place, _)| place).collect();
     let (none, mut rows) = (Notes::default(), BTreeMap::new());
     for row in &report.rows {
         let notes = notes.get(&row.id).copied().unwrap_or(&none);
@@ -149,21 +143,25 @@ fn state_rows(
             state if notes.is_verdict && notes.order == Some(state) => AdminState::Ready,
             state => state,
         };
+        let state = config.start_for(row, state);
         let moved = notes
             .address
             .filter(|address| notes.is_held || notes.configured.is_some_and(|own| own != *address));
-        let weight = notes.weight.filter(|weight| *weight == row.weight() && *weight != row.initial_weight());
+        let weight = notes.weight.filter(|weight| *weight == row.weight && *weight != row.initial_weight);
         // HAProxy's own finding is kept only for the same address, and only if the section has something better to use.
+        // HAProxy warns of such a row.
         let is_unedited = || {
             config.line(&row.id).is_some_and(|line| {
                 line.has_host_of(row) && Some(line.port) == row.address().map(|at| at.port())
             })
         };
-        let is_down = down.contains(&row.id)
+        let is_down = report.traffic_of(row).is_down
+            && !config.forbids_warnings
             && row.has_checks()
             && serving.contains(&row.id.0)
-            && (is_unedited() || moved.is_some());
-        if state != row.configured_order() || moved.is_some() || weight.is_some() || is_down {
+            && (is_unedited() || (moved.is_some() && !config.sections.is_empty()));
+        let configured = if row.is_disabled() { AdminState::Maint } else { AdminState::Ready };
+        if state != configured || moved.is_some() || weight.is_some() || is_down {
             let port = moved.map(|address| address.port()).or(config.line(&row.id).map(|line| line.port));
             rows.insert(
                 row.place(),
@@ -219,6 +217,21 @@ mod tests {
     }
 
     #[test]
+    fn under_zero_warning_a_drain_is_saved_as_maintenance_and_neither_a_failure_nor_an_enabled_slot() {
+        let mut report = RuntimeState::read(CHECKED_3_4);
+        for row in &mut report.rows {
+            row.set_order(if row.name() == "web-3" { AdminState::Drain } else { AdminState::Ready });
+        }
+        let saved = |config: &str| state_rows(&report, &BTreeMap::new(), &ConfigFiles::of(config));
+        assert_eq!(saved(CONFIG).into_keys().collect::<Vec<_>>(), ["slot1", "web-2", "web-3"].map(place));
+        let saved = saved(&format!("global\nzero-warning\n{CONFIG}"));
+        assert_eq!(
+            saved.into_values().collect::<Vec<_>>(),
+            ["2 web 3 web-3 - 2 1 1 1 0 1 0 0 0 0 0 0 - 18051 -"]
+        );
+    }
+
+    #[test]
     fn notes_survive_a_dump_and_are_taken_over_from_a_state_file_of_format_1() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("state");
@@ -231,7 +244,8 @@ mod tests {
         let (mut files, rows, notes) = open();
         assert_eq!((rows.len(), notes[&place("web-1")].order), (2, Some(AdminState::Drain)));
         let report = RuntimeState { rows, ..RuntimeState::default() };
-        let mut save = || files.save(&report, &notes.iter().collect(), &ConfigFiles::default());
+        let mut save =
+            || files.save(&report, &notes.iter().collect(), &ConfigFiles::of("backend web")).unwrap();
         save();
         fs::write(&state, "1\n").unwrap();
         save();

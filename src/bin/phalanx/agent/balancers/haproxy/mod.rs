@@ -1,22 +1,24 @@
 //! Drives an HAProxy through its runtime socket and server-state file, and reads back its checks and connections.
 
+mod command;
 mod config;
 mod evidence;
 mod examine;
 mod files;
 mod health;
-mod old;
 mod plan;
+mod processes;
 mod reply;
 mod report;
 mod settings;
+mod slot_tables;
 mod slots;
 mod socket;
 mod sticky;
-mod targeted;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    fmt::Display,
     io,
     path::PathBuf,
     sync::atomic::Ordering::SeqCst,
@@ -29,11 +31,12 @@ use tokio::time::Instant;
 pub(super) use self::examine::examine;
 pub(in crate::agent) use self::settings::HaProxySettings;
 use self::{
+    command::SetServer,
     config::ConfigFiles,
     files::StateFiles,
     health::{CheckResults, SectionServer},
-    old::OldProcesses,
-    plan::{Inputs, Reconciler, SetServer},
+    plan::{Inputs, Reconciler, ServerChanges},
+    processes::HaProxyProcesses,
     report::{AdminState, Row, RuntimeState, ServerId},
     socket::{ask, runtime_state},
     sticky::StickyClients,
@@ -42,16 +45,22 @@ use crate::agent::{
     balancers::{
         bridge::{Bridge, polling_pause},
         inbox::times,
+        node::LocalNode,
     },
     clock,
 };
 
 /// A command line must fit `tune.bufsize`, which is 16 kB by default and may be set as low as this.
 const LINE_MAX: usize = 1_000;
-/// The pause between two full polls, for each server. They then cost HAProxy about 2 % of a core.
-const FULL_POLL_EACH: Duration = Duration::from_micros(500);
-/// A large HAProxy in which nothing changes is still planned for this often, which also repeats failed writes of its files.
-const PLAN_AT_LEAST: Duration = Duration::from_secs(60);
+/// HAProxy confirms address changes with these words; any other output is a refusal.
+const CONFIRMATIONS: [&str; 3] = ["changed from", "nothing changed", "no need to change"];
+const STOPPED: &str = "HAProxy does not run";
+/// The pause between two full polls, for each server. They then cost HAProxy about 1.5 % of a core.
+const FULL_POLL_EACH: Duration = Duration::from_micros(750);
+/// The pause between two plans while nothing changes: a base, and an increment per server. They repeat failed writes of
+/// the files, and notice the exit of old workers.
+const IDLE_PLAN: Duration = Duration::from_secs(1);
+const IDLE_PLAN_EACH: Duration = Duration::from_millis(6);
 
 pub(super) struct HaProxy {
     bridge: Bridge,
@@ -59,7 +68,9 @@ pub(super) struct HaProxy {
     reconciler: Reconciler,
     /// The latest report, or the saved rows until HAProxy has answered.
     last: RuntimeState,
-    old: OldProcesses,
+    processes: HaProxyProcesses,
+    /// The agent has the fleet's state.
+    is_steerable: bool,
     /// Whether the current process has been reconciled with the fleet.
     is_settled: bool,
     files: StateFiles,
@@ -68,22 +79,17 @@ pub(super) struct HaProxy {
     /// When the last full poll ended, and the last one with a plan and a report.
     polled_at: Instant,
     planned_at: Instant,
-    /// The count of the changes of health that the last plan knew; `None` if a command has been sent since.
+    /// The count of the changes of health that the last plan knew; `None` if another plan is due at once.
     planned_for: Option<u64>,
-    /// The commands that HAProxy has answered with an error since the last full poll, each with that error.
-    sent: Vec<(SetServer, String)>,
-    /// The notes of the last plan.
-    differences: BTreeMap<String, String>,
-    unusable: BTreeMap<String, String>,
+    /// The last plan, without its commands.
+    plan: ServerChanges,
     sticky: StickyClients,
     /// The commands that HAProxy has refused, with its answer, for as long as the server differs from the fleet.
     refused: BTreeMap<ServerId, String>,
     /// The scopes for which each server's connections were last counted.
     scopes: BTreeMap<ServerId, BTreeSet<String>>,
-    /// HAProxy has answered this run of the agent. Until then, a missing socket may as well be a wrong path.
-    has_answered: bool,
-    /// The reason why HAProxy does not answer.
-    fault: Option<String>,
+    /// HAProxy's processes have been seen to end.
+    is_stopped: bool,
 }
 
 impl HaProxy {
@@ -96,7 +102,8 @@ impl HaProxy {
             bridge,
             reconciler: Reconciler::new(notes),
             last: RuntimeState { rows, uptime: Duration::MAX, ..RuntimeState::default() },
-            old: OldProcesses::new(settings.master.clone()),
+            processes: HaProxyProcesses::default(),
+            is_steerable: false,
             settings,
             is_settled: false,
             files,
@@ -105,14 +112,11 @@ impl HaProxy {
             polled_at: clock::now(),
             planned_at: clock::now(),
             planned_for: None,
-            sent: Vec::new(),
-            differences: BTreeMap::new(),
-            unusable: BTreeMap::new(),
+            plan: ServerChanges::default(),
             sticky: StickyClients::default(),
             refused: BTreeMap::new(),
             scopes: BTreeMap::new(),
-            has_answered: false,
-            fault: None,
+            is_stopped: false,
         };
         haproxy.config.locate(haproxy.settings.config.as_deref(), None);
         haproxy.report_pools();
@@ -121,104 +125,97 @@ impl HaProxy {
 
     pub(super) async fn run(mut self) {
         loop {
-            let pause = self.poll().await;
-            if !self.bridge.wait(pause).await {
+            self.poll().await;
+            if !self.bridge.wait(polling_pause(self.last.rows.len())).await {
                 break;
             }
         }
         self.lift_verdicts().await;
         if self.is_settled {
             self.last.traffic.clear(); // nobody would take a failure out of the state file again
-            self.save();
+            let saved = self.save();
+            self.bridge.log(saved.err());
         }
     }
 
-    /// Reconciles HAProxy with the fleet once, and returns the pause until the next time.
-    async fn poll(&mut self) -> Duration {
-        let (queries, changes, servers) =
-            (self.bridge.take_queries(), self.bridge.refresh(), self.last.rows.len());
-        let (pause, idle) = (polling_pause(servers), times(FULL_POLL_EACH, servers));
-        let mut is_routine = false;
-        match changes {
-            Some(changes) if idle > pause && !changes.has_others => {
-                let names = &changes.states | &self.bridge.awaited_drains();
-                let is_asked = !queries.is_empty() && self.planned_at.elapsed() >= pause;
-                let is_done = self.poll_only(&names).await.is_some() && !is_asked;
-                if is_done && self.polled_at.elapsed() < idle {
-                    return if names.is_empty() { pause } else { polling_pause(names.len()) };
-                }
-                is_routine = is_done && names.is_empty();
-            }
-            // A small HAProxy is planned for from its previous report: querying first would double the latency of a drain.
-            // That of a large one is too old, and may lack an operator's change.
-            Some(changes)
-                if idle <= pause && !changes.is_empty() && self.is_settled && self.fault.is_none() =>
-            {
-                let commands = self.settle();
-                self.sent = self.order(commands).await;
-            }
-            _ => {}
+    /// Reads all servers if there is a reason, and reconciles them with the fleet. So each plan and each confirmation
+    /// of a drain rests on a reading that began after the order.
+    async fn poll(&mut self) {
+        let queries = self.bridge.take_queries();
+        let age = self.planned_at.elapsed();
+        let has_news = self.take_news();
+        let idle = times(FULL_POLL_EACH, self.last.rows.len());
+        let is_asked = !queries.is_empty() && age >= idle / 10;
+        let is_awaited = self.bridge.awaited_after().is_some_and(|after| age >= after);
+        if has_news || is_asked || is_awaited || !self.is_settled {
+            self.planned_for = None;
         }
-        self.poll_all(is_routine).await;
-        self.polled_at = clock::now();
-        polling_pause(self.last.rows.len())
-    }
-
-    /// Whether the last plan and report stand, as long as HAProxy's state and the fleet's orders do.
-    fn is_plan_current(&self) -> bool {
-        self.planned_for == Some(self.bridge.node.health_changes.load(SeqCst))
-            && self.planned_at.elapsed() < PLAN_AT_LEAST
-            && self.old.is_empty()
-            && (!self.steers() || self.settings.state_file.as_ref().is_none_or(|file| file.exists()))
-    }
-
-    /// Reads all servers. `is_routine` if nothing but the time calls for that.
-    async fn poll_all(&mut self, is_routine: bool) {
-        let sent = std::mem::take(&mut self.sent);
+        let is_due = self.planned_for.is_none() || self.polled_at.elapsed() >= idle;
+        if !is_due && self.is_same_process().await {
+            return;
+        }
         match runtime_state(&self.settings.socket, &self.last.rows).await {
-            Ok(report) if is_routine && self.is_plan_current() && report.repeats(&self.last) => {}
-            Ok(report) if report.process.is_some() => self.answered(report, sent).await,
-            Ok(_) => self.on_unreachable("the reply is not from a stats socket".into()),
+            Ok(report) if self.is_plan_current() && report.repeats(&self.last) => self.last = report,
+            Ok(report) if report.process.is_some() => self.answered(report).await,
+            Ok(_) => self.on_unreachable("the reply is not from a stats socket"),
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) =>
             {
-                self.on_stopped(&error);
+                self.on_closed(&error);
             }
-            Err(error) => self.on_unreachable(error.to_string()),
+            Err(error) => self.on_unreachable(error),
         }
+        self.polled_at = clock::now();
     }
 
-    async fn answered(&mut self, report: RuntimeState, sent: Vec<(SetServer, String)>) {
-        let socket = self.settings.socket.display();
-        if let Some(fault) = self.fault.take() {
-            tracing::info!(%socket, fault, "HAProxy answers");
-        }
-        if let Some(fault) =
-            report.refusal().filter(|_| self.last.low_level.is_none() && !self.bridge.is_observing())
+    /// Reads the fleet's state and HAProxy's configuration, and returns whether either has changed.
+    fn take_news(&mut self) -> bool {
+        let has_changed = self.bridge.refresh();
+        self.is_steerable = has_changed.is_some();
+        let LocalNode { cluster, fleet, .. } = &self.bridge.node;
+        let have_slots_changed = !fleet.is_frozen() && self.reconciler.slots.tables.refresh(cluster);
+        let was_edited = self.config.refresh();
+        has_changed != Some(false) || have_slots_changed || was_edited
+    }
+
+    async fn is_same_process(&self) -> bool {
+        ask(&self.settings.socket, "show info")
+            .await
+            .is_ok_and(|info| RuntimeState::read(&info).continues(&self.last))
+    }
+
+    /// Whether the last plan and report stand, as long as HAProxy's state does.
+    fn is_plan_current(&self) -> bool {
+        self.planned_for == Some(self.bridge.node.health_changes.load(SeqCst))
+            && self.planned_at.elapsed() < IDLE_PLAN + times(IDLE_PLAN_EACH, self.last.rows.len())
+            && (!self.steers() || self.settings.state_file.as_ref().is_none_or(|file| file.exists()))
+    }
+
+    async fn answered(&mut self, report: RuntimeState) {
+        if !report.continues(&self.last)
+            && let Some(process) = report.process
         {
-            tracing::warn!(%socket, fault, "HAProxy takes no orders; drains wait for it");
-        }
-        self.has_answered = true;
-        if let Some(process) = report.process.filter(|_| report.process != self.last.process) {
             self.on_new_process(process, report.uptime).await;
         }
         self.last = report;
         self.planned_for = Some(self.bridge.node.health_changes.load(SeqCst));
-        self.note_refusals(sent);
         self.report_pools();
         let commands = self.settle();
         if !commands.is_empty() {
-            let sent = self.order(commands).await;
+            let error = self.order(&commands).await;
             // Only HAProxy's own word shows that it obeys, and counts the requests that arrived until it did.
             let after = runtime_state(&self.settings.socket, &self.last.rows).await;
-            match after.ok().filter(|after| after.process == self.last.process) {
+            match after.ok().filter(|after| after.continues(&self.last)) {
                 Some(after) => self.last = after,
                 None => self.is_settled = false,
             }
-            self.note_refusals(sent);
+            if let Some(error) = error {
+                self.note_refusals(commands, &error);
+            }
         }
         if self.is_settled {
-            self.save();
+            let saved = self.save();
+            self.bridge.log(self.refusal().or(saved.err()));
             self.report().await;
             self.planned_at = clock::now();
         } else {
@@ -230,27 +227,25 @@ impl HaProxy {
     }
 
     async fn on_new_process(&mut self, process: u32, uptime: Duration) {
-        self.old.replace(self.last.process, process, &self.reconciler.slots);
+        let replaced = self.addresses();
+        self.bridge.witness.ledger.set_listed(replaced);
+        let worker = self.processes.replace(self.last.process, process, &self.settings).await;
         self.is_settled = false;
+        self.is_stopped = false;
         self.files.on_new_process();
-        self.config.locate(self.settings.config.as_deref(), self.old.current().map(|process| process.id));
-        self.config.refresh();
+        self.config.locate(self.settings.config.as_deref(), worker);
         let is_loaded = self.config.are_older_than(uptime);
-        self.sticky.sections = if is_loaded { self.config.persistence.clone() } else { BTreeMap::new() };
+        self.sticky.sections = if is_loaded { self.config.sections.clone() } else { BTreeMap::new() };
         self.sticky.has_tables =
             !ask(&self.settings.socket, "show table").await.is_ok_and(|tables| tables.trim().is_empty());
     }
 
-    /// Keeps the commands that HAProxy has answered with an error and has not carried out.
-    fn note_refusals(&mut self, sent: Vec<(SetServer, String)>) {
-        if sent.is_empty() {
-            return;
-        }
+    /// Keeps the commands that HAProxy has not carried out, with its error.
+    fn note_refusals(&mut self, sent: Vec<SetServer>, answer: &str) {
         let rows: BTreeMap<_, _> = self.last.rows.iter().map(|row| (row.place(), row)).collect();
-        for (command, answer) in sent {
-            if rows.get(command.place()).is_some_and(|row| !command.is_in_effect(row)) {
-                self.refused
-                    .insert(command.place().clone(), format!("HAProxy refuses `{command}`: {answer}"));
+        for command in sent {
+            if rows.get(&command.place).is_some_and(|row| !command.is_in_effect(row)) {
+                self.refused.insert(command.place.clone(), format!("HAProxy refuses `{command}`: {answer}"));
             }
         }
     }
@@ -265,22 +260,30 @@ impl HaProxy {
         !self.bridge.is_observing() && self.last.low_level.is_none()
     }
 
+    /// Says that HAProxy takes no orders, unless the agent gives none.
+    fn refusal(&self) -> Option<String> {
+        if self.bridge.is_observing() { None } else { self.last.refusal() }
+    }
+
     async fn lift_verdicts(&mut self) {
         if self.steers() {
             let commands = self.reconciler.lift_verdicts(&mut self.last);
-            self.order(commands).await;
+            self.order(&commands).await;
         }
     }
 
     /// Plans the commands to send: none while the fleet's state is unknown.
     fn settle(&mut self) -> Vec<SetServer> {
-        if self.bridge.refresh().is_none() {
+        if !self.is_steerable {
             return Vec::new();
         }
-        let (is_new, steers) = (!std::mem::replace(&mut self.is_settled, true), self.steers());
-        self.config.refresh();
+        let is_new = !std::mem::replace(&mut self.is_settled, true);
+        let steers = self.steers();
         let mut commands = if is_new && steers { self.restore_ports() } else { Vec::new() };
         self.reconciler.fill_slots(&self.last, self.bridge.targets(), &self.settings);
+        if steers && !self.bridge.node.fleet.is_frozen() {
+            self.reconciler.slots.tables.publish(&self.bridge.node.cluster);
+        }
         self.bridge.follow_scopes(&self.reconciler.pool_servers(&self.last, &self.settings));
         let is_ours = |place: &ServerId| self.reconciler.ordered(place) == Some(AdminState::Maint);
         let sealed = &self.sticky.sealed(&self.last, self.settings.sticky_timeout(), is_ours);
@@ -295,20 +298,21 @@ impl HaProxy {
             scopes,
             sealed,
             settings: &self.settings,
+            config: &self.config,
+            may_cut: self.sticky.may_maintenance_cut(),
             is_new,
             judge: &judge,
         };
-        let plan = if steers {
+        self.plan = if steers {
             self.reconciler.settle(&mut self.last, &inputs)
         } else {
             self.reconciler.rehearse(&self.last, &inputs)
         };
-        commands.extend(plan.commands);
+        commands.append(&mut self.plan.commands);
         let slots = &self.reconciler.slots;
         self.refused.retain(|place, _| {
-            slots.backend_at(place).is_some_and(|name| plan.differences.contains_key(name))
+            slots.backend_at(place).is_some_and(|name| self.plan.differences.contains_key(name))
         });
-        (self.differences, self.unusable) = (plan.differences, plan.unusable);
         commands
     }
 
@@ -326,84 +330,70 @@ impl HaProxy {
         self.last.rows.iter_mut().filter_map(restore).collect()
     }
 
-    /// Sends the commands. Returns those on whose line HAProxy has answered with an error, each with that error.
-    async fn order(&mut self, commands: Vec<SetServer>) -> Vec<(SetServer, String)> {
+    /// Sends the commands, and returns HAProxy's first error.
+    async fn order(&mut self, commands: &[SetServer]) -> Option<String> {
         let socket = self.settings.socket.display();
-        let mut lines: Vec<(String, Vec<SetServer>)> = Vec::new();
-        for command in commands {
+        let mut lines: Vec<String> = Vec::new();
+        for text in commands.iter().map(SetServer::to_string) {
             self.planned_for = None;
-            let text = command.to_string();
             tracing::info!(%socket, "sending to HAProxy: {text}");
-            match lines.last_mut().filter(|(line, _)| line.len() + text.len() < LINE_MAX) {
-                Some((line, commands)) => {
-                    line.extend([";", &text]);
-                    commands.push(command);
+            match lines.last_mut().filter(|line| line.len() + text.len() < LINE_MAX) {
+                Some(line) => line.extend([";", &text]),
+                None => lines.push(text),
+            }
+        }
+        let mut first = None;
+        for line in lines {
+            let answer = ask(&self.settings.socket, &line).await;
+            self.is_settled &= answer.is_ok(); // or everything is reconciled once it answers
+            for error in answer.unwrap_or_default().lines() {
+                if !error.is_empty() && !CONFIRMATIONS.iter().any(|text| error.contains(text)) {
+                    tracing::warn!(%socket, "HAProxy says: {error}");
+                    first.get_or_insert_with(|| error.to_owned());
                 }
-                None => lines.push((text, vec![command])),
             }
         }
-        let mut doubtful = Vec::new();
-        for (line, commands) in lines {
-            let Ok(answer) = ask(&self.settings.socket, &line).await else {
-                self.is_settled = false; // reconcile everything once it answers
-                continue;
-            };
-            // HAProxy confirms address changes; any other output is a refusal.
-            let is_confirmation = |line: &&str| {
-                line.is_empty()
-                    || ["changed from", "nothing changed", "no need to change"]
-                        .iter()
-                        .any(|text| line.contains(text))
-            };
-            let errors: Vec<_> = answer.lines().filter(|line| !is_confirmation(line)).collect();
-            for error in &errors {
-                tracing::warn!(%socket, "HAProxy says: {error}");
-            }
-            doubtful.extend(
-                commands.into_iter().filter_map(|command| Some((command, (*errors.first()?).to_owned()))),
-            );
-        }
-        doubtful
+        first
     }
 
     /// Updates the files, so that a restarted HAProxy obeys from its first request.
-    fn save(&mut self) {
-        if self.steers() {
-            self.files.save(&self.last, &self.reconciler.notes().collect(), &self.config);
+    fn save(&mut self) -> Result<(), String> {
+        if !self.steers() {
+            return Ok(());
         }
+        self.files.save(&self.last, &self.reconciler.notes().collect(), &self.config)
     }
 
-    /// Handles a socket without a listener. A stopped HAProxy starts from its state file, so that is kept current.
-    fn on_stopped(&mut self, error: &io::Error) {
-        if self.old.outlive_socket() || (self.last.rows.is_empty() && !self.has_answered) {
-            return self.on_unreachable(error.to_string());
-        }
-        if self.fault.is_none() && self.has_answered {
-            tracing::warn!(socket = %self.settings.socket.display(), "HAProxy does not run");
-            self.fault = Some(error.to_string());
-        }
-        self.is_settled = false;
+    /// Handles a socket without a listener. The next HAProxy starts from the state file, so that is kept current.
+    fn on_closed(&mut self, error: &io::Error) {
         // No process has read the configuration.
-        (self.last.process, self.last.traffic, self.last.uptime) = (None, HashMap::new(), Duration::MAX);
+        self.last.process = None;
+        self.last.traffic = HashMap::new();
+        self.last.uptime = Duration::MAX;
+        self.is_settled = false;
         self.settle();
-        if !std::mem::take(&mut self.is_settled) {
-            return self.bridge.report_unsteered(); // the state file may lack a drain
+        let is_planned = std::mem::take(&mut self.is_settled);
+        let saved = if is_planned { self.save() } else { Ok(()) };
+        // The search for a process that is starting is repeated only for a drain.
+        if !self.is_stopped || self.bridge.awaited_after().is_some() {
+            self.is_stopped = self.processes.are_gone();
         }
-        self.save();
-        if self.has_answered {
-            self.bridge.report_stopped("HAProxy does not run");
-        } else {
-            self.on_unreachable(error.to_string());
+        if !self.is_stopped {
+            return self.on_unreachable(error);
         }
+        // Unless its state file is current, the next HAProxy may lack a drain.
+        match saved {
+            Ok(()) if is_planned => self.bridge.report_stopped(STOPPED),
+            Ok(()) => self.bridge.report_unsteered(),
+            Err(fault) => self.bridge.report_silence(BalancerCondition::Outdated, fault),
+        }
+        self.bridge.log(Some(STOPPED.into()));
     }
 
-    fn on_unreachable(&mut self, fault: String) {
-        let socket = self.settings.socket.display();
-        let why = format!("HAProxy does not answer at {socket}: {fault}");
-        self.bridge.report_silence(BalancerCondition::Unreachable, why);
-        if self.fault.as_ref() != Some(&fault) {
-            tracing::warn!(%socket, fault, "HAProxy does not answer; drains wait for it");
-            self.fault = Some(fault);
-        }
+    fn on_unreachable(&mut self, fault: impl Display) {
+        let why = format!("HAProxy does not answer at {}: {fault}", self.settings.socket.display());
+        self.bridge.report_silence(BalancerCondition::Unreachable, &why);
+        self.bridge.log(Some(why));
+        self.planned_for = None;
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::report::{AdminState, Row, RuntimeState, ServerId, Traffic};
+use super::report::{Row, RuntimeState, ServerId, Traffic};
 
 /// The query for a [`RuntimeState`]. Server statistics come last because they quote text from backends.
 pub(super) const QUERY: &str = "show cli level;show info;show servers state;show stat -1 4 -1";
@@ -11,23 +11,23 @@ const ROWS_TITLE: &str = "# be_id ";
 const STATISTICS_TITLE: &str = "# pxname";
 /// The columns of `show stat` that a [`Traffic`] is made of.
 const TEXTS: [&str; 7] = ["svname", "status", "check_status", "last_chk", "addr", "cookie", "tracked"];
-const NUMBERS: [&str; 7] = ["scur", "qcur", "stot", "weight", "check_health", "check_rise", "check_fall"];
+const NUMBERS: [&str; 3] = ["scur", "qcur", "stot"];
 
 /// The positions of [`TEXTS`] and of [`NUMBERS`].
-type Columns = [[Option<usize>; 7]; 2];
+type Columns = ([Option<usize>; 7], [Option<usize>; 3]);
 
 impl RuntimeState {
     /// Reads the whole answer to a query.
     pub(super) fn read(answer: &str) -> Self {
         let mut reader = ReplyReader::default();
         reader.read(answer);
-        reader.state
+        reader.finish()
     }
 }
 
 #[derive(Default)]
 pub(super) struct ReplyReader<'a> {
-    pub(super) state: RuntimeState,
+    state: RuntimeState,
     /// The rows of the previous reply. New rows share their names, so that all maps of servers have one copy.
     known: &'a [Row],
     has_rows: bool,
@@ -61,17 +61,32 @@ impl<'a> ReplyReader<'a> {
         text
     }
 
+    /// Marks the servers that a busy one tracks, directly or through others.
+    pub(super) fn finish(mut self) -> RuntimeState {
+        let all = &mut self.state.traffic;
+        let mut tracked: Vec<_> =
+            all.values().filter(|it| it.open > 0).filter_map(|it| it.tracks.clone()).collect();
+        while let Some(place) = tracked.pop() {
+            if let Some(traffic) = all.get_mut(&place).filter(|traffic| !traffic.has_busy_tracker) {
+                traffic.has_busy_tracker = true;
+                tracked.extend(traffic.tracks.clone());
+            }
+        }
+        self.state
+    }
+
     fn read_head(&mut self, line: &str) {
         let state = &mut self.state;
         let number = |title| line.strip_prefix(title)?.trim().parse::<u32>().ok();
         if line.starts_with(STATISTICS_TITLE) {
             let column = |title| line.split(',').position(|found| found == title);
-            self.columns = Some([TEXTS, NUMBERS].map(|titles| titles.map(column)));
+            self.columns = Some((TEXTS.map(column), NUMBERS.map(column)));
             state.traffic.reserve(state.rows.len());
         } else if !self.has_rows {
             self.has_rows = line.starts_with(ROWS_TITLE);
             state.process = state.process.or(number("Pid: "));
             state.uptime = number("Uptime_sec: ").map_or(state.uptime, |it| Duration::from_secs(it.into()));
+            state.parses_in_master |= line.starts_with("Version: 2.") || line.starts_with("Version: 3.0");
             state.low_level =
                 state.low_level.or(["operator", "user"].into_iter().find(|level| *level == line));
         } else if let Some(mut row) = Row::read(line) {
@@ -91,16 +106,18 @@ fn shared_id(like: Option<&Row>, pool: &str, name: &str) -> ServerId {
 }
 
 /// Reads a line of `show stat`, with the server's name.
-fn traffic<'t>(line: &[&'t str], [texts, numbers]: &Columns) -> (&'t str, Traffic) {
+fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffic) {
     let text =
         |column: Option<usize>| column.and_then(|column| line.get(column).copied()).unwrap_or_default();
     let [name, status, checked, last_check, address, cookie, tracked] = texts.map(text);
-    let [active, queued, total, weight, health, rise, fall] =
-        numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
+    let [active, queued, total] = numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
     let checked = checked.trim_start_matches("* "); // a check is under way
-    let is_checked = !matches!(checked, "" | "INI") && !status.starts_with("MAINT");
+    // A server that has left maintenance shows its previous result until the next check ends `NOLB`.
+    let is_checked =
+        !matches!(checked, "" | "INI") && !status.starts_with("MAINT") && !status.starts_with("NOLB");
     // Only the status tells: after a start, HAProxy 3.4 counts `check_health` up from 0 while the server is up.
-    let (is_down, is_open) = (status.starts_with("DOWN"), status.starts_with("UP") || status == "no check");
+    let is_down = status.starts_with("DOWN");
+    let is_open = status.starts_with("UP") || status == "no check";
     let reason = || match last_check {
         "" => checked.into(),
         _ => format!("{checked}: {}", last_check.replace("\"\"", "\"")),
@@ -109,17 +126,11 @@ fn traffic<'t>(line: &[&'t str], [texts, numbers]: &Columns) -> (&'t str, Traffi
         open: active + queued,
         total,
         address: address.parse().ok(),
-        order: match status {
-            "MAINT" => Some(AdminState::Maint),
-            "DRAIN" if weight > 0 => Some(AdminState::Drain), // a weight of 0 has this status too
-            _ => is_open.then_some(AdminState::Ready),
-        },
         has_cookie: !cookie.is_empty(),
-        is_draining: status.starts_with("DRAIN") || status.starts_with("NOLB"),
         is_open,
         is_down,
-        has_passed: is_checked && health + 1 >= rise + fall,
-        is_tracking: !tracked.is_empty(),
+        tracks: tracked.split_once('/').map(|(pool, name)| (pool.into(), name.into())),
+        has_busy_tracker: false,
         checked: is_checked.then(reason),
     };
     (name, traffic)
@@ -159,7 +170,7 @@ mod tests {
             let mut reader = ReplyReader::after(&whole.rows[1..]);
             let rest = reader.read(first).to_owned() + second;
             reader.read(&rest);
-            assert_eq!(reader.state, whole, "{first}");
+            assert_eq!(reader.finish(), whole, "{first}");
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    hash::{Hash, Hasher},
     net::{IpAddr, SocketAddr},
     sync::{Arc, LazyLock},
     time::Duration,
@@ -17,7 +16,7 @@ use crate::agent::balancers::findings::Finding;
 pub(super) type ServerId = (Arc<str>, Arc<str>);
 
 /// A server's administrative state, from least to most restrictive.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum AdminState {
     #[default]
     Ready,
@@ -42,13 +41,14 @@ impl AdminState {
 pub(super) struct Row {
     pub(super) id: ServerId,
     /// HAProxy's numbers for the section and the server, and whether the configuration sets each.
-    pub(super) numbers: [u32; 2],
+    numbers: [u32; 2],
     forced_numbers: [u32; 2],
     ip: Option<IpAddr>,
     port: u32,
     admin: u32,
-    weight: u32,
-    initial_weight: u32,
+    pub(super) weight: u32,
+    /// The weight in HAProxy's configuration.
+    pub(super) initial_weight: u32,
     check: u32,
     agent: u32,
     host_name: Option<Box<str>>,
@@ -69,16 +69,6 @@ mod admin {
     pub(super) const CONFIGURED_MAINT: u32 = 0x04;
     pub(super) const FORCED_DRAIN: u32 = 0x08;
     pub(super) const UNRESOLVED: u32 = 0x20;
-}
-
-impl Hash for Row {
-    /// Leaves out whether an `agent-check` is under way, as [`Row::lasting`] does.
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        let agent = self.agent & (CONFIGURED | ENABLED);
-        let fields = [self.port, self.admin, self.weight, self.initial_weight, self.check, agent];
-        (&self.id, self.numbers, self.forced_numbers, self.ip, fields, &self.host_name, &self.srv_record)
-            .hash(state);
-    }
 }
 
 impl Row {
@@ -125,9 +115,9 @@ impl Row {
         }
     }
 
-    /// The state that the configuration gives the server: maintenance if its line says `disabled`.
-    pub(super) fn configured_order(&self) -> AdminState {
-        if self.admin & admin::CONFIGURED_MAINT == 0 { AdminState::Ready } else { AdminState::Maint }
+    /// Whether the server's line says `disabled`.
+    pub(super) fn is_disabled(&self) -> bool {
+        self.admin & admin::CONFIGURED_MAINT != 0
     }
 
     /// Whether HAProxy keeps the server in maintenance because its name does not resolve.
@@ -137,17 +127,7 @@ impl Row {
 
     /// Whether the server is no part of its pool for now: it is `disabled`, or an unfilled server of a DNS template.
     pub(super) fn is_dormant(&self) -> bool {
-        self.is_unresolved()
-            || (self.configured_order() == AdminState::Maint && self.order() == AdminState::Maint)
-    }
-
-    pub(super) fn weight(&self) -> u32 {
-        self.weight
-    }
-
-    /// The weight in HAProxy's configuration.
-    pub(super) fn initial_weight(&self) -> u32 {
-        self.initial_weight
+        self.is_unresolved() || (self.is_disabled() && self.order() == AdminState::Maint)
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
@@ -159,14 +139,16 @@ impl Row {
         self.host_name.as_deref()
     }
 
+    /// Whether the server's host name is one that can never resolve.
+    pub(super) fn is_dummy(&self) -> bool {
+        self.host_name().is_some_and(|name| name.trim_end_matches('.').ends_with(".invalid"))
+    }
+
     /// Whether the server is one of a DNS template, whose servers DNS fills in another order at each balancer. `hosts`
     /// counts the servers by section and host name.
     pub(super) fn is_dynamic(&self, hosts: &BTreeMap<(&str, Option<&str>), u64>) -> bool {
-        self.has_srv_record() || (self.host_name().is_some() && hosts[&(self.pool(), self.host_name())] > 1)
-    }
-
-    fn has_srv_record(&self) -> bool {
         self.srv_record.is_some()
+            || (self.host_name().is_some() && hosts[&(self.pool(), self.host_name())] > 1)
     }
 
     /// Whether checks are enabled, even if maintenance has paused them.
@@ -228,9 +210,9 @@ impl Row {
         let mut row = self.clone();
         row.admin = self.admin & admin::CONFIGURED_MAINT;
         row.set_order(state);
-        row.set_weight(weight.unwrap_or(self.initial_weight()));
+        row.weight = weight.unwrap_or(self.initial_weight);
         // Only its host and its record tie a server of an SRV template to the machine that the state is meant for.
-        if !self.has_srv_record() {
+        if self.srv_record.is_none() {
             (row.ip, row.host_name) = (ip, None);
         }
         if let Some(port) = port {
@@ -251,10 +233,6 @@ impl Row {
         self.admin = kept | forced;
     }
 
-    pub(super) fn set_weight(&mut self, weight: u32) {
-        self.weight = weight;
-    }
-
     pub(super) fn set_address(&mut self, address: SocketAddr) {
         (self.ip, self.port) = (Some(address.ip()), address.port().into());
     }
@@ -269,19 +247,15 @@ pub(super) struct Traffic {
     /// The requests or connections since the process started.
     pub(super) total: u64,
     pub(super) address: Option<SocketAddr>,
-    /// The state that commands have given the server, if its status shows that beyond doubt.
-    pub(super) order: Option<AdminState>,
     pub(super) has_cookie: bool,
-    /// Only sticky clients get through.
-    pub(super) is_draining: bool,
     /// Whether the server accepts new requests.
     pub(super) is_open: bool,
     /// HAProxy's own checks have taken the server out.
     pub(super) is_down: bool,
-    /// A check has passed since the server left maintenance.
-    pub(super) has_passed: bool,
-    /// The server follows the checks of another one.
-    pub(super) is_tracking: bool,
+    /// The server whose checks and state this one follows.
+    pub(super) tracks: Option<ServerId>,
+    /// A server that tracks this one has connections.
+    pub(super) has_busy_tracker: bool,
     /// The words for the last check; `None` without checks, before the first, and in maintenance.
     pub(super) checked: Option<String>,
 }
@@ -291,9 +265,14 @@ impl Traffic {
         Some(Finding { is_up: !self.is_down, reason: self.checked.clone()?, ..Finding::default() })
     }
 
+    /// Whether maintenance could end a connection, here or at a server to which HAProxy passes it on.
+    pub(super) const fn is_busy(&self) -> bool {
+        self.open > 0 || self.has_busy_tracker
+    }
+
     /// Whether HAProxy judges the server's health itself: by its checks, an `agent-check`, or `track`.
     pub(super) fn is_judged(&self, row: &Row) -> bool {
-        row.has_checks() || row.is_agent_check_on() || self.is_tracking
+        row.has_checks() || row.is_agent_check_on() || self.tracks.is_some()
     }
 }
 
@@ -305,6 +284,8 @@ pub(super) struct RuntimeState {
     /// The socket's level, if it is below `admin`.
     pub(super) low_level: Option<&'static str>,
     pub(super) uptime: Duration,
+    /// Up to version 3.0, the master reads the files of a reload; later ones leave that to the new worker.
+    pub(super) parses_in_master: bool,
     pub(super) rows: Vec<Row>,
     pub(super) traffic: HashMap<ServerId, Traffic>,
 }
@@ -314,10 +295,16 @@ impl RuntimeState {
     pub(super) fn repeats(&self, earlier: &Self) -> bool {
         let decisive = |state: &Self, row: &Row| {
             let it = state.traffic_of(row);
-            (it.is_open, it.is_down, it.checked.is_some(), it.open > 0 && row.order() != AdminState::Ready)
+            (it.is_open, it.is_down, it.checked.is_some(), it.is_busy() && row.order() != AdminState::Ready)
         };
-        (self.process, self.low_level, &self.rows) == (earlier.process, earlier.low_level, &earlier.rows)
+        self.continues(earlier)
+            && (self.low_level, &self.rows) == (earlier.low_level, &earlier.rows)
             && self.rows.iter().all(|row| decisive(self, row) == decisive(earlier, row))
+    }
+
+    /// Whether this state is of the same process as an earlier one. In a container, a restarted HAProxy has the same id.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        self.process == earlier.process && self.uptime >= earlier.uptime
     }
 
     /// Says that the socket's level is too low for any order, if it is.
@@ -328,10 +315,9 @@ impl RuntimeState {
     /// The rows of each section that the agent manages.
     pub(super) fn sections(&self, settings: &HaProxySettings) -> BTreeMap<&str, Vec<&Row>> {
         let mut sections: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for rows in self.rows.chunk_by(|row, next| row.pool() == next.pool()) {
-            sections.entry(rows[0].pool()).or_default().extend(rows);
+        for row in self.rows.iter().filter(|row| settings.has_pool(row.pool())) {
+            sections.entry(row.pool()).or_default().push(row);
         }
-        sections.retain(|pool, _| settings.has_pool(pool));
         sections
     }
 
@@ -381,18 +367,12 @@ web,slot2,0,0,0,MAINT,,,,,,
         assert_eq!((report.process, report.rows.len(), report.traffic.len()), (Some(29139), 4, 4));
         let orders: Vec<_> = report.rows.iter().map(Row::order).collect();
         assert_eq!(orders, [AdminState::Drain, AdminState::Ready, AdminState::Ready, AdminState::Maint]);
-        assert_eq!((report.rows[0].weight(), report.rows[0].initial_weight()), (7, 1));
+        assert_eq!((report.rows[0].weight, report.rows[0].initial_weight), (7, 1));
         assert_eq!(report.rows[2].address(), Some("[::1]:42003".parse().unwrap()));
         let web = |server: &str| report.traffic[&place(server)].clone();
         let checked = Some("L7OK".into());
-        assert_eq!(
-            web("web-1"),
-            Traffic { open: 4, is_draining: true, has_passed: true, checked, ..Traffic::default() }
-        );
-        assert_eq!(
-            web("web-2"),
-            Traffic { is_open: true, order: Some(AdminState::Ready), ..Traffic::default() }
-        );
+        assert_eq!(web("web-1"), Traffic { open: 4, checked, ..Traffic::default() });
+        assert_eq!(web("web-2"), Traffic { is_open: true, ..Traffic::default() });
         let reason = "L7STS: 503, \"busy\"\n\n# pxname".into();
         assert_eq!(web("slot1").finding(), Some(Finding { is_up: false, reason, ..Finding::default() }));
     }

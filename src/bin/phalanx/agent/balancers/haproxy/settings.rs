@@ -1,13 +1,10 @@
 //! The `[[haproxy]]` table of the agent's configuration.
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use serde::Deserialize;
 
-use crate::agent::input::{GivenDuration, path_below};
+use crate::agent::input::GivenDuration;
 
 /// Longer than the pause between the requests of one page or one script; a deploy waits this long for each backend.
 const STICKY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,12 +42,11 @@ fn slots() -> String {
 }
 
 impl HaProxySettings {
-    pub(in crate::agent) fn below(mut self, dir: &Path) -> Self {
-        let optional = [&mut self.master, &mut self.config, &mut self.state_file];
-        for path in optional.into_iter().flatten().chain([&mut self.socket]) {
-            *path = path_below(dir, path);
-        }
-        self
+    pub(crate) fn paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        [&mut self.master, &mut self.config, &mut self.state_file]
+            .into_iter()
+            .flatten()
+            .chain([&mut self.socket])
     }
 
     pub(super) fn sticky_timeout(&self) -> Duration {

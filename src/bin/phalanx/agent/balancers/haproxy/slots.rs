@@ -1,129 +1,221 @@
-//! Assigns listed backends to spare servers.
+//! Assigns listed backends to spare servers. Does no I/O.
+//!
+//! A backend belongs in the slot that the fleet's table gives it. It gets there, and to a new address, by moving to a free
+//! slot: HAProxy 2.6 reuses the busy connections of a server whose address has changed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use super::{
     files::Notes,
-    report::{AdminState, Row, RuntimeState, ServerId},
+    report::{AdminState, Row, RuntimeState, ServerId, Traffic},
     settings::HaProxySettings,
+    slot_tables::SlotTables,
 };
-use crate::agent::balancers::target::DesiredBackends;
+use crate::agent::balancers::target::{DesiredBackend, DesiredBackends};
 
-/// The backend assigned to each slot. A removed backend's slot is free once its last connection ends.
-#[derive(Clone, Debug, Default)]
-pub(super) struct SpareServers(BTreeMap<ServerId, Option<String>>);
+#[derive(Default)]
+pub(super) struct SpareServers {
+    /// The backend of each slot. A slot that its backend has left is free once its last connection ends.
+    tenants: BTreeMap<ServerId, Option<String>>,
+    /// The slots that are no backend's best one. Each keeps its address while its tenant's new slot awaits a check.
+    left: BTreeMap<ServerId, Option<SocketAddr>>,
+    pub(super) tables: SlotTables,
+}
+
+struct Slot<'a> {
+    row: &'a Row,
+    traffic: &'a Traffic,
+    tenant: Option<String>,
+    /// The address at which the slot serves its tenant; `None` once it is being closed.
+    given: Option<SocketAddr>,
+}
+
+impl<'a> Slot<'a> {
+    /// An agent without notes recognises the assignments of its previous run `by_address`.
+    fn new(
+        row: &'a Row,
+        traffic: &'a Traffic,
+        notes: Option<&Notes>,
+        by_address: &BTreeMap<Option<SocketAddr>, &String>,
+    ) -> Self {
+        let is_closed = row.order() == AdminState::Maint;
+        let given = notes.map_or(if is_closed { None } else { row.address() }, |notes| notes.address);
+        let tenant = notes.and_then(|notes| notes.tenant.as_ref()).or(by_address.get(&given).copied());
+        // Until the slot is closed, a request may have begun since the report was read.
+        let is_over = given.is_none() && is_closed && traffic.open == 0;
+        Self { row, traffic, tenant: if is_over { None } else { tenant.cloned() }, given }
+    }
+
+    /// HAProxy cannot set the address of a server that has none, and overrides that of one that it resolves.
+    fn is_usable(&self) -> bool {
+        self.row.address().is_some() && !self.row.is_unresolved()
+    }
+
+    fn is_free(&self) -> bool {
+        self.tenant.is_none() && self.is_usable()
+    }
+
+    fn fits(&self, target: &DesiredBackend) -> bool {
+        self.tenant.as_ref() == Some(&target.name) && self.given.or(self.row.address()) == target.address
+    }
+}
 
 impl SpareServers {
     pub(super) fn has(&self, place: &ServerId) -> bool {
-        self.0.contains_key(place)
+        self.tenants.contains_key(place)
     }
 
     /// The name of the backend at a server; `None` for a free slot.
     pub(super) fn backend_at<'a>(&'a self, place: &'a ServerId) -> Option<&'a str> {
-        self.0.get(place).map_or(Some(&place.1), Option::as_deref)
+        self.tenants.get(place).map_or(Some(&place.1), Option::as_deref)
     }
 
-    /// The slots of these backends.
-    pub(super) fn places_of(&self, names: &BTreeSet<String>) -> BTreeSet<&ServerId> {
-        let taken = self.0.iter().filter(|(_, name)| name.as_ref().is_some_and(|name| names.contains(name)));
-        taken.map(|(place, _)| place).collect()
+    /// The address that a server is to have, if its backend is `listed` at that one.
+    pub(super) fn address_for(&self, place: &ServerId, listed: Option<SocketAddr>) -> Option<SocketAddr> {
+        self.left.get(place).copied().unwrap_or(listed)
     }
 
     /// Whether a server is a slot. The name is not enough: a working server may be called `slot1`.
-    pub(super) fn is_spare<'a>(
-        row: &Row,
-        notes: impl Fn() -> Option<&'a Notes>,
-        settings: &HaProxySettings,
-    ) -> bool {
-        let is_ours = || notes().is_some_and(|notes| notes.order.is_some() && notes.address.is_some());
-        let is_off =
-            || row.configured_order() == AdminState::Maint && (row.order() == AdminState::Maint || is_ours());
-        let is_dummy = row.host_name().is_some_and(|name| name.trim_end_matches('.').ends_with(".invalid"));
-        settings.is_slot_name(row.name()) && (is_dummy || is_off())
+    pub(super) fn is_spare(row: &Row, notes: Option<&Notes>, settings: &HaProxySettings) -> bool {
+        let is_ours = notes.is_some_and(|notes| notes.order.is_some() && notes.address.is_some());
+        let is_off = row.is_disabled() && (row.order() == AdminState::Maint || is_ours);
+        settings.is_slot_name(row.name()) && (row.is_dummy() || is_off)
     }
 
-    /// Assigns free slots to the listed backends that have no server of their own name. Returns the backends that get
-    /// none, and those that must give theirs up.
+    /// Assigns slots to the listed backends that have no server of their own name. Returns those that get none, each with
+    /// the reason.
     pub(super) fn fill<'a>(
         &mut self,
-        report: &RuntimeState,
+        report: &'a RuntimeState,
         targets: &DesiredBackends,
         settings: &HaProxySettings,
         notes: impl Fn(&ServerId) -> Option<&'a Notes>,
-    ) -> Shortage {
-        let is_slot = |row: &Row| Self::is_spare(row, || notes(&row.id), settings);
-        let sections = report.sections(settings).into_iter();
-        let sections: Vec<_> = sections.filter(|(_, rows)| rows.iter().any(|row| is_slot(row))).collect();
+    ) -> BTreeMap<String, String> {
+        let is_slot = |row: &&Row| Self::is_spare(row, notes(&row.id), settings);
+        let mut sections = report.sections(settings);
+        sections.retain(|_, rows| rows.iter().any(is_slot));
+        // A backend without a pool is placed only if the choice is unambiguous.
+        let only = if sections.len() == 1 { sections.keys().next().copied() } else { None };
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for target in targets.values().filter(|target| target.address.is_some()) {
-            // A backend without a pool is placed only if the choice is unambiguous.
-            let only = sections.first().filter(|_| sections.len() == 1).map(|(pool, _)| *pool);
             for pool in target.pools().chain(only.filter(|_| target.pool.is_none())) {
-                listed.entry(pool).or_default().push(target);
+                listed.entry(pool).or_default().push(target.as_ref());
             }
         }
-        let (before, mut shortage) = (std::mem::take(&mut self.0), Shortage::default());
+        let mut unplaced = BTreeMap::new();
+        self.tenants.clear();
+        self.left.clear();
         for (pool, rows) in sections {
-            let (slots, named): (Vec<&Row>, Vec<_>) = rows.into_iter().partition(|row| is_slot(row));
-            let named: BTreeSet<_> = named.iter().map(|row| row.name()).collect();
+            let (slots, named): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_slot);
+            let named: BTreeSet<_> = named.into_iter().map(Row::name).collect();
             let mut wanted = listed.remove(pool).unwrap_or_default();
             wanted.retain(|target| !named.contains(target.name.as_str()));
-            // HAProxy cannot set the address of a server that has none, and overrides that of one that it resolves.
-            let usable = slots.iter().filter(|row| row.address().is_some() && !row.is_unresolved()).count();
+            let by_address: BTreeMap<_, _> = wanted.iter().map(|it| (it.address, &it.name)).collect();
+            let mut slots: Vec<_> = slots
+                .into_iter()
+                .map(|row| Slot::new(row, report.traffic_of(row), notes(&row.id), &by_address))
+                .collect();
+            let usable = slots.iter().filter(|slot| slot.is_usable()).count();
             // An entry that only the floor keeps gives way to a replacement.
             wanted.sort_by_key(|target| target.is_leaving);
-            while wanted.len() > usable
-                && let Some(target) = wanted.pop_if(|target| target.is_leaving)
-            {
-                shortage.evicted.insert((pool.into(), target.name.clone()));
-            }
-            let mut unplaced: BTreeMap<_, _> =
-                wanted.iter().map(|target| (target.name.as_str(), *target)).collect();
-            let by_address: BTreeMap<_, _> =
-                wanted.iter().map(|target| (target.address, &target.name)).collect();
-            let wanted_names: BTreeSet<_> = unplaced.keys().copied().collect();
-            let mut free = Vec::new();
-            for row in slots {
-                let place = row.place();
-                // Assignments of the agent's previous run are recognised by address.
-                let adopted = || {
-                    let gave = notes(&place).and_then(|notes| notes.address);
-                    let address = gave.or(row.address().filter(|_| row.order() != AdminState::Maint))?;
-                    by_address.get(&Some(address)).map(|name| (*name).clone())
-                };
-                let is_open = || report.traffic_of(row).open > 0;
-                let recorded = || notes(&place).and_then(|notes| notes.tenant.clone()).filter(|_| is_open());
-                let tenant = before.get(&place).cloned().unwrap_or_else(|| recorded().or_else(adopted));
-                // Until the slot is closed, a request may have begun since the report was read.
-                let is_closing =
-                    |name: &String| row.order() != AdminState::Maint && !wanted_names.contains(name.as_str());
-                let tenant = tenant
-                    .filter(|name| unplaced.remove(name.as_str()).is_some() || is_open() || is_closing(name));
-                if tenant.is_none() && row.address().is_some() && !row.is_unresolved() {
-                    free.push(place.clone());
-                }
-                self.0.insert(place, tenant);
-            }
-            let (why, mut free) =
-                (if usable == 0 { UNRESOLVED } else { "has no free slot for it" }, free.into_iter());
-            for name in unplaced.into_keys() {
-                match free.next() {
-                    Some(place) => _ = self.0.insert(place, Some(name.into())),
-                    None => _ = shortage.unplaced.insert(name.into(), format!("{pool} {why}")),
-                }
+            wanted.truncate(wanted.partition_point(|target| !target.is_leaving).max(usable));
+            let homes = self.homes(pool, &slots, &wanted, targets);
+            release_for_exchange(&mut slots, &homes);
+            let why = if usable == 0 { UNRESOLVED } else { "has no free slot for it" };
+            for name in self.place(slots, &wanted, &homes) {
+                unplaced.insert(name, format!("{pool} {why}"));
             }
         }
-        shortage
+        unplaced
+    }
+
+    /// Enters the backends that the section's table lacks, and returns the position of each that has one among the slots.
+    fn homes(
+        &mut self,
+        pool: &str,
+        slots: &[Slot<'_>],
+        wanted: &[&DesiredBackend],
+        targets: &DesiredBackends,
+    ) -> BTreeMap<String, usize> {
+        let table = self.tables.sections.entry(pool.into()).or_default();
+        table.resize(table.len().max(slots.len()), String::new());
+        let names: BTreeSet<_> = wanted.iter().map(|target| &target.name).collect();
+        let mut missing = names.clone();
+        for name in &*table {
+            missing.remove(name);
+        }
+        // By the shared list and not by this HAProxy's needs, or two agents could overwrite each other for ever.
+        let is_vacant = |name| targets.get(name).is_none_or(|it| !it.is_listed || !it.applies_in(pool));
+        let mut vacant: Vec<_> = (0..slots.len()).filter(|at| is_vacant(&table[*at])).collect();
+        // A backend stays where it is. The others get unused slots first, which have no connection left.
+        let stays = |at: usize| slots[at].tenant.as_ref().is_some_and(|name| missing.contains(name));
+        vacant.sort_by_key(|at| (!stays(*at), !slots[*at].is_free(), !table[*at].is_empty()));
+        for at in vacant {
+            let tenant = slots[at].tenant.as_ref().and_then(|name| missing.take(name));
+            let Some(name) = tenant.or_else(|| missing.pop_first()) else { break };
+            table[at].clone_from(name);
+            self.tables.edited.insert(pool.into());
+        }
+        table.iter().cloned().zip(0..slots.len()).filter(|(name, _)| names.contains(name)).collect()
+    }
+
+    /// Gives each backend the best slot that it can have now, and returns the names of those that get none.
+    fn place(
+        &mut self,
+        mut slots: Vec<Slot<'_>>,
+        wanted: &[&DesiredBackend],
+        homes: &BTreeMap<String, usize>,
+    ) -> Vec<String> {
+        let mut held = BTreeMap::<_, Vec<_>>::new();
+        for (at, slot) in slots.iter().enumerate() {
+            held.entry(slot.tenant.clone()).or_default().push(at);
+            self.left.insert(slot.row.place(), None);
+        }
+        let claimed: BTreeSet<_> = homes.values().collect();
+        let mut spare: Vec<_> =
+            (0..slots.len()).filter(|at| slots[*at].is_free() && !claimed.contains(at)).collect();
+        let mut unplaced = Vec::new();
+        for target in wanted {
+            let mut own = held.remove(&Some(target.name.clone())).unwrap_or_default();
+            own.sort_by_key(|at| (slots[*at].given.is_none(), !slots[*at].fits(target)));
+            let first = own.first().copied();
+            // A move would end a state that was set by hand, and gains nothing for a backend that is out.
+            let resting =
+                first.filter(|at| slots[*at].given.is_some() && slots[*at].row.order() != AdminState::Ready);
+            let home =
+                homes.get(&target.name).copied().filter(|at| slots[*at].is_free() || slots[*at].fits(target));
+            let fitting = own.iter().copied().find(|at| slots[*at].fits(target) && !claimed.contains(at));
+            let Some(best) = resting.or(home).or(fitting).or_else(|| spare.pop()).or(first) else {
+                unplaced.push(target.name.clone());
+                continue;
+            };
+            if !slots[best].traffic.is_open && !slots[best].traffic.is_down && resting.is_none() {
+                self.left.extend(own.into_iter().map(|at| (slots[at].row.place(), slots[at].given)));
+            }
+            self.left.remove(&slots[best].row.id);
+            slots[best].tenant = Some(target.name.clone());
+        }
+        self.tenants.extend(slots.into_iter().map(|slot| (slot.row.place(), slot.tenant)));
+        unplaced
+    }
+}
+
+/// Lets the backends of a full section change places, at a moment when none of them has a connection or fails.
+fn release_for_exchange(slots: &mut [Slot<'_>], homes: &BTreeMap<String, usize>) {
+    let home = |at: usize| Some((at, *homes.get(slots[at].tenant.as_ref()?)?));
+    let moves: BTreeMap<_, _> = (0..slots.len()).filter_map(home).filter(|(at, home)| at != home).collect();
+    let can_go = |(at, home): (&usize, _)| {
+        slots[*at].traffic.is_open && slots[*at].traffic.open == 0 && moves.contains_key(home)
+    };
+    if !slots.iter().any(Slot::is_free) && moves.iter().all(can_go) {
+        for at in moves.into_keys() {
+            slots[at].tenant = None;
+        }
     }
 }
 
 pub(super) const UNRESOLVED: &str =
     "has slots that HAProxy cannot use: give them `init-addr last,127.0.0.1` and no `resolvers`";
-
-#[derive(Clone, Debug, Default)]
-pub(super) struct Shortage {
-    /// The backends that have no slot, each with the reason.
-    pub(super) unplaced: BTreeMap<String, String>,
-    /// The sections and names of removed backends that must leave their slots.
-    pub(super) evicted: BTreeSet<(String, String)>,
-}

@@ -5,13 +5,13 @@ use std::{io, path::Path, time::Duration};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
-    time::timeout,
 };
 
 use super::{
     reply::{QUERY, ReplyReader},
     report::{Row, RuntimeState},
 };
+use crate::agent::balancers::http::within;
 
 /// The longest silence, and the longest reply. A busy HAProxy with many servers answers slowly, but steadily.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -26,13 +26,18 @@ pub(super) async fn runtime_state(socket: &Path, known: &[Row]) -> io::Result<Ru
         let rest = reader.read(&unread).len();
         unread.drain(..unread.len() - rest);
     };
-    within(REPLY_MAX, exchange(socket, QUERY, read)).await.map(|()| reader.state)
+    within(REPLY_MAX, exchange(socket, QUERY, read)).await.map(|()| reader.finish())
 }
 
 /// Sends one command line and returns the whole reply.
 pub(super) async fn ask(socket: &Path, question: &str) -> io::Result<String> {
     let mut answer = String::new();
     within(REPLY_MAX, exchange(socket, question, |lines| answer.push_str(lines))).await.map(|()| answer)
+}
+
+/// The id of the process that has opened a socket, if the agent can see that.
+pub(super) async fn listener(socket: &Path) -> Option<u32> {
+    UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?.try_into().ok()
 }
 
 /// Sends one command line, and passes the reply on as its lines arrive.
@@ -46,8 +51,4 @@ async fn exchange(socket: &Path, question: &str, mut read: impl FnMut(&str)) -> 
     }
     read(&String::from_utf8_lossy(&bytes));
     Ok(())
-}
-
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -9,15 +9,15 @@ use std::{
 use tokio::time::Instant;
 
 use super::{
-    config::Persistence,
-    report::{AdminState, Row, RuntimeState, ServerId},
+    config::{Persistence, Section},
+    report::{AdminState, Row, RuntimeState, ServerId, Traffic},
 };
-use crate::agent::{balancers::report::Gate, clock};
+use crate::agent::{balancers::witness::Gate, clock};
 
 #[derive(Default)]
 pub(super) struct StickyClients {
-    /// The persistence of the running process's sections, if its configuration could be read.
-    pub(super) sections: BTreeMap<String, Persistence>,
+    /// The running process's sections, if its configuration could be read.
+    pub(super) sections: BTreeMap<String, Section>,
     /// The process has a stick table, which any section could use.
     pub(super) has_tables: bool,
     /// The total of each draining server's requests, and since when it has had that.
@@ -25,9 +25,14 @@ pub(super) struct StickyClients {
 }
 
 impl StickyClients {
-    /// Whether `drain` may let clients through to the servers of a section.
-    pub(super) fn may_exist(&self, pool: &str) -> bool {
-        self.sections.get(pool) != Some(&Persistence::None)
+    /// Without the configuration, any section may be sticky.
+    fn persistence(&self, pool: &str) -> Persistence {
+        self.sections.get(pool).map_or(Persistence::Sticky, |section| section.persistence)
+    }
+
+    /// Whether maintenance may end connections, as it does with `on-marked-down shutdown-sessions`.
+    pub(super) fn may_maintenance_cut(&self) -> bool {
+        self.sections.is_empty() || self.sections.values().any(|section| section.shuts_sessions_down)
     }
 
     /// Returns the servers for which a drain means maintenance. `is_ours` if phalanx has put the server there.
@@ -40,7 +45,7 @@ impl StickyClients {
         let (before, mut sealed) = (std::mem::take(&mut self.quiet), BTreeSet::new());
         for row in report.rows.iter().filter(|row| row.order() != AdminState::Ready) {
             let place = row.place();
-            if !self.may_exist(row.pool()) {
+            if self.persistence(row.pool()) == Persistence::None {
                 continue;
             }
             if row.order() == AdminState::Maint {
@@ -52,8 +57,7 @@ impl StickyClients {
             let (total, since) = known.unwrap_or((traffic.total, clock::now()));
             // Without the configuration and without any sign of persistence, nobody is waited for.
             let is_likely = self.sections.contains_key(row.pool()) || traffic.has_cookie || self.has_tables;
-            // With `on-marked-down shutdown-sessions`, maintenance would end what is open.
-            if traffic.open == 0 && (!is_likely || since.elapsed() >= timeout) {
+            if !traffic.is_busy() && (!is_likely || since.elapsed() >= timeout) {
                 sealed.insert(place.clone());
             }
             self.quiet.insert(place, (total, since));
@@ -61,17 +65,20 @@ impl StickyClients {
         sealed
     }
 
-    pub(super) fn gate(&self, row: &Row, timeout: Duration) -> Gate {
+    pub(super) fn gate(&self, row: &Row, traffic: &Traffic, timeout: Duration) -> Gate {
         let (pool, name) = (row.pool(), row.name());
         match row.order() {
             AdminState::Ready => Gate::Open(None),
-            _ if self.sections.get(pool) == Some(&Persistence::Forced) => Gate::Unknown(format!(
+            _ if self.persistence(pool) == Persistence::Forced => Gate::Unknown(format!(
                 "`option persist` or `force-persist` lets clients through to {pool}/{name} in any state"
             )),
             _ if row.may_be_readied() => {
                 Gate::Open(Some(format!("the agent-check of {pool}/{name} may still answer")))
             }
-            AdminState::Drain if self.may_exist(pool) => Gate::Open(Some(format!(
+            _ if traffic.has_busy_tracker => {
+                Gate::Open(Some(format!("a server that tracks {pool}/{name} has connections")))
+            }
+            AdminState::Drain if self.persistence(pool) == Persistence::Sticky => Gate::Open(Some(format!(
                 "sticky clients get through to {pool}/{name} until none has come for {timeout:?}"
             ))),
             AdminState::Drain | AdminState::Maint => Gate::Closed,

@@ -1,38 +1,31 @@
 //! Drives nginx, or any program that reads a file: renders a template, checks the result and runs a reload command.
 //!
-//! `evidence` reports on the program, from its processes and connections (`census`) and the files that it may use (`usage`).
+//! `load` follows each file until the program has it, `finder` finds the program's processes, and `evidence` reports.
 
-mod census;
-mod command;
-mod counting;
 mod evidence;
+mod finder;
 mod language;
+mod load;
+mod nginx;
 mod settings;
-mod sockets;
 mod source;
-mod usage;
+mod trials;
 
-use std::{collections::BTreeSet, fs, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fs, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 use phalanx::lb::PoolMember;
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::time::Instant;
 
 pub(in crate::agent) use self::settings::TemplateSettings;
-use self::{
-    census::Census,
-    counting::ConnectionCounter,
-    evidence::{AwaitedLoad, Trials},
-    source::TemplateSource,
-    usage::{Addresses, Usage},
-};
+use self::{finder::Finder, load::FileLoad, source::TemplateSource, trials::Trials};
 use crate::agent::{
     balancers::{
         bridge::{Bridge, polling_pause},
-        desired::DesiredChanges,
         file::{FileStatus, GeneratedFile, beside},
         target::DesiredBackend,
     },
     clock,
+    shell::run_into_file,
 };
 
 /// Changes within this time of the first share one reload.
@@ -41,13 +34,12 @@ const TOGETHER: Duration = Duration::from_millis(50);
 const APART: Duration = Duration::from_millis(500);
 /// A program may always use its old file for this long after a reload, or twice as long as its check took.
 const TAKES_OVER: Duration = Duration::from_secs(1);
-/// The first delay of the exponential backoff after a failure.
-const RETRY: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
 /// A rendering that has failed is repeated after this long, even without a change: the host may have been busy.
 const RENDERS_AGAIN: Duration = Duration::from_secs(10);
 /// The pause between two looks at the template, the file and the program's processes.
 const LOOKS: Duration = Duration::from_millis(200);
+/// The pause between two searches for a program that does not run.
+const SEARCHES: Duration = Duration::from_secs(1);
 
 /// A generated file and the program that reads it.
 pub(super) struct Program {
@@ -61,30 +53,14 @@ pub(super) struct Program {
     targets: Option<Vec<DesiredBackend>>,
     /// The result of rendering them; `None` while the fleet's state is unknown, or there is no template.
     contents: Result<Option<String>, String>,
-    /// The template that was rendered, and when.
-    rendered_from: (Option<String>, Instant),
-    /// The addresses of the targets.
-    known: Addresses,
+    rendered_at: Instant,
     trials: Trials,
     /// The file has the contents that the fleet's state gives, and its check has passed.
     is_written: bool,
-    /// When the file was last written. A program that an earlier census did not find may have read the previous one.
-    written_at: Instant,
-    awaited: Option<AwaitedLoad>,
-    usage: Usage,
-    counter: ConnectionCounter,
-    census: Option<Census>,
+    load: FileLoad,
+    finder: Finder,
     /// The earliest start of the next reload.
     next_reload: Instant,
-    failed: Option<FailedLoad>,
-}
-
-/// Contents that failed to load.
-struct FailedLoad {
-    contents: String,
-    why: String,
-    tries: u32,
-    again: Instant,
 }
 
 impl Program {
@@ -93,64 +69,74 @@ impl Program {
             bridge,
             source: TemplateSource::new(settings.source.clone()),
             file: GeneratedFile::new(settings.target.clone()),
-            counter: ConnectionCounter::new(settings.finder()),
+            finder: Finder::new(&settings),
             settings,
             difference: None,
             targets: None,
             contents: Ok(None),
-            rendered_from: (None, clock::now()),
-            known: Addresses::new(),
+            rendered_at: clock::now(),
             trials: Trials::default(),
             is_written: false,
-            written_at: clock::now(),
-            awaited: None,
-            usage: Usage::default(),
-            census: None,
+            load: FileLoad::default(),
             next_reload: clock::now(),
-            failed: None,
         };
         program.report_pool();
         program
     }
 
     pub(super) async fn run(mut self) {
-        let (mut logged, mut is_first, mut counted, mut polled) = (None, true, None, Ok(()));
+        let mut looked = clock::now()..clock::now();
         loop {
-            let has_count = counted.take().map(|census| self.take_census(census)).is_some();
+            let queries = self.bridge.take_queries();
             let edit = self.source.refresh();
-            let has_news = [self.refresh(), self.file.is_touched(), has_count].contains(&true);
-            if has_news || self.awaited.is_some() || self.failed.is_some() || polled.is_err() {
-                polled = self.poll(&mut is_first).await;
-                self.difference =
-                    self.difference.take().or_else(|| polled.clone().err().filter(|_| self.failed.is_none()));
+            let was_rendered = self.render_if_changed(edit == Ok(true));
+            let was_touched = self.file.is_touched();
+            let lag = self.lag();
+            if was_rendered || was_touched || self.load.is_under_way() || lag.is_some() {
+                self.follow().await;
+            }
+            if was_rendered
+                || was_touched
+                || self.lag() != lag
+                || self.is_look_due(&looked, !queries.is_empty())
+            {
+                looked.start = clock::now();
+                self.look().await;
                 self.report();
+                looked.end = clock::now();
             }
-            match polled.clone().and(edit) {
-                Err(fault) if logged.as_ref() != Some(&fault) => {
-                    tracing::warn!("{fault}");
-                    logged = Some(fault);
-                }
-                Ok(()) if self.failed.is_none() => logged = None,
-                _ => {}
-            }
-            let is_awaited = self.awaited.is_some() || !self.bridge.awaited_drains().is_empty();
-            self.counter.advance(self.census.as_ref(), self.bridge.take_queries(), is_awaited);
-            let pause = LOOKS.max(polling_pause(self.known.len()));
-            tokio::select! {
-                goes_on = self.bridge.wait(pause) => if !goes_on {
-                    break;
-                },
-                census = self.counter.result() => counted = census,
+            drop(queries);
+            self.bridge.log(self.lag().or(edit.err()));
+            let backends =
+                if self.load.is_under_way() { 0 } else { self.targets.as_ref().map_or(0, Vec::len) };
+            if !self.bridge.wait(LOOKS.max(polling_pause(backends))).await {
+                break;
             }
         }
-        if let Err(fault) = self.lift_verdicts().await {
-            tracing::warn!("{fault}");
+        if let Err(error) = self.lift_verdicts().await {
+            self.bridge.log(Some(self.unwritable(&error)));
         }
-        if self.awaited.as_ref().is_some_and(|awaited| !awaited.is_overdue() && !awaited.is_under_way())
-            && self.failed.is_none()
-        {
-            let _ = fs::remove_file(self.pending());
+        self.end_reload();
+    }
+
+    /// The reason why the program does not use the file that the fleet's state gives. An observer expects no such thing.
+    fn lag(&self) -> Option<String> {
+        if self.bridge.is_observing() {
+            return None;
         }
+        self.load.fault().or(self.difference.as_ref()).cloned()
+    }
+
+    /// A census takes tens of milliseconds even on an idle host. So one is taken only while a drain or a reload waits,
+    /// when someone asks, and when the program starts or ends. A pause of the same length follows each.
+    fn is_look_due(&self, last: &Range<Instant>, is_asked: bool) -> bool {
+        let age = last.end.elapsed();
+        let is_wanted = is_asked
+            || self.load.is_under_way()
+            || self.bridge.awaited_after().is_some_and(|after| age >= after)
+            || (self.finder.is_missing() && (self.finder.has_run || age >= SEARCHES))
+            || self.finder.has_changed();
+        is_wanted && age >= last.end - last.start
     }
 
     /// Puts the backends that the template selects by name under the floor, as a pool with the template's name.
@@ -165,91 +151,92 @@ impl Program {
         beside(&self.settings.target, "pending")
     }
 
-    /// Reloads the program if its file is out of date and no backoff is running. `is_first` until the file has once been
-    /// up to date.
-    async fn poll(&mut self, is_first: &mut bool) -> Result<(), String> {
-        self.difference = None;
-        let Some(mut contents) = self.contents.clone()? else {
-            return if self.bridge.is_adrift() { self.lift_verdicts().await } else { Ok(()) };
+    fn end_reload(&self) {
+        if self.load.needs_no_reload() {
+            let _ = fs::remove_file(self.pending());
+        }
+    }
+
+    /// Brings the file up to date, and notes why it is not.
+    async fn follow(&mut self) {
+        self.is_written = false;
+        let mut difference = match self.contents.clone() {
+            Ok(Some(contents)) => self.write(contents).await,
+            other => Ok(other.err()),
         };
-        let old = self.file.read().map_err(|error| self.unwritable(&error))?;
-        let (path, is_same) =
-            (self.settings.target.display().to_string(), old.as_deref() == Some(contents.as_bytes()));
-        self.is_written = is_same;
+        if self.have_verdicts_lapsed() {
+            difference = self.lift_verdicts().await.and(difference);
+        }
+        self.difference = difference.unwrap_or_else(|error| Some(self.unwritable(&error)));
+    }
+
+    /// A verdict is a lease. It ends when the file cannot follow the fleet, and the agent no longer knows it to hold.
+    fn have_verdicts_lapsed(&self) -> bool {
+        let has_recovered = |written: &DesiredBackend| {
+            written.is_unhealthy()
+                && self.bridge.targets().get(&written.name).is_some_and(|now| now.is_ready())
+        };
+        match self.contents {
+            Ok(Some(_)) => false,
+            Ok(None) => self.bridge.is_adrift(),
+            Err(_) => {
+                !self.bridge.node.fleet.is_current() || self.targets.iter().flatten().any(has_recovered)
+            }
+        }
+    }
+
+    /// Writes the file and reloads the program, if that is due. Returns the reason why the file is left as it is.
+    async fn write(&mut self, contents: String) -> io::Result<Option<String>> {
+        let old = self.file.read()?;
+        let path = self.settings.target.display().to_string();
+        self.is_written = old.as_deref() == Some(contents.as_bytes());
         if self.bridge.is_observing() {
-            self.difference = (!is_same).then(|| format!("the agent would write {path}"));
-            return Ok(());
+            return Ok((!self.is_written).then(|| format!("the agent would write {path}")));
         }
-        self.settings.overwrites_source().map_or(Ok(()), Err)?;
-        if let Some(lack) = self.lack().filter(|_| !is_same && !self.pending().exists()) {
-            self.difference = Some(format!("{path} is not the agent's, and stays until {lack}"));
-            return Err(format!("{path}: phalanx did not write this file, so it stays until {lack}"));
+        if let Some(fault) = self.settings.overwrites_source() {
+            return Ok(Some(fault));
         }
-        if self.look_for_load().await {
-            self.awaited = None;
-            if self.failed.as_ref().is_none_or(|failed| is_same && failed.contents == contents) {
-                self.failed = None;
-                let _ = fs::remove_file(self.pending());
-            }
+        if !self.is_written
+            && let Some(lack) = self.lack()
+        {
+            return Ok(Some(format!("{path} is not the agent's, and stays until {lack}")));
         }
-        let is_due = self.awaited.as_ref().map_or_else(
-            || self.pending().exists(),
-            |awaited| awaited.is_overdue() && self.settings.command.is_some(),
-        );
-        if self.file.is_stale(old.as_deref(), contents.as_bytes()) || is_due || self.failed.is_some() {
-            match self.load(&contents).await? {
-                Some(loaded) => contents = loaded,
-                None => return Ok(()),
-            }
+        let is_stale = self.file.is_stale(old.as_deref(), contents.as_bytes());
+        let was_cut_short = self.load.is_fresh() && self.pending().exists();
+        if was_cut_short || self.load.is_due(&contents, is_stale, clock::now()) {
+            self.reload_latest().await?;
+            return Ok(self.contents.clone().err());
         }
-        let status = self.file.settle(contents.as_bytes()).map_err(|error| self.unwritable(&error))?;
-        self.is_written = status != FileStatus::ByHand;
-        if std::mem::take(is_first) && self.awaited.is_none() {
-            self.awaited = Some(AwaitedLoad::new(&contents, BTreeSet::new(), TAKES_OVER));
+        if !is_stale && self.file.settle(contents.as_bytes())? == FileStatus::ByHand {
+            self.load.set_file(None);
+            return Ok(Some(format!("{path} was changed by hand")));
         }
-        if status == FileStatus::ByHand {
-            self.difference = Some(format!("{path} was changed by hand"));
-            self.usage.set_loaded(None);
-        } else if self.awaited.is_none() {
-            self.usage.set_loaded(Some(&self.uses()));
+        if self.load.is_fresh() {
+            self.load.offer(contents, BTreeSet::new(), TAKES_OVER, clock::now());
+        }
+        Ok(None)
+    }
+
+    /// Waits for further changes, and reloads the program with the latest contents.
+    async fn reload_latest(&mut self) -> io::Result<()> {
+        tokio::time::sleep_until(self.next_reload.max(clock::now() + TOGETHER)).await;
+        self.next_reload = clock::now() + APART;
+        self.bridge.hurry();
+        self.render_if_changed(false);
+        self.is_written = false;
+        if let Ok(Some(contents)) = self.contents.clone()
+            && self.lack().is_none()
+        {
+            self.reload(&contents).await?;
+            self.is_written = self.file.read()? == Some(contents.into_bytes());
         }
         Ok(())
     }
 
-    /// Writes the latest contents and reloads the program. Returns them, or `None` if it is not yet time.
-    async fn load(&mut self, contents: &str) -> Result<Option<String>, String> {
-        let failed = self.failed.as_ref().filter(|failed| failed.contents == contents);
-        if failed.is_some_and(|failed| clock::now() < failed.again)
-            || self.awaited.as_ref().is_some_and(AwaitedLoad::is_under_way)
-        {
-            return Ok(None);
-        }
-        let tries = failed.map_or(0, |failed| failed.tries);
-        // A file that the program has rejected is offered again, and stays a failure until it is loaded.
-        let is_rejected = self.is_written && self.awaited.as_ref().is_some_and(AwaitedLoad::is_overdue);
-        tokio::time::sleep_until(self.next_reload.max(clock::now() + TOGETHER)).await;
-        self.next_reload = clock::now() + APART;
-        self.bridge.hurry();
-        self.refresh();
-        let Some(contents) = self.contents.clone()? else { return Ok(None) };
-        if self.lack().is_some() && !self.pending().exists() {
-            return Ok(None);
-        }
-        self.report(); // new drains must wait for the backends that this reload brings in
-        fs::write(self.pending(), "").map_err(|error| self.unwritable(&error))?;
-        let rejection = is_rejected.then(|| self.rejection());
-        let Some(why) = self.reload(&contents).await.err().or(rejection) else {
-            self.failed = None;
-            return Ok(Some(contents));
-        };
-        let again = clock::now() + RETRY.saturating_mul(1 << tries.min(10)).min(RETRY_MAX);
-        self.failed = Some(FailedLoad { contents, why: why.clone(), tries: tries + 1, again });
-        Err(why)
-    }
-
     /// The backends that must be listed before a file that phalanx did not write may be replaced, if any.
     fn lack(&self) -> Option<String> {
-        self.source.lack(self.targets.as_deref()?).filter(|_| self.file.is_foreign())
+        let lack = self.source.lack(self.targets.as_deref()?)?;
+        (self.file.is_foreign() && !self.pending().exists()).then_some(lack)
     }
 
     fn rendered(&self, targets: &[DesiredBackend]) -> Result<Option<String>, String> {
@@ -258,29 +245,28 @@ impl Program {
     }
 
     /// Renders again if the fleet's state or the template has changed. Returns `false` if neither has.
-    fn refresh(&mut self) -> bool {
-        let (text, at) = &self.rendered_from;
-        let (is_edited, is_retried) =
-            (text.as_deref() != self.source.text(), self.contents.is_err() && at.elapsed() >= RENDERS_AGAIN);
+    fn render_if_changed(&mut self, is_edited: bool) -> bool {
+        let is_retried = self.contents.is_err() && self.rendered_at.elapsed() >= RENDERS_AGAIN;
         if is_edited {
+            self.trials = Trials::default();
             self.report_pool();
         }
         self.contents = match self.bridge.refresh() {
-            Some(changes) if changes.is_empty() && !is_edited && !is_retried => return false,
-            Some(changes) => self.render(&DesiredChanges { has_others: true, ..changes }),
+            Some(false) if !is_edited && !is_retried => return false,
+            Some(_) => self.render(),
             None => Ok(None),
         };
-        self.rendered_from = (self.source.text().map(Into::into), clock::now());
+        self.rendered_at = clock::now();
         true
     }
 
-    fn render(&mut self, changes: &DesiredChanges) -> Result<Option<String>, String> {
+    fn render(&mut self) -> Result<Option<String>, String> {
         let named = self.source.named();
         let has = |target: &DesiredBackend| target.address.is_some() || named.contains(&target.name);
         let mut targets: Vec<_> =
-            self.bridge.listed_targets(changes, has).into_iter().map(Arc::unwrap_or_clone).collect();
+            self.bridge.listed_targets(has).into_iter().map(Arc::unwrap_or_clone).collect();
         let Some(contents) = self.rendered(&targets)? else { return Ok(None) };
-        if !self.bridge.is_observing() && self.source.lack(&targets).is_none_or(|_| !self.file.is_foreign()) {
+        if !self.bridge.is_observing() && (self.source.lack(&targets).is_none() || !self.file.is_foreign()) {
             let mut neutral = None;
             if targets.iter().any(DesiredBackend::is_unhealthy) {
                 let targets: Vec<_> = targets.iter().map(DesiredBackend::without_verdict).collect();
@@ -294,72 +280,55 @@ impl Program {
         let unknown = named.iter().filter(|name| !self.bridge.targets().contains_key(*name));
         targets.extend(unknown.map(|name| DesiredBackend::named(name)));
         self.targets = Some(targets);
-        self.known = self.addresses();
-        self.usage.offer(&self.uses());
+        self.list_addresses();
+        self.load.may_use(self.uses());
         Ok(Some(contents))
     }
 
-    /// The backends that the current contents let the program use. One that only fails its checks may be a fallback.
-    fn uses(&self) -> Addresses {
-        let used = self
-            .targets
-            .iter()
-            .flatten()
-            .filter(|target| !target.is_ordered() || self.trials.ignores(&target.name));
-        used.filter_map(|target| Some((target.name.clone(), self.known.get(&target.name)?.clone()))).collect()
-    }
-
     /// Loads the file without the fleet's verdicts, if it has any.
-    async fn lift_verdicts(&mut self) -> Result<(), String> {
-        let Some(neutral) = self.file.neutral().filter(|_| !self.bridge.is_observing()) else {
+    async fn lift_verdicts(&mut self) -> io::Result<()> {
+        let Some(neutral) = self.file.neutral() else { return Ok(()) };
+        if self.bridge.is_observing() {
             return Ok(());
-        };
-        fs::write(self.pending(), "").map_err(|error| self.unwritable(&error))?;
-        let loaded = self.reload(&String::from_utf8_lossy(&neutral)).await;
-        self.file.set_neutral(None).map_err(|error| self.unwritable(&error))?; // one attempt
-        loaded
+        }
+        self.reload(&String::from_utf8_lossy(&neutral)).await?;
+        self.file.set_neutral(None) // one attempt
     }
 
-    /// Writes the file, checks it and runs the reload command.
-    async fn reload(&mut self, contents: &str) -> Result<(), String> {
+    /// Writes the file, checks it and runs the reload command. Their failure is a matter for `load`.
+    async fn reload(&mut self, contents: &str) -> io::Result<()> {
         let TemplateSettings { target, check, command, dir, .. } = self.settings.clone();
-        let old = self.file.read().map_err(|error| self.unwritable(&error))?;
-        self.file.settle(contents.as_bytes()).map_err(|error| self.unwritable(&error))?;
-        let (begun, output, target) = (clock::now(), beside(&target, "output"), target.display());
-        self.written_at = begun;
+        fs::write(self.pending(), "")?;
+        let old = self.file.read()?;
+        self.file.settle(contents.as_bytes())?;
+        let begun = clock::now();
+        let output = beside(&target, "output");
+        let target = target.display();
         if let Some(check) = check
-            && let Err(fault) = command::run(&check, &dir, &output).await
+            && let Err(fault) = run_into_file(&check, &dir, &output).await
         {
-            self.file.put_back(old.as_deref()).map_err(|error| self.unwritable(&error))?;
-            return Err(format!("{target}: the check failed, so the old file stays: {fault}"));
+            self.load.fail(
+                contents,
+                format!("{target}: the check failed, so the old file stays: {fault}"),
+                clock::now(),
+            );
+            return self.file.put_back(old.as_deref());
         }
         let grace = TAKES_OVER.max(begun.elapsed() * 2);
-        let (mut finder, mut workers) = (self.counter.finder.clone(), BTreeSet::new());
-        if finder.is_nginx {
-            // The command only signals nginx: new workers are the evidence.
-            workers = spawn_blocking(move || finder.accepting()).await.map_err(|error| error.to_string())?;
-            self.usage.add_workers(&workers);
-        }
-        self.awaited = None;
-        if let Some(command) = command {
-            command::run(&command, &dir, &output)
-                .await
-                .map_err(|fault| format!("{target}: the reload failed: {fault}"))?;
+        // The command only signals nginx: new workers are the evidence.
+        let workers = self.finder.accepting();
+        if let Some(command) = command
+            && let Err(fault) = run_into_file(&command, &dir, &output).await
+        {
+            self.load.fail(contents, format!("{target}: the reload failed: {fault}"), clock::now());
+            return Ok(());
         }
         tracing::info!(%target, "wrote the file and reloaded its program");
-        self.awaited = Some(AwaitedLoad::new(contents, workers, grace));
+        self.load.offer(contents.into(), workers, grace, clock::now());
         Ok(())
     }
 
     fn unwritable(&self, error: &io::Error) -> String {
         format!("{}: cannot write the file ({error})", self.settings.target.display())
-    }
-
-    fn take_census(&mut self, census: Census) {
-        if self.trials.has_written_addresses() {
-            self.known = self.addresses(); // their host names may resolve to others by now
-        }
-        self.usage.count(&census, &self.known);
-        self.census = Some(census);
     }
 }

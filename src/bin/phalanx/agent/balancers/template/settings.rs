@@ -1,14 +1,22 @@
 //! The `[[template]]` table of the agent's configuration.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use super::{census::Finder, source::TemplateSource};
-use crate::agent::{
-    balancers::{file::unwritable, http},
-    input::path_below,
-};
+use super::{finder::Finder, nginx, source::TemplateSource};
+use crate::agent::balancers::{file::unwritable, http};
+
+/// The words of the manual's recipes that a drain relies on: the program, the word, and what is lost without it.
+const RELIED_ON: [(&str, &str, &str); 3] = [
+    (
+        "traefik",
+        "idleConnTimeout",
+        "idle connections hold each drain for 90 s, unless Traefik's own settings have it",
+    ),
+    ("caddy", "keepalive", "idle connections hold each drain for 2 minutes"),
+    ("caddy", "stream_close_delay", "each reload closes the WebSockets of all backends"),
+];
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -25,12 +33,12 @@ pub(in crate::agent) struct TemplateSettings {
     /// The program's process name, to exclude other programs' connections from the count.
     pub(super) process: Option<String>,
     /// The file with the id of the program's main process, if several of that name run.
-    pid_file: Option<PathBuf>,
+    pub(super) pid_file: Option<PathBuf>,
     /// A URL whose answer has the template's `revision` once the program has loaded the file.
     pub(super) loaded: Option<LoadedUrl>,
     /// The commands' working directory: that of the configuration file.
     #[serde(skip)]
-    pub(super) dir: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -69,12 +77,8 @@ fn name() -> String {
 }
 
 impl TemplateSettings {
-    pub(in crate::agent) fn below(mut self, dir: &Path) -> Self {
-        for path in [&mut self.source, &mut self.target].into_iter().chain(&mut self.pid_file) {
-            *path = path_below(dir, path);
-        }
-        self.dir = dir.into();
-        self
+    pub(crate) fn paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        [&mut self.source, &mut self.target].into_iter().chain(&mut self.pid_file)
     }
 
     pub(in crate::agent) fn check(&self) -> Result<(), String> {
@@ -88,22 +92,19 @@ impl TemplateSettings {
         Ok(())
     }
 
-    pub(super) fn finder(&self) -> Finder {
+    pub(super) fn is_nginx(&self) -> bool {
         let names_nginx = |text: &String| text.contains("nginx") || text.contains("openresty");
-        let is_nginx = match &self.process {
-            Some(process) => process == "nginx" || process == "openresty",
-            None => self.check.iter().chain(&self.command).any(names_nginx),
-        };
-        let (name, pid_file, target) = (self.process.clone(), self.pid_file.clone(), self.target.clone());
-        Finder { name, is_nginx, pid_file, target, ..Finder::default() }
+        self.process
+            .as_deref()
+            .map_or_else(|| self.check.iter().chain(&self.command).any(names_nginx), nginx::is_name)
     }
 
     /// Says that the agent can never know whether the program has loaded a file, if that is so.
     pub(super) fn lack_of_evidence(&self) -> Option<String> {
-        let process = self
-            .process
-            .as_ref()
-            .filter(|_| self.command.is_none() && self.loaded.is_none() && !self.finder().is_nginx)?;
+        if self.command.is_some() || self.loaded.is_some() || self.is_nginx() {
+            return None;
+        }
+        let process = self.process.as_ref()?;
         Some(format!("nothing tells whether {process} has loaded the file; set `loaded` or `command`"))
     }
 
@@ -116,29 +117,37 @@ impl TemplateSettings {
 
     /// Returns a warning for each thing that the agent could not do. Runs no command.
     pub(in crate::agent) async fn examine(&self) -> Vec<String> {
-        let census = self.finder().take_census();
-        let absent = self.process.as_ref().filter(|_| !census.is_running);
-        let marked = |text: String| {
-            let shown = self.source.display();
-            text.starts_with('\u{feff}').then(|| {
-                format!("template {shown}: its byte order mark may reach the file; save it without one")
-            })
+        let mut finder = Finder::new(self);
+        let census = finder.take_census();
+        let process = self.process.as_deref().unwrap_or_default();
+        let source = TemplateSource::read(&self.source);
+        let text = source.clone().unwrap_or_default();
+        let marked = || {
+            format!(
+                "template {}: its byte order mark may reach the file; save it without one",
+                self.source.display()
+            )
         };
         let mut warnings = vec![
-            TemplateSource::read(&self.source).map_or_else(Some, marked),
+            source.err(),
+            text.starts_with('\u{feff}').then(marked),
             self.overwrites_source(),
             unwritable(&self.target),
             self.lack_of_evidence(),
-            absent.map(|process| {
+            finder.is_missing().then(|| {
                 format!(
                     "the agent sees no process {process:?} that reads the file; drains wait until it does"
                 )
             }),
-            census.open.err(),
+            census.fault,
         ];
+        let lacking =
+            RELIED_ON.iter().filter(|(program, word, _)| *program == process && !text.contains(word));
+        warnings
+            .extend(lacking.map(|(_, word, loss)| Some(format!("the template lacks `{word}`, so {loss}"))));
         if let Some(url) = &self.loaded {
             warnings.push(url.get().await.err());
         }
-        warnings.into_iter().flatten().map(|warning| format!("{}: {warning}", self.name)).collect()
+        warnings.into_iter().flatten().collect()
     }
 }

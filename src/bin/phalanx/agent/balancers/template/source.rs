@@ -4,7 +4,6 @@ use std::{
     collections::BTreeSet,
     fs,
     io::Read as _,
-    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::Duration,
@@ -17,8 +16,6 @@ use crate::agent::{balancers::target::DesiredBackend, clock, sync::lock};
 
 /// An edited template must stay unchanged for this long: editors and deployment tools write files in place.
 const SETTLED: Duration = Duration::from_secs(1);
-/// Two writes within this time can leave the same time stamps on a coarse file system.
-const STAMP_STEP: Duration = Duration::from_secs(2);
 /// A template that has reached a limit is not tried again for this long, so that it cannot keep a core busy.
 const REST: Duration = Duration::from_secs(15);
 const TEXT_LEN_MAX: usize = 8 << 20;
@@ -28,10 +25,6 @@ pub(super) struct TemplateSource {
     live: Option<Arc<Version>>,
     /// The file's last contents, which may be an edit that is not live.
     latest: Option<Arc<Version>>,
-    /// The file's stamp, and since when it has had it.
-    stamp: Option<([i128; 5], Instant)>,
-    /// `latest` was read so long after the stamp appeared that any further write changes the stamp.
-    trusts_stamp: bool,
 }
 
 /// One text of the file.
@@ -45,7 +38,7 @@ struct Version {
 
 impl TemplateSource {
     pub(super) fn new(path: PathBuf) -> Self {
-        let mut source = Self { path, live: None, latest: None, stamp: None, trusts_stamp: false };
+        let mut source = Self { path, live: None, latest: None };
         source.live = source.look().ok().filter(|version| version.template.is_ok());
         source
     }
@@ -62,8 +55,8 @@ impl TemplateSource {
         usable(path, &text).map(|_| text)
     }
 
-    /// Takes over an edit that has settled. After an error the previous text stays in use.
-    pub(super) fn refresh(&mut self) -> Result<(), String> {
+    /// Takes over an edit that has settled, and returns whether there was one. After an error the previous text stays in use.
+    pub(super) fn refresh(&mut self) -> Result<bool, String> {
         let latest = self.look()?;
         let facts = &latest.template.as_ref()?.facts;
         if self.facts().is_some_and(TemplateFacts::uses_backends) && !facts.uses_backends() {
@@ -72,25 +65,18 @@ impl TemplateSource {
                 "template {shown}: it no longer uses any backend; restart the agent if that is meant"
             ));
         }
-        if latest.since.elapsed() >= SETTLED {
+        let is_edited =
+            latest.since.elapsed() >= SETTLED && self.live.as_ref().is_none_or(|it| it.text != latest.text);
+        if is_edited {
             self.live = Some(latest);
         }
-        Ok(())
+        Ok(is_edited)
     }
 
-    /// Returns the file's contents. Reads them only if they may have changed, and parses them only if they have.
+    /// Returns the file's contents. Parses them only if they have changed.
     fn look(&mut self) -> Result<Arc<Version>, String> {
-        let stamp = fs::metadata(&self.path).ok().map(|it| {
-            [it.dev().into(), it.ino().into(), it.len().into(), it.ctime().into(), it.ctime_nsec().into()]
-        });
-        if stamp != self.stamp.map(|(stamp, _)| stamp) {
-            (self.stamp, self.trusts_stamp) = (stamp.map(|stamp| (stamp, clock::now())), false);
-        }
-        if let Some(latest) = self.latest.as_ref().filter(|_| self.trusts_stamp) {
-            return Ok(Arc::clone(latest));
-        }
-        self.trusts_stamp = self.stamp.is_some_and(|(_, since)| since.elapsed() > STAMP_STEP);
-        let (before, text) = (self.latest.take(), text_of(&self.path)?);
+        let before = self.latest.take();
+        let text = text_of(&self.path)?;
         let latest = before.filter(|before| before.text == text).unwrap_or_else(|| {
             let template = usable(&self.path, &text);
             Arc::new(Version { text, since: clock::now(), template, exhausted: Mutex::default() })
@@ -120,10 +106,6 @@ impl TemplateSource {
     /// The pools that the template takes backends from; `None` unless each of its loops selects by pool.
     pub(super) fn pools(&self) -> Option<BTreeSet<String>> {
         self.facts()?.pools()
-    }
-
-    pub(super) fn text(&self) -> Option<&str> {
-        self.live.as_ref().map(|live| live.text.as_str())
     }
 
     /// The backends that the template selects by name.

@@ -575,7 +575,7 @@ function showLatencies(latencies) {
 
 /** Whether a type is internal, or has a section of its own. The table does not open on such a type. */
 const isBuiltIn = (name) => ["backend", "health", "circuit-breaker", "drain"].includes(name) || INTERNAL.test(name);
-const INTERNAL = /^lb-(agent$|balancers$|below-floor$|drain-progress$|limit|order$)/;
+const INTERNAL = /^lb-(agent$|balancers$|below-floor$|drain-progress$|limit|order$|slots$)/;
 
 // State. The table is reloaded when its type changes, at most every 1.5 s.
 

@@ -13,15 +13,15 @@ use std::{
 
 use phalanx::lb::{BackendState, PoolServer};
 
-pub(super) use self::server::SetServer;
 use self::server::{DesiredServer, ManagedServer};
 use super::{
-    config::ServerLine,
+    command::{ServerChange, SetServer},
+    config::{ConfigFiles, ServerLine},
     files::Notes,
     health::SectionServer,
     report::{AdminState, Row, RuntimeState, ServerId},
     settings::HaProxySettings,
-    slots::{Shortage, SpareServers, UNRESOLVED},
+    slots::{SpareServers, UNRESOLVED},
 };
 use crate::agent::balancers::{
     report::{note, tally},
@@ -32,14 +32,12 @@ use crate::agent::balancers::{
 const WEIGHT_MAX: u32 = 256;
 
 /// The values that phalanx has set in an HAProxy and not reverted.
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub(super) struct Reconciler {
     servers: BTreeMap<ServerId, Box<ManagedServer>>,
     pub(super) slots: SpareServers,
-    shortage: Shortage,
-    /// The last plan keeps a server out for reasons of health, or until its first check.
-    has_verdicts: bool,
-    awaits_a_check: bool,
+    /// The listed backends that have no slot, each with the reason.
+    unplaced: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +56,9 @@ pub(super) struct Inputs<'a> {
     /// The servers for which a drain means maintenance.
     pub(super) sealed: &'a BTreeSet<ServerId>,
     pub(super) settings: &'a HaProxySettings,
+    pub(super) config: &'a ConfigFiles,
+    /// Maintenance may end a server's connections.
+    pub(super) may_cut: bool,
     /// HAProxy or the agent has started, or a command was lost, since the last plan.
     pub(super) is_new: bool,
     /// Returns which servers of a section the fleet's verdicts take out.
@@ -114,11 +115,11 @@ impl Reconciler {
         settings: &HaProxySettings,
     ) {
         let notes = |place: &ServerId| self.servers.get(place).map(|server| &server.gave);
-        self.shortage = self.slots.fill(report, targets, settings, notes);
+        self.unplaced = self.slots.fill(report, targets, settings, notes);
     }
 
     pub(super) fn is_slot(&self, row: &Row, settings: &HaProxySettings) -> bool {
-        SpareServers::is_spare(row, || self.servers.get(&row.id).map(|server| &server.gave), settings)
+        SpareServers::is_spare(row, self.servers.get(&row.id).map(|server| &server.gave), settings)
     }
 
     /// Takes note of the line from which a server has started. If the server `is_pinned` by a row of the state file to
@@ -135,10 +136,7 @@ impl Reconciler {
             return None;
         }
         let address = SocketAddr::new(has.ip(), line.port);
-        (is_pinned && has != address && line.has_host_of(row)).then(|| {
-            row.set_address(address);
-            SetServer::Address(row.place(), address)
-        })
+        (is_pinned && has != address && line.has_host_of(row)).then(|| ServerChange::Address(address).to(row))
     }
 
     /// Takes back the states that were set for reasons of health.
@@ -146,29 +144,38 @@ impl Reconciler {
         let lift = |row: &mut Row| {
             let server = self.servers.get_mut(&row.place()).filter(|server| server.gave.is_verdict)?;
             let is_in_force = server.gave.order == Some(row.order());
-            (server.gave.order, server.gave.is_verdict, server.wish) = (Some(AdminState::Ready), false, None);
-            is_in_force.then(|| {
-                row.set_order(AdminState::Ready);
-                SetServer::State(row.place(), AdminState::Ready)
-            })
+            server.gave.order = Some(AdminState::Ready);
+            server.gave.is_verdict = false;
+            server.wish = None;
+            is_in_force.then(|| ServerChange::State(AdminState::Ready).to(row))
         };
         report.rows.iter_mut().filter_map(lift).collect()
     }
 
     /// Compares `report` with the targets, and updates its rows as if the commands had succeeded.
     pub(super) fn settle(&mut self, report: &mut RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
-        let (is_new, shortage) = (inputs.is_new, std::mem::take(&mut self.shortage));
-        let mut wishes = self.wishes(report, inputs, &shortage);
-        let mut plan = ServerChanges { unusable: shortage.unplaced, ..ServerChanges::default() };
+        let mut wishes = self.wishes(report, inputs);
+        let mut plan =
+            ServerChanges { unusable: std::mem::take(&mut self.unplaced), ..ServerChanges::default() };
         self.servers.retain(|place, _| wishes.contains_key(place));
         for row in &mut report.rows {
             let place = row.place();
             let Some(wish) = wishes.remove(&place) else { continue };
             let server = self.servers.entry(place.clone()).or_default();
-            let differences = server.settle(row, &wish, is_new, &mut plan.commands);
+            let traffic = report.traffic.get(&place);
+            let differences = server.settle(
+                row,
+                traffic.map_or(0, |it| it.total),
+                &wish,
+                inputs.is_new,
+                &mut plan.commands,
+            );
+            let has = row.order();
+            server.gave.avoids_warning =
+                server.gave.order == Some(has) && inputs.config.start_for(row, has) != has;
             server.gave.tenant = self.slots.backend_at(&place).filter(|_| wish.is_slot).map(Into::into);
-            if wish.is_closing && report.traffic.get(&place).is_some_and(|traffic| traffic.open > 0) {
-                plan.commands.push(SetServer::Close(place.clone()));
+            if wish.is_closing && traffic.is_some_and(|traffic| traffic.open > 0) {
+                plan.commands.push(ServerChange::Close.to(row));
             }
             let (Some(name), (pool, server)) = (self.slots.backend_at(&place), &place) else { continue };
             if wish.is_slot && row.is_unresolved() {
@@ -180,40 +187,15 @@ impl Reconciler {
         plan
     }
 
-    /// Appends the commands for a change of one server's order, and leaves the rest of the last plan. Returns whether the
-    /// server is then as the fleet wants it.
-    pub(super) fn reorder(
-        &mut self,
-        row: &mut Row,
-        targets: &DesiredBackends,
-        sealed: &BTreeSet<ServerId>,
-        commands: &mut Vec<SetServer>,
-    ) -> bool {
-        let Some(server) = self.servers.get_mut(&row.id) else { return false };
-        let is_plain = |wish: &DesiredServer| !wish.is_verdict && (!wish.is_slot || wish.address.is_some());
-        let Some(mut wish) = server.wish.clone().filter(is_plain) else { return false };
-        let target = self.slots.backend_at(&row.id).and_then(|name| targets.get(name));
-        let order = target.and_then(|target| order_for(target.state, sealed.contains(&row.id)));
-        wish.order = order.or(wish.is_slot.then_some(AdminState::Ready));
-        server.settle(row, &wish, false, commands).is_empty()
-    }
-
-    pub(super) const fn has_verdicts(&self) -> bool {
-        self.has_verdicts
-    }
-
-    pub(super) const fn awaits_a_check(&self) -> bool {
-        self.awaits_a_check
-    }
-
     /// Plans as an agent that has just started would, and returns the commands as differences. Changes no server.
     pub(super) fn rehearse(&mut self, report: &RuntimeState, inputs: &Inputs<'_>) -> ServerChanges {
         let mut trial =
             Self::new(self.notes().map(|(place, notes)| (place.clone(), notes.clone())).collect());
+        trial.slots.tables = std::mem::take(&mut self.slots.tables);
         trial.fill_slots(report, inputs.targets, inputs.settings);
         let mut plan = trial.settle(&mut report.clone(), &Inputs { is_new: true, ..*inputs });
         for command in plan.commands.drain(..) {
-            let name = trial.slots.backend_at(command.place()).unwrap_or(&command.place().1);
+            let name = trial.slots.backend_at(&command.place).unwrap_or(&command.place.1);
             note(&mut plan.differences, name, &format!("the agent would send `{command}`"));
         }
         self.slots = trial.slots;
@@ -221,28 +203,15 @@ impl Reconciler {
     }
 
     /// The desired state of each managed server.
-    fn wishes(
-        &mut self,
-        report: &RuntimeState,
-        inputs: &Inputs<'_>,
-        shortage: &Shortage,
-    ) -> BTreeMap<ServerId, DesiredServer> {
+    fn wishes(&self, report: &RuntimeState, inputs: &Inputs<'_>) -> BTreeMap<ServerId, DesiredServer> {
         let sections = tally(report.rows.iter().map(Row::name));
         let mut wishes = BTreeMap::new();
-        (self.has_verdicts, self.awaits_a_check) = (false, false);
         for (pool, rows) in report.sections(inputs.settings) {
             let target = |row: &&Row| {
-                let place = row.place();
-                let name = self.slots.backend_at(&place)?;
-                let is_evicted = |target: &&DesiredBackend| {
-                    target.is_leaving && shortage.evicted.contains(&(pool.into(), name.into()))
-                };
-                let target = inputs.targets.get(name).map(AsRef::as_ref).filter(|target| !is_evicted(target));
-                inputs
-                    .scopes
-                    .applied(&(pool.into(), name.into()), target)
-                    .map(Cow::Owned)
-                    .or(target.map(Cow::Borrowed))
+                let name = self.slots.backend_at(&row.id)?;
+                let target = inputs.targets.get(name).map(AsRef::as_ref);
+                let scoped = inputs.scopes.applied(&(pool.into(), name.into()), target);
+                scoped.map(Cow::Owned).or(target.map(Cow::Borrowed))
             };
             let scoped: Vec<_> = rows.iter().map(target).collect();
             let targets: Vec<_> = scoped.iter().map(Option::as_deref).collect();
@@ -255,7 +224,8 @@ impl Reconciler {
             let mut services = Vec::new();
             for (row, target) in rows.iter().copied().zip(targets.iter().copied()) {
                 let (place, listed) = (row.place(), target.filter(is_listed));
-                let (is_slot, address) = (self.slots.has(&place), listed.and_then(|target| target.address));
+                let is_slot = self.slots.has(&place);
+                let address = self.slots.address_for(&place, listed.and_then(|target| target.address));
                 let is_closing = target.is_some_and(|target| target.is_closing);
                 let order = target
                     .and_then(|target| order_for(target.state, is_closing || inputs.sealed.contains(&place)));
@@ -269,7 +239,7 @@ impl Reconciler {
                 let gave = self.servers.get(&place).and_then(|server| server.gave.order);
                 let is_by_hand = !is_slot && row.order() != AdminState::Ready && gave != Some(row.order());
                 let is_ordered =
-                    is_by_hand || order.is_some_and(|order| order != AdminState::Ready) || row.weight() == 0;
+                    is_by_hand || order.is_some_and(|order| order != AdminState::Ready) || row.weight == 0;
                 if !is_free && (is_slot || !row.is_dormant()) {
                     let is_unique = is_slot || sections[row.name()] == 1;
                     services.push(SectionServer {
@@ -286,40 +256,43 @@ impl Reconciler {
                     DesiredServer { is_slot, order, is_verdict: false, is_closing, weight, address },
                 );
             }
-            self.apply_health(&services, &(inputs.judge)(&services), &mut wishes);
+            apply_health(&services, &(inputs.judge)(&services), &mut wishes);
+            if inputs.may_cut {
+                spare_connections(report, &rows, &mut wishes);
+            }
         }
         wishes
     }
+}
 
-    /// Takes the `excluded` servers of a section out, and the backends in new slots until HAProxy has checked them.
-    fn apply_health(
-        &mut self,
-        services: &[SectionServer<'_>],
-        excluded: &[bool],
-        wishes: &mut BTreeMap<ServerId, DesiredServer>,
-    ) {
-        let serves = |(service, is_excluded): (&SectionServer<'_>, &bool)| {
-            service.traffic.is_open && !service.is_ordered && !is_excluded
+/// Takes the `excluded` servers of a section out.
+fn apply_health(
+    services: &[SectionServer<'_>],
+    excluded: &[bool],
+    wishes: &mut BTreeMap<ServerId, DesiredServer>,
+) {
+    for (SectionServer { row, traffic, .. }, is_excluded) in services.iter().zip(excluded) {
+        if *is_excluded && let Some(wish) = wishes.get_mut(&row.id) {
+            // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the server's `health` down
+            // would be undone by those checks, and read back as their result until then.
+            wish.order = Some(if traffic.is_judged(row) { AdminState::Drain } else { AdminState::Maint });
+            wish.is_verdict = true;
+        }
+    }
+}
+
+/// Lets the servers that are to go to maintenance drain first, unless their connections are to be ended.
+fn spare_connections(report: &RuntimeState, rows: &[&Row], wishes: &mut BTreeMap<ServerId, DesiredServer>) {
+    for row in rows {
+        let may_have_connections = match row.order() {
+            AdminState::Ready => true,
+            AdminState::Drain => report.traffic_of(row).is_busy(),
+            AdminState::Maint => false,
         };
-        let is_served = services.iter().zip(excluded).any(serves);
-        for (SectionServer { row, traffic, is_ordered, .. }, is_excluded) in services.iter().zip(excluded) {
-            let place = row.place();
-            let Some(wish) = wishes.get_mut(&place) else { continue };
-            let is_on_trial = wish.is_slot
-                && row.has_checks()
-                && self.servers.entry(place).or_default().advance_trial(
-                    row,
-                    traffic,
-                    is_served && !is_ordered,
-                );
-            self.has_verdicts |= is_excluded;
-            self.awaits_a_check |= is_on_trial;
-            if *is_excluded || is_on_trial {
-                // `maint` also keeps sticky clients away, but stops HAProxy's checks. Forcing the server's `health`
-                // would be undone by those checks, and read back as their result until then.
-                let state = if traffic.is_judged(row) { AdminState::Drain } else { AdminState::Maint };
-                (wish.order, wish.is_verdict) = (Some(state), true);
-            }
+        let wish =
+            wishes.get_mut(&row.id).filter(|wish| wish.order == Some(AdminState::Maint) && !wish.is_closing);
+        if may_have_connections && let Some(wish) = wish {
+            wish.order = Some(AdminState::Drain);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reconciles one server: its address, weight and state.
 //!
 //! phalanx sets a value once and reverts only values that it set. A manual change stays, and is shown as a
-//! difference, until the fleet's state of that backend changes. A restart keeps only stricter manual states.
+//! difference: see [`StateOwner`].
 
 use std::{
     fmt,
@@ -13,65 +13,15 @@ use tokio::time::Instant;
 
 use crate::agent::{
     balancers::haproxy::{
+        command::{ServerChange, SetServer},
         files::Notes,
-        report::{AdminState, Row, ServerId, Traffic},
+        report::{AdminState, Row},
     },
     clock,
 };
 
-/// The longest wait of a backend in a new slot for HAProxy's first check of it.
-const FIRST_CHECK: Duration = Duration::from_secs(10);
-/// For this many polls after a state command, a reload may still come up with the state from before it.
-const RACE_POLLS: u8 = 200;
-
-/// A runtime command. Contains only HAProxy's own names and numbers, so user text cannot inject commands.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in super::super) enum SetServer {
-    State(ServerId, AdminState),
-    Weight(ServerId, u32),
-    Address(ServerId, SocketAddr),
-    /// Switches the server's `agent-check` on or off.
-    AgentCheck(ServerId, bool),
-    /// Ends the server's connections.
-    Close(ServerId),
-}
-
-impl SetServer {
-    pub(in super::super) const fn place(&self) -> &ServerId {
-        let (Self::State(place, _)
-        | Self::Weight(place, _)
-        | Self::Address(place, _)
-        | Self::AgentCheck(place, _)
-        | Self::Close(place)) = self;
-        place
-    }
-
-    pub(in super::super) fn is_in_effect(&self, row: &Row) -> bool {
-        match self {
-            Self::State(_, order) => row.order() == *order,
-            Self::Weight(_, weight) => row.weight() == *weight,
-            Self::Address(_, address) => row.address() == Some(*address),
-            Self::AgentCheck(_, is_on) => row.is_agent_check_on() == *is_on,
-            Self::Close(_) => true,
-        }
-    }
-}
-
-impl fmt::Display for SetServer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (pool, server) = self.place();
-        match self {
-            Self::State(_, order) => write!(f, "set server {pool}/{server} state {}", order.word()),
-            Self::Weight(_, weight) => write!(f, "set server {pool}/{server} weight {weight}"),
-            Self::Address(_, at) => {
-                write!(f, "set server {pool}/{server} addr {} port {}", at.ip(), at.port())
-            }
-            Self::AgentCheck(_, true) => write!(f, "enable agent {pool}/{server}"),
-            Self::AgentCheck(_, false) => write!(f, "disable agent {pool}/{server}"),
-            Self::Close(_) => write!(f, "shutdown sessions server {pool}/{server}"),
-        }
-    }
-}
+/// For this long after a state command, a reload may still come up with the state from before it.
+const RELOAD_MAX: Duration = Duration::from_secs(60);
 
 /// The desired state of a server. `None` leaves a property to HAProxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,14 +36,27 @@ pub(super) struct DesiredServer {
     pub(super) address: Option<SocketAddr>,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub(super) struct ManagedServer {
     pub(super) gave: Notes,
-    /// Since when a backend in this slot has waited for its first check.
-    tried_since: Option<Instant>,
     pub(super) wish: Option<DesiredServer>,
-    /// The state that the last command replaced, and the polls left in which it may come back.
-    replaced: Option<(AdminState, u8)>,
+    /// The state that the last command replaced, and when.
+    replaced: Option<(AdminState, Instant)>,
+    /// The server's requests so far. A server that has fewer now was deleted and added again.
+    total: u64,
+}
+
+/// The party that has set a server's present state.
+#[derive(Debug, PartialEq, Eq)]
+enum StateOwner {
+    /// The agent has set the state, or nobody has. The agent changes it as the fleet wants.
+    Agent,
+    /// The server's line says `disabled`. Were that adopted as an order, the order's end would switch the server on.
+    Line,
+    /// An operator is at least as strict as the fleet. Once that ends, the fleet's state applies.
+    StrictOperator,
+    /// An operator has undone the agent's state. That stays until the fleet has news of the backend.
+    LaxOperator,
 }
 
 enum Step<T> {
@@ -133,17 +96,6 @@ impl ManagedServer {
         Self { gave, ..Self::default() }
     }
 
-    /// Advances the wait of a new slot for its first check, and returns whether it goes on.
-    pub(super) fn advance_trial(&mut self, row: &Row, traffic: &Traffic, may_wait: bool) -> bool {
-        if self.gave.address.is_none() && row.order() == AdminState::Maint {
-            self.tried_since = Some(clock::now());
-        }
-        let is_checked = row.order() == AdminState::Drain && (traffic.has_passed || traffic.is_down);
-        self.tried_since =
-            self.tried_since.filter(|since| may_wait && !is_checked && since.elapsed() < FIRST_CHECK);
-        self.tried_since.is_some()
-    }
-
     /// Appends the command for a server's address, and returns the difference if there is one.
     fn settle_address(
         &mut self,
@@ -165,8 +117,7 @@ impl ManagedServer {
         let difference = match step(has, wish.address, own, &mut gave.address, is_news) {
             Step::Keep => None,
             Step::Give(address) => {
-                out.push(SetServer::Address(row.place(), address));
-                row.set_address(address);
+                out.push(ServerChange::Address(address).to(row));
                 gave.configured.get_or_insert(has);
                 None
             }
@@ -187,73 +138,51 @@ impl ManagedServer {
             && wish.order.is_some_and(|order| order != AdminState::Ready);
         let (is_on, was_paused) = (row.is_agent_check_on(), self.gave.pauses_agent_check);
         if (is_paused && is_on) || (!is_paused && was_paused && !is_on && row.has_agent_check()) {
-            out.push(SetServer::AgentCheck(row.place(), !is_paused));
-            row.set_agent_check(!is_paused);
+            out.push(ServerChange::AgentCheck(!is_paused).to(row));
         }
         self.gave.pauses_agent_check = is_paused && (is_on || was_paused);
         is_paused
     }
 
-    /// Appends the commands for one server and returns its differences.
+    /// Appends the commands for one server and returns its differences. `is_new` after a start of HAProxy or the agent.
     pub(super) fn settle(
         &mut self,
         row: &mut Row,
+        total: u64,
         wish: &DesiredServer,
         is_new: bool,
         out: &mut Vec<SetServer>,
     ) -> Vec<String> {
-        let is_news = self.wish.replace(wish.clone()).as_ref() != Some(wish) || is_new;
-        let is_placed = self.gave.address == wish.address && row.address() == wish.address;
+        let is_added_again = total < std::mem::replace(&mut self.total, total);
+        let has_new_wish = self.wish.replace(wish.clone()).as_ref() != Some(wish);
+        let is_news = has_new_wish || is_new || is_added_again;
+        let owner = self.owner(row, wish, is_new);
+        // HAProxy has just started, and would take the server for healthy if only it had been able to restore it.
+        let is_restored = is_new && self.gave.address.is_some() && self.gave.order != Some(AdminState::Maint);
         // The address before the state, so that no request goes to the old one.
         let mut differences = Vec::from_iter(self.settle_address(row, wish, is_news, out));
         // A check that was under way may still undo the order. That is no operator's wish, so the order is repeated.
         let is_repeated = self.settle_agent_check(row, wish, out);
-        let (place, gave) = (row.place(), &mut self.gave);
-
-        let (has, own) = (row.weight(), row.initial_weight());
-        match step(has, wish.weight, own, &mut gave.weight, is_news) {
+        let weight = row.weight;
+        match step(weight, wish.weight, row.initial_weight, &mut self.gave.weight, is_news) {
             Step::Keep => {}
-            Step::Give(weight) => {
-                out.push(SetServer::Weight(place.clone(), weight));
-                row.set_weight(weight);
+            Step::Give(weight) => out.push(ServerChange::Weight(weight).to(row)),
+            Step::Differ => differences.push(format!("has the weight {weight}")),
+        }
+        match owner {
+            StateOwner::Line => {}
+            StateOwner::StrictOperator => {
+                // The agent's state has not been undone when the operator's ends.
+                self.gave.order = self.gave.order.and(Some(AdminState::Ready));
+                self.replaced = None;
+                differences.push(by_hand(row.order()).into());
             }
-            Step::Differ => differences.push(format!("has the weight {has}")),
-        }
-
-        let has = row.order();
-        let is_back = self.replaced.take_if(|(state, _)| *state == has).is_some();
-        self.replaced = self.replaced.and_then(|(state, polls)| Some((state, polls.checked_sub(1)?)));
-        if is_new && (is_back || has == AdminState::Maint && gave.is_held) {
-            gave.order = Some(has); // from the state file or a lost command, not from an operator
-        }
-        let text = match has {
-            AdminState::Ready => "takes requests",
-            AdminState::Drain => "is drained by hand",
-            AdminState::Maint => "is in maintenance by hand",
-        };
-        // A slot that was just assigned is in maintenance by its configuration.
-        let is_by_hand = gave.order != Some(has) && (is_placed || !wish.is_slot);
-        // An equal state is adopted only after a restart, when the note of phalanx's own command may be lost.
-        let is_equal = !is_new && has != AdminState::Ready && wish.order == Some(has);
-        if !wish.is_slot
-            && row.configured_order() == AdminState::Maint
-            && has == AdminState::Maint
-            && gave.order.is_none()
-        {
-            // Its line says `disabled`. Were that adopted as an order, the order's end would switch the server on.
-        } else if is_by_hand && (is_equal || has > wish.order.unwrap_or_default()) {
-            differences.push(text.into()); // the operator is at least as strict as the fleet
-        } else {
-            match step(has, wish.order, AdminState::Ready, &mut gave.order, is_news || is_repeated) {
-                Step::Keep => {}
-                Step::Give(order) => {
-                    out.push(SetServer::State(place, order));
-                    row.set_order(order);
-                    self.replaced = Some((has, RACE_POLLS));
-                }
-                Step::Differ => differences.push(text.into()),
+            StateOwner::LaxOperator if !is_news && !is_repeated => {
+                differences.push(by_hand(row.order()).into());
             }
+            StateOwner::LaxOperator | StateOwner::Agent => self.give_state(row, wish.order, is_restored, out),
         }
+        let gave = &mut self.gave;
         gave.is_verdict = wish.is_verdict && gave.order == wish.order;
         let is_moved = match (gave.address, gave.configured) {
             (Some(address), Some(configured)) => address.ip() != configured.ip() && row.host_name().is_none(),
@@ -261,5 +190,61 @@ impl ManagedServer {
         };
         gave.is_held = is_moved && (row.order() != AdminState::Maint || gave.is_verdict);
         differences
+    }
+
+    fn owner(&self, row: &Row, wish: &DesiredServer, is_new: bool) -> StateOwner {
+        let has = row.order();
+        let gave = &self.gave;
+        let wants = wish.order.unwrap_or_default();
+        let is_maint = has == AdminState::Maint;
+        if is_maint && row.is_disabled() && !wish.is_slot && gave.order.is_none() {
+            return StateOwner::Line;
+        }
+        if gave.order.unwrap_or_default() == has {
+            return StateOwner::Agent;
+        }
+        // After a start, the state may be from the state file, or from a command whose note was lost.
+        let is_back = self.replaced.is_some_and(|(state, at)| state == has && at.elapsed() < RELOAD_MAX);
+        if is_new && (is_back || has == wants || (is_maint && (gave.is_held || gave.avoids_warning))) {
+            return StateOwner::Agent;
+        }
+        // The state of a slot's previous backend, or of none, does not bind the next.
+        let is_placed = !wish.is_slot || (gave.address == wish.address && row.address() == wish.address);
+        if is_placed && has != AdminState::Ready && has >= wants {
+            StateOwner::StrictOperator
+        } else {
+            StateOwner::LaxOperator
+        }
+    }
+
+    fn give_state(
+        &mut self,
+        row: &mut Row,
+        order: Option<AdminState>,
+        is_restored: bool,
+        out: &mut Vec<SetServer>,
+    ) {
+        self.gave.order = order;
+        let wants = order.unwrap_or_default();
+        if row.order() == wants {
+            return;
+        }
+        self.replaced = Some((row.order(), clock::now()));
+        // HAProxy takes a server that leaves maintenance for healthy, be it a replica among primaries.
+        if row.order() == AdminState::Maint && row.has_checks() && !is_restored {
+            out.push(ServerChange::State(AdminState::Drain).to(row));
+            out.push(ServerChange::Unchecked.to(row));
+        }
+        if row.order() != wants {
+            out.push(ServerChange::State(wants).to(row));
+        }
+    }
+}
+
+const fn by_hand(state: AdminState) -> &'static str {
+    match state {
+        AdminState::Ready => "takes requests",
+        AdminState::Drain => "is drained by hand",
+        AdminState::Maint => "is in maintenance by hand",
     }
 }

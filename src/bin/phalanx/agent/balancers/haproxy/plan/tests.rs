@@ -1,5 +1,7 @@
 //! Tests of the commands that reconcile an HAProxy, against a model that accepts them all.
 
+mod slots;
+
 use super::{
     super::report::{
         self,
@@ -20,6 +22,8 @@ fn target(name: &str, state: BackendState) -> DesiredBackend {
 struct Model {
     report: RuntimeState,
     reconciler: Reconciler,
+    config: ConfigFiles,
+    may_cut: bool,
     is_new: bool,
 }
 
@@ -28,9 +32,15 @@ impl Model {
     fn new() -> Self {
         let mut report = RuntimeState::read(ANSWER);
         report.rows[0].set_order(AdminState::Ready);
-        report.rows[0].set_weight(1);
+        report.rows[0].weight = 1;
         report.traffic.clear();
-        Self { report, reconciler: Reconciler::default(), is_new: true }
+        Self {
+            report,
+            reconciler: Reconciler::default(),
+            config: ConfigFiles::of("backend web"),
+            may_cut: false,
+            is_new: true,
+        }
     }
 
     fn settle(&mut self, targets: &[DesiredBackend]) -> (Vec<String>, Vec<String>) {
@@ -48,6 +58,8 @@ impl Model {
                 scopes: &Scopes::default(),
                 sealed: &BTreeSet::new(),
                 settings: &settings(),
+                config: &self.config,
+                may_cut: self.may_cut,
                 is_new,
                 judge: &judge,
             },
@@ -55,6 +67,10 @@ impl Model {
         let differences =
             plan.differences.into_iter().chain(plan.unusable).map(|(name, text)| format!("{name}: {text}"));
         (plan.commands.iter().map(ToString::to_string).collect(), differences.collect())
+    }
+
+    fn traffic(&mut self, server: &str) -> &mut report::Traffic {
+        self.report.traffic.entry(place(server)).or_default()
     }
 
     fn set(&mut self, server: &str, order: AdminState) {
@@ -83,7 +99,8 @@ fn an_order_is_given_once_and_taken_back_when_it_has_ended() {
         let text = [format!("web-1 state {checked}"), format!("web-2 state {unchecked}")];
         assert_eq!(haproxy.settle(&targets), commands(&text.each_ref().map(String::as_str)), "{state}");
         assert_eq!(haproxy.settle(&targets), NOTHING, "{state}");
-        assert_eq!(haproxy.settle(&[]), commands(&["web-1 state ready", "web-2 state ready"]), "{state}");
+        let back = ["web-1 state drain", "web-1 health stopping", "web-1 state ready", "web-2 state ready"];
+        assert_eq!(haproxy.settle(&[]), commands(&back[if checked == "maint" { 0 } else { 2 }..]), "{state}");
     }
     assert_eq!(haproxy.settle(&[]), NOTHING);
 }
@@ -106,6 +123,49 @@ fn what_an_operator_sets_by_hand_is_shown_and_stays() {
     assert_eq!(haproxy.settle(&draining), shown("takes requests"));
     assert_eq!(haproxy.settle(&[]), NOTHING);
     assert_eq!(haproxy.settle(&draining), commands(&["web-1 state drain"]), "another order");
+}
+
+#[test]
+fn an_order_applies_again_to_a_server_that_was_deleted_and_added() {
+    let mut haproxy = Model::new();
+    let draining = [target("web-2", BackendState::Draining)];
+    haproxy.traffic("web-2").total = 9;
+    haproxy.settle(&draining);
+    for is_maintenance_seen in [false, true] {
+        if is_maintenance_seen {
+            haproxy.set("web-2", AdminState::Maint);
+            haproxy.settle(&draining);
+        }
+        haproxy.traffic("web-2").total = 0;
+        haproxy.set("web-2", AdminState::Ready);
+        assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
+    }
+}
+
+#[test]
+fn a_server_goes_to_maintenance_only_once_that_can_cut_nothing() {
+    let mut haproxy = Model::new();
+    haproxy.settle(&[]);
+    haproxy.may_cut = true;
+    let disabled = [target("web-1", BackendState::Disabled)];
+    assert_eq!(haproxy.settle(&disabled), commands(&["web-1 state drain"]));
+    for (open, has_busy_tracker) in [(1, false), (0, true)] {
+        *haproxy.traffic("web-1") = report::Traffic { open, has_busy_tracker, ..report::Traffic::default() };
+        assert_eq!(haproxy.settle(&disabled), NOTHING);
+    }
+    haproxy.report.traffic.clear();
+    assert_eq!(haproxy.settle(&disabled), commands(&["web-1 state maint"]));
+}
+
+#[test]
+fn a_drain_that_starts_as_maintenance_under_zero_warning_is_the_agents() {
+    let mut haproxy = Model::new();
+    haproxy.config = ConfigFiles::of("zero-warning\nbackend web");
+    let draining = [target("web-2", BackendState::Draining)];
+    haproxy.settle(&draining);
+    haproxy.set("web-2", AdminState::Maint);
+    haproxy.is_new = true;
+    assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
 }
 
 #[test]
@@ -164,7 +224,7 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
     assert!(notes[&place("web-1")].is_held && !notes[&place("web-2")].is_held);
 
     // HAProxy starts with that, and then the agent as well.
-    for reconciler in [haproxy.reconciler.clone(), Reconciler::new(notes)] {
+    for reconciler in [std::mem::take(&mut haproxy.reconciler), Reconciler::new(notes)] {
         haproxy.reconciler = reconciler;
         haproxy.report.rows[0].set_address("127.0.0.1:42001".parse().unwrap());
         haproxy.set("web-1", AdminState::Maint);
@@ -172,41 +232,6 @@ fn a_server_that_was_moved_begins_in_maintenance_until_it_is_moved_again() {
         let text = commands(&["web-1 addr 10.0.0.1 port 80", "web-1 state ready"]);
         assert_eq!(haproxy.settle(&targets), text);
     }
-}
-
-#[test]
-fn backends_that_come_get_a_free_slot_and_give_it_back_once_nothing_is_open() {
-    let mut haproxy = Model::new();
-    let new = |name: &str, port: u16| DesiredBackend {
-        address: Some(([10, 0, 0, 9], port).into()),
-        ..target(name, BackendState::Ready)
-    };
-    // `slot1` was assigned before the agent started.
-    let known =
-        DesiredBackend { address: haproxy.report.rows[2].address(), ..target("web-3", BackendState::Ready) };
-    let (text, _) = haproxy.settle(&[known.clone(), new("web-4", 1)]);
-    assert_eq!(text, commands(&["slot2 addr 10.0.0.9 port 1", "slot2 state ready"]).0);
-    let (text, differences) = haproxy.settle(&[known, new("web-4", 1), new("web 5\n", 2)]);
-    assert_eq!((text.len(), differences), (0, vec!["web 5\n: web has no free slot for it".to_owned()]));
-
-    let open = report::Traffic { open: 1, ..report::Traffic::default() };
-    haproxy.report.traffic.insert(("web".into(), "slot1".into()), open);
-    assert_eq!(haproxy.settle(&[new("web-4", 1), new("web 5\n", 2)]).0, commands(&["slot1 state maint"]).0);
-    haproxy.report.traffic.clear();
-    let text = commands(&["slot1 addr 10.0.0.9 port 2", "slot1 state ready"]);
-    assert_eq!(haproxy.settle(&[new("web-4", 1), new("web 5\n", 2)]), text);
-}
-
-#[test]
-fn a_removed_backend_keeps_its_slot_until_haproxy_has_closed_it() {
-    let mut haproxy = Model::new();
-    let listed = |name: &str, address| DesiredBackend { address, ..target(name, BackendState::Ready) };
-    haproxy.settle(&[listed("web-3", haproxy.report.rows[2].address())]);
-    // The report shows no request, but one may have begun since it was read. So the slot is closed before it is used again.
-    let others = [1, 2].map(|port| listed(&format!("new-{port}"), Some(([10, 0, 0, 9], port).into())));
-    let closing = commands(&["slot1 state maint", "slot2 addr 10.0.0.9 port 1", "slot2 state ready"]);
-    assert_eq!(haproxy.settle(&others).0, closing.0);
-    assert_eq!(haproxy.settle(&others), commands(&["slot1 addr 10.0.0.9 port 2", "slot1 state ready"]));
 }
 
 #[test]

@@ -1,0 +1,64 @@
+//! The runtime commands that the agent sends to HAProxy. Does no I/O.
+
+use std::{fmt, net::SocketAddr};
+
+use super::report::{AdminState, Row, ServerId};
+
+/// A runtime command. Contains only HAProxy's own names and numbers, so user text cannot inject commands.
+#[derive(Debug)]
+pub(super) struct SetServer {
+    pub(super) place: ServerId,
+    change: ServerChange,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ServerChange {
+    State(AdminState),
+    /// Keeps new clients away until the server's next good check. HAProxy shows that as `NOLB`, and ends it by itself.
+    Unchecked,
+    Weight(u32),
+    Address(SocketAddr),
+    /// Switches the server's `agent-check` on or off.
+    AgentCheck(bool),
+    /// Ends the server's connections.
+    Close,
+}
+
+impl ServerChange {
+    /// Returns the command for a server, and changes its row as the command will.
+    pub(super) fn to(self, row: &mut Row) -> SetServer {
+        match self {
+            Self::State(order) => row.set_order(order),
+            Self::Weight(weight) => row.weight = weight,
+            Self::Address(address) => row.set_address(address),
+            Self::AgentCheck(is_on) => row.set_agent_check(is_on),
+            Self::Unchecked | Self::Close => {}
+        }
+        SetServer { place: row.place(), change: self }
+    }
+}
+
+impl SetServer {
+    pub(super) fn is_in_effect(&self, row: &Row) -> bool {
+        let mut changed = row.clone();
+        self.change.to(&mut changed);
+        changed == *row
+    }
+}
+
+impl fmt::Display for SetServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (pool, server) = &self.place;
+        match self.change {
+            ServerChange::State(order) => write!(f, "set server {pool}/{server} state {}", order.word()),
+            ServerChange::Unchecked => write!(f, "set server {pool}/{server} health stopping"),
+            ServerChange::Weight(weight) => write!(f, "set server {pool}/{server} weight {weight}"),
+            ServerChange::Address(at) => {
+                write!(f, "set server {pool}/{server} addr {} port {}", at.ip(), at.port())
+            }
+            ServerChange::AgentCheck(true) => write!(f, "enable agent {pool}/{server}"),
+            ServerChange::AgentCheck(false) => write!(f, "disable agent {pool}/{server}"),
+            ServerChange::Close => write!(f, "shutdown sessions server {pool}/{server}"),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Tests of the slots that listed backends get.
+
+use std::fmt::Write as _;
+
+use super::*;
+
+/// An HAProxy with only this many slots, which have checks.
+fn with_slots(count: usize) -> Model {
+    let mut answer = "# be_id \n".to_owned();
+    for number in 1..=count {
+        writeln!(
+            answer,
+            "3 web {number} slot{number} 127.0.0.1 0 5 1 1 0 1 0 0 14 0 0 0 unused.invalid 80 -"
+        )
+        .unwrap();
+    }
+    Model { report: RuntimeState::read(&answer), ..Model::new() }
+}
+
+fn listed(backends: &[(&str, u16)]) -> Vec<DesiredBackend> {
+    let backend = |(name, port): &(&str, u16)| DesiredBackend {
+        is_listed: true,
+        address: Some(([10, 0, 0, 9], *port).into()),
+        ..target(name, BackendState::Ready)
+    };
+    backends.iter().map(backend).collect()
+}
+
+impl Model {
+    /// Plans once, after the checks of all open slots have passed. Returns the port that each slot serves, or 0.
+    fn step(&mut self, targets: &[DesiredBackend]) -> Vec<u16> {
+        for row in self.report.rows.clone() {
+            self.traffic(row.name()).is_open = row.order() == AdminState::Ready;
+        }
+        self.settle(targets);
+        let port =
+            |row: &Row| if row.order() == AdminState::Ready { row.address().unwrap().port() } else { 0 };
+        self.report.rows.iter().map(port).collect()
+    }
+
+    fn table(&mut self) -> &mut Vec<String> {
+        self.reconciler.slots.tables.sections.entry("web".into()).or_default()
+    }
+}
+
+#[test]
+fn a_backend_gets_a_free_slot_through_drain_and_gives_it_back_once_nothing_is_open() {
+    let mut haproxy = with_slots(1);
+    let opening = |port| {
+        let address = format!("slot1 addr 10.0.0.9 port {port}");
+        commands(&[&address, "slot1 state drain", "slot1 health stopping", "slot1 state ready"])
+    };
+    assert_eq!(haproxy.settle(&listed(&[("a", 1)])), opening(1));
+    let next = listed(&[("b\n", 2)]);
+    // The report shows no request, but one may have begun since it was read. So the slot is closed before it is used again.
+    let (closing, differences) = haproxy.settle(&next);
+    assert_eq!(closing, commands(&["slot1 state maint"]).0);
+    assert_eq!(differences, ["b\n: web has no free slot for it"]);
+    haproxy.traffic("slot1").open = 1;
+    assert_eq!(haproxy.settle(&next).0, NOTHING.0);
+    haproxy.traffic("slot1").open = 0;
+    assert_eq!(haproxy.settle(&next), opening(2));
+}
+
+#[test]
+fn a_backend_that_is_in_a_slot_when_the_agent_starts_stays_there() {
+    let mut haproxy = with_slots(3);
+    haproxy.report.rows[2].set_address(([10, 0, 0, 9], 1).into());
+    haproxy.set("slot3", AdminState::Ready);
+    assert_eq!(haproxy.step(&listed(&[("a", 1), ("b", 2)])), [2, 0, 1]);
+    assert_eq!(*haproxy.table(), ["b", "", "a"]);
+}
+
+#[test]
+fn a_later_balancer_gives_each_backend_the_slot_that_it_has_at_the_first() {
+    let mut first = with_slots(4);
+    first.step(&listed(&[("c", 3), ("d", 4)]));
+    let all = listed(&[("a", 1), ("b", 2), ("d", 4)]);
+    let slots = first.step(&all);
+    assert_eq!(slots, [0, 4, 1, 2]);
+    let mut second = with_slots(4);
+    second.table().clone_from(first.table());
+    assert_eq!(second.step(&all), slots);
+}
+
+#[test]
+fn a_backend_gets_to_a_new_address_through_another_slot_and_serves_all_the_way() {
+    let mut haproxy = with_slots(2);
+    haproxy.step(&listed(&[("a", 1)]));
+    let moved = listed(&[("a", 2)]);
+    assert_eq!([(); 4].map(|()| haproxy.step(&moved)), [[1, 2], [0, 2], [2, 2], [2, 0]]);
+}
+
+#[test]
+fn after_a_lost_write_of_the_table_the_backends_change_places_and_none_is_ever_out() {
+    let all = listed(&[("a", 1), ("b", 2), ("c", 3)]);
+    for spare in 0..3 {
+        let mut haproxy = with_slots(3 + spare);
+        haproxy.step(&all);
+        haproxy.table()[..3].rotate_left(1);
+        let steps = [(); 9].map(|()| haproxy.step(&all));
+        assert!(steps.iter().all(|ports| (1..=3).all(|port| ports.contains(&port))), "{steps:?}");
+        assert_eq!(steps[8], [2, 3, 1, 0, 0][..3 + spare], "{steps:?}");
+    }
+}
+
+#[test]
+fn a_slot_in_maintenance_by_hand_keeps_its_backend() {
+    let mut haproxy = with_slots(2);
+    let one = listed(&[("a", 1)]);
+    haproxy.step(&one);
+    haproxy.set("slot1", AdminState::Maint);
+    haproxy.table().reverse();
+    assert_eq!(haproxy.step(&one), [0, 0]);
+}

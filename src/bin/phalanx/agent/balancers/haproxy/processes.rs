@@ -1,0 +1,240 @@
+//! Finds an HAProxy's processes: the old workers after a reload, a reload under way, and whether any is left.
+//!
+//! The kernel is asked wherever the agent can see them. A command that the master forwards to a worker can cost it one of
+//! its ten connections for good (haproxy/haproxy#3351, #3070), so that is the last resort, and is used sparingly.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::ErrorKind,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{
+    config::paths_of,
+    report::{RuntimeState, ServerId},
+    settings::HaProxySettings,
+    socket::{ask, listener},
+};
+use crate::agent::{
+    balancers::{ledger::Upstream, process::HostProcess, sockets::connections_of, witness::Census},
+    clock,
+};
+
+/// The shortest time between two counts of an old worker through the master.
+const ASKED_APART: Duration = Duration::from_secs(1);
+
+/// The servers of an old worker that have connections, each with its address and their number.
+type BusyServers = Vec<(ServerId, SocketAddr, u64)>;
+
+#[derive(Default)]
+pub(super) struct HaProxyProcesses {
+    /// The master socket.
+    master: Option<PathBuf>,
+    /// The processes that the agent can see, by HAProxy's own ids.
+    visible: BTreeMap<u32, HostProcess>,
+    /// The name of the last visible worker, and the files that it was started with.
+    program: Option<(String, Vec<PathBuf>)>,
+    /// The replaced workers that the agent cannot see. Only a master can tell of their exit.
+    hidden: BTreeSet<u32>,
+    /// Each old worker's last answer, and when it may be asked again: never, if it has let the master wait.
+    answers: BTreeMap<u32, (Option<BusyServers>, Option<Instant>)>,
+}
+
+/// Whether a process has a configuration on its command line, as HAProxy has under any name.
+fn is_haproxy(process: &HostProcess) -> bool {
+    process.words().iter().any(|word| word == "-f" || word == "--")
+}
+
+/// The ids of the workers that a process was started to replace.
+fn predecessors(process: HostProcess) -> Vec<u32> {
+    let ids = process.words().into_iter().skip_while(|word| word != "-sf" && word != "-st").skip(1);
+    ids.map_while(|word| word.parse().ok()).collect()
+}
+
+impl HaProxyProcesses {
+    /// Takes note of a new worker, and returns it if it is visible. `old` is the one that has answered last, unless the
+    /// socket has been closed since.
+    pub(super) async fn replace(
+        &mut self,
+        old: Option<u32>,
+        new: u32,
+        settings: &HaProxySettings,
+    ) -> Option<HostProcess> {
+        self.master.clone_from(&settings.master);
+        if old.is_none() {
+            self.hidden.clear();
+        }
+        self.hidden.extend(old.filter(|id| !self.visible.contains_key(id)));
+        self.hidden.remove(&new); // during a reload both answer in turn
+        // In a container HAProxy has other ids, but the kernel tells who has opened its sockets.
+        let mut ids = vec![new];
+        for socket in self.master.iter().chain([&settings.socket]) {
+            ids.extend(listener(socket).await);
+        }
+        self.search(ids, new);
+        let worker = self.visible.get(&new).copied();
+        self.program = worker.map(|worker| (worker.name(), paths_of(worker)));
+        worker
+    }
+
+    /// Adds the processes of these ids, and then the kin of all known ones.
+    fn search(&mut self, ids: Vec<u32>, current: u32) {
+        let found = ids.into_iter().filter_map(HostProcess::of).filter(is_haproxy);
+        let mut family: BTreeSet<_> =
+            self.visible.values().copied().filter(|it| it.is_alive()).chain(found).collect();
+        let name = family.first().map(|process| process.name());
+        let namesakes = HostProcess::named(|other| name.as_deref() == Some(other));
+        let masters: Vec<_> = family.iter().filter_map(|process| process.parent()).collect();
+        family.extend(masters.into_iter().filter(|master| namesakes.contains(master)));
+        // Without a master, only their command lines tie the generations together.
+        let worker = family.iter().find(|process| process.id == current).copied();
+        let replaced = worker.map(predecessors).unwrap_or_default();
+        for process in namesakes {
+            let is_child = process.parent().is_some_and(|parent| family.contains(&parent));
+            let is_successor = worker.is_some() && predecessors(process).contains(&current);
+            if is_child || is_successor || replaced.contains(&process.id) {
+                family.insert(process);
+            }
+        }
+        self.visible = family.into_iter().map(|process| (process.own_id(), process)).collect();
+    }
+
+    /// Whether the agent has seen HAProxy's processes, all have ended, and none is starting with the same files.
+    pub(super) fn are_gone(&self) -> bool {
+        let Some((name, paths)) = &self.program else { return false };
+        !self.visible.values().any(|process| process.is_alive())
+            && HostProcess::named(|other| other == name)
+                .into_iter()
+                .all(|process| paths_of(process) != *paths)
+    }
+
+    /// Looks at the processes beside the worker whose `state` has just been read.
+    pub(super) async fn census(&mut self, state: &RuntimeState) -> Census {
+        let mut census = Census::default();
+        census.fault = self.count(state, &mut census).await.err();
+        census
+    }
+
+    async fn count(&mut self, state: &RuntimeState, census: &mut Census) -> Result<(), String> {
+        let current = state.process.unwrap_or_default();
+        census.current.insert(current);
+        self.search(Vec::new(), current);
+        let master = self.visible.get(&current).and_then(|worker| worker.parent());
+        let mut old = self.visible.clone();
+        old.retain(|id, process| *id != current && Some(*process) != master);
+        // The new worker may have read the state file before it had the order.
+        let mut starting = self.visible.values().filter(|it| state.parses_in_master || Some(**it) != master);
+        let mut is_reloading = starting.any(|process| predecessors(*process).contains(&current));
+        if let Some(socket) = &self.master {
+            let silent = || format!("its master does not answer at {}, as during a reload", socket.display());
+            let [serving, listed] = listed_workers(socket).await.ok_or_else(silent)?;
+            is_reloading |= serving.iter().any(|id| *id != current);
+            self.hidden = listed.into_iter().filter(|id| *id != current && !old.contains_key(id)).collect();
+        }
+        if is_reloading {
+            return Err("a reload is under way".into());
+        }
+        census.old = old.keys().chain(&self.hidden).copied().collect();
+        self.answers.retain(|id, _| census.old.contains(id));
+        if self.hidden.is_empty()
+            && let Ok(open) = connections_of(&old.into_values().collect::<Vec<_>>())
+        {
+            census.open = open;
+            return Ok(());
+        }
+        for id in &census.old {
+            for (_, remote, open) in self.busy_servers(*id).await? {
+                let first = census.open.len() as u64;
+                census.open.extend((first..first + open).map(|id| Upstream { remote, id }));
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks an old worker through the master, unless its last answer is recent.
+    async fn busy_servers(&mut self, worker: u32) -> Result<BusyServers, String> {
+        let Some(master) = &self.master else {
+            return Err(format!(
+                "the old worker {worker} may still run, and only a `master` socket could count it"
+            ));
+        };
+        if self.answers.get(&worker).is_none_or(|(_, next)| next.is_some_and(|at| at <= clock::now())) {
+            let answer = ask(master, &format!("@!{worker} show stat -1 5 -1")).await;
+            let is_stuck = answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
+            let next = (!is_stuck).then(|| clock::now() + ASKED_APART);
+            self.answers.insert(worker, (busy_in(&answer.unwrap_or_default()), next));
+        }
+        self.answers[&worker]
+            .0
+            .clone()
+            .ok_or_else(|| format!("the old worker {worker} does not answer through the master"))
+    }
+
+    /// Ends the connections of the old workers' servers that `is_closing`, one by one: they refuse `shutdown sessions`.
+    pub(super) async fn close(
+        &mut self,
+        workers: &BTreeSet<u32>,
+        is_closing: impl Fn(&ServerId, SocketAddr) -> bool,
+    ) {
+        let Some(master) = self.master.clone() else { return };
+        for worker in workers {
+            let servers = self.busy_servers(*worker).await.unwrap_or_default();
+            let closing = servers.iter().filter(|(place, address, _)| is_closing(place, *address));
+            let marks: Vec<_> = closing.map(|((pool, name), ..)| format!(" be={pool} srv={name} ")).collect();
+            if marks.is_empty() {
+                continue;
+            }
+            let sessions = ask(&master, &format!("@!{worker} show sess")).await.unwrap_or_default();
+            let lines = sessions.lines().filter(|line| marks.iter().any(|mark| line.contains(mark)));
+            for (id, _) in lines.filter_map(|line| line.split_once(':')) {
+                if id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+                    let _ = ask(&master, &format!("@!{worker} shutdown session {id}")).await; // the next census tells
+                }
+            }
+        }
+    }
+}
+
+/// Reads the statistics of a worker's frontends and servers. A master that is reloading answers with nothing.
+fn busy_in(answer: &str) -> Option<BusyServers> {
+    let all = Some(RuntimeState::read(answer).traffic).filter(|all| !all.is_empty())?;
+    let busy = all.into_iter().filter(|(_, traffic)| traffic.open > 0);
+    Some(busy.filter_map(|(place, traffic)| Some((place, traffic.address?, traffic.open))).collect())
+}
+
+/// Asks a master for its current workers and its old ones; `None` if none answers.
+pub(super) async fn listed_workers(master: &Path) -> Option<[BTreeSet<u32>; 2]> {
+    workers_in(&ask(master, "show proc").await.ok()?)
+}
+
+/// Parses the output of `show proc`; `None` if it is not that of a master.
+fn workers_in(processes: &str) -> Option<[BTreeSet<u32>; 2]> {
+    let under = |title: &str| {
+        let lines = processes.lines().skip_while(|line| !line.starts_with(title)).skip(1);
+        let lines = lines.take_while(|line| !line.starts_with('#'));
+        lines.filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
+    };
+    processes.contains("# workers").then(|| ["# workers", "# old workers"].map(under))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_master_process_tells_which_workers_are_old() {
+        let text = "#<PID>          <type>          <reloads>       <uptime>        <version>      \n\
+             29137           master          1 [failed: 0]   0d00h00m07s     2.6.12-1+deb12u4\n\
+             # workers\n\
+             29456           worker          0               0d00h00m02s     2.6.12-1+deb12u4\n\
+             # old workers\n\
+             29139           worker          1               0d00h00m06s     2.6.12-1+deb12u4\n\
+             # programs\n\n";
+        assert_eq!(workers_in(text), Some([[29456].into(), [29139].into()]));
+        assert_eq!(workers_in(""), None);
+    }
+}

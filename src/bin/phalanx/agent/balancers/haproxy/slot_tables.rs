@@ -1,0 +1,40 @@
+//! Agrees with the fleet on the slot of each listed backend. Hashes and replicated stick tables choose by slot, so they
+//! would otherwise send a key to another backend at each balancer.
+//!
+//! A section's table is a shared record: the names of the backends, in the order of the slots. Any agent enters a backend
+//! that it lacks. Of two such writes one wins, and the other agent's backends move.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use phalanx::{Cluster, StateType, SyncableState};
+
+const TYPE: &str = "lb-slots";
+
+#[derive(Default)]
+pub(super) struct SlotTables {
+    /// A slot that was never used has an empty name, and one whose backend has gone keeps the name.
+    pub(super) sections: BTreeMap<String, Vec<String>>,
+    /// The sections whose table has changed here.
+    pub(super) edited: BTreeSet<String>,
+    records: Vec<SyncableState>,
+}
+
+impl SlotTables {
+    /// Takes over the fleet's tables, and returns whether they have changed.
+    pub(super) fn refresh(&mut self, cluster: &Cluster) -> bool {
+        let records = cluster.states(&StateType::shared(TYPE));
+        if records == self.records {
+            return false;
+        }
+        self.sections =
+            records.iter().filter_map(|it| Some((it.key.clone(), it.value.decode().ok()?))).collect();
+        self.records = records;
+        true
+    }
+
+    pub(super) fn publish(&mut self, cluster: &Cluster) {
+        for pool in std::mem::take(&mut self.edited) {
+            let _ = cluster.broadcast(StateType::shared(TYPE), &pool, &self.sections[&pool]); // it still serves here
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Tells whose a connection is: that of each backend that a process may know at its address. Does no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+/// The format of [`AddressLedger::saved`].
+const FORMAT: u8 = 1;
+
+/// Addresses, each with the name of a backend. Port 0 stands for any port.
+pub(super) type Addresses = BTreeSet<(SocketAddr, String)>;
+
+/// A connection of a balancer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Upstream {
+    pub(super) remote: SocketAddr,
+    /// The inode of its socket, or a running number if the balancer has only counted it.
+    pub(super) id: u64,
+}
+
+#[derive(Default)]
+pub(super) struct AddressLedger {
+    listed: Addresses,
+    /// The listed addresses, and the former ones that a process may still use.
+    pub(super) known: Addresses,
+    /// The backends of each connection. They stay its own when another backend gets the address.
+    owners: BTreeMap<Upstream, BTreeSet<String>>,
+    open: BTreeMap<String, u64>,
+}
+
+impl AddressLedger {
+    /// Reads what an earlier run of the agent has saved.
+    pub(super) fn restored(saved: &[u8]) -> Self {
+        match serde_json::from_slice(saved) {
+            Ok((FORMAT, known)) => Self { known, ..Self::default() },
+            _ => Self::default(),
+        }
+    }
+
+    /// The addresses at which a backend may have connections when the agent next starts.
+    pub(super) fn saved(&self) -> Vec<u8> {
+        let mut all = self.known.clone();
+        for (upstream, names) in &self.owners {
+            all.extend(names.iter().map(|name| (upstream.remote, name.clone())));
+        }
+        serde_json::to_vec(&(FORMAT, all)).unwrap_or_default()
+    }
+
+    pub(super) fn set_listed(&mut self, listed: Addresses) {
+        self.known.extend(listed.iter().cloned());
+        self.listed = listed;
+    }
+
+    pub(super) fn forget_former(&mut self) {
+        self.known.retain(|entry| self.listed.contains(entry));
+    }
+
+    pub(super) fn assign(&mut self, open: BTreeSet<Upstream>) {
+        let mut before = std::mem::take(&mut self.owners);
+        self.open.clear();
+        for upstream in open {
+            let names = before.remove(&upstream).unwrap_or_else(|| self.names_at(upstream.remote));
+            for name in &names {
+                *self.open.entry(name.clone()).or_default() += 1;
+            }
+            if !names.is_empty() {
+                self.owners.insert(upstream, names);
+            }
+        }
+    }
+
+    fn names_at(&self, remote: SocketAddr) -> BTreeSet<String> {
+        let at =
+            |address| self.known.range((address, String::new())..).take_while(move |(at, _)| *at == address);
+        at(remote).chain(at((remote.ip(), 0).into())).map(|(_, name)| name.clone()).collect()
+    }
+
+    /// Whether a census could let the ledger forget something.
+    pub(super) fn has_history(&self) -> bool {
+        self.known.len() > self.listed.len() || !self.owners.is_empty()
+    }
+
+    /// The backends that have connections.
+    pub(super) fn users(&self) -> impl Iterator<Item = &String> {
+        self.open.keys()
+    }
+
+    /// Whether a process may have a backend of this name or at this address.
+    pub(super) fn knows(&self, target: &str) -> bool {
+        let address = target.parse().ok();
+        self.known.iter().any(|(at, name)| name == target || Some(*at) == address) || self.open(target) > 0
+    }
+
+    /// The connections of a backend or a scope. A connection does not show its pool, so `pool/name` has all of that name.
+    pub(super) fn open(&self, target: &str) -> u64 {
+        let by_name = self.open.get(target).or_else(|| self.open.get(target.split_once('/')?.1));
+        let at = |remote| self.owners.range(Upstream { remote, id: 0 }..=Upstream { remote, id: u64::MAX });
+        let by_address = target.parse().map_or(0, |remote| at(remote).count() as u64);
+        by_name.copied().unwrap_or_default().max(by_address)
+    }
+}

@@ -1,0 +1,183 @@
+//! Reads the TCP connections of processes from Linux's `/proc`.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    fs,
+    io::{self, Read as _},
+    net::{IpAddr, SocketAddr},
+    path::Path,
+};
+
+use super::{ledger::Upstream, process::HostProcess};
+
+/// The kernel returns whole rows until its page of at least 4 kB is full, so a shorter read has reached the end of a table.
+const FULL_READ_MIN: usize = 3_500;
+
+/// The connections of these processes. Fails unless the agent runs as root or as their user.
+pub(super) fn connections_of(processes: &[HostProcess]) -> io::Result<BTreeSet<Upstream>> {
+    let mut open = tables(processes)?;
+    let mut own = BTreeSet::new();
+    for process in processes {
+        own.extend(inodes(*process)?);
+    }
+    open.retain(|upstream| own.contains(&upstream.id));
+    Ok(open)
+}
+
+/// All connections in the network namespaces of these processes, or else in the agent's. The agent's own are left out,
+/// because its checks must not hold a drain.
+pub(super) fn connections_beside(processes: &[HostProcess]) -> io::Result<BTreeSet<Upstream>> {
+    let own = HostProcess::of(std::process::id()).ok_or(io::ErrorKind::NotFound)?;
+    let mut open = if processes.is_empty() { tables(&[own])? } else { tables(processes)? };
+    let agent = inodes(own)?;
+    open.retain(|upstream| !agent.contains(&upstream.id));
+    Ok(open)
+}
+
+/// Reads the tables of the network namespaces of these processes.
+fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<Upstream>> {
+    let mut open = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    for process in processes {
+        let namespace = fs::read_link(process.path("ns/net")).ok();
+        if seen.contains(&namespace) {
+            continue;
+        }
+        match read_namespace(*process, &mut open) {
+            Ok(()) => _ = seen.insert(namespace),
+            // Workers come and go, and one that has ended has no connections.
+            Err(_) if process.words().is_empty() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(open)
+}
+
+fn read_namespace(process: HostProcess, open: &mut BTreeSet<Upstream>) -> io::Result<()> {
+    // A table is not a snapshot: while other sockets open and close, a read can repeat a row or miss one.
+    for _ in 0..2 {
+        // A system may lack IPv6. Read first, because the second read shows that the process has not ended instead.
+        open.extend(rows(&process.path("net/tcp6")).unwrap_or_default().lines().filter_map(upstream));
+        open.extend(rows(&process.path("net/tcp"))?.lines().filter_map(upstream));
+    }
+    Ok(())
+}
+
+/// Parses a row, if a process has that connection open.
+fn upstream(line: &str) -> Option<Upstream> {
+    let mut fields = line.split_ascii_whitespace();
+    let remote = fields.nth(2)?;
+    // ESTABLISHED, SYN_SENT, and half closed: FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT. Most rows of a balancer are none of them.
+    fields.next().filter(|state| ["01", "02", "04", "05", "08"].contains(state))?;
+    let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?; // a closed socket has none
+    Some(Upstream { remote: address(remote)?, id })
+}
+
+/// Reads a table up to the first short read.
+///
+/// At a read after the end, the kernel walks the table again and returns as many rows as it has gained meanwhile. On a host
+/// whose connections in `TIME_WAIT` were growing, the end of the file came only after 50 s.
+fn rows(path: &Path) -> io::Result<String> {
+    let mut file = fs::File::open(path)?;
+    let mut page = vec![0; 1 << 17];
+    let mut text = Vec::new();
+    loop {
+        let length = file.read(&mut page)?;
+        text.extend_from_slice(&page[..length]);
+        if length < FULL_READ_MIN {
+            return String::from_utf8(text).map_err(io::Error::other);
+        }
+    }
+}
+
+/// The inode numbers of a process's sockets.
+fn inodes(process: HostProcess) -> io::Result<BTreeSet<u64>> {
+    let inode = |(_, link): &(_, String)| link.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok();
+    Ok(descriptors(process)?.iter().filter_map(inode).collect())
+}
+
+/// The numbers of a process's open files, each with the kernel's name for it. Only root and its user can read them.
+pub(super) fn descriptors(process: HostProcess) -> io::Result<Vec<(OsString, String)>> {
+    let mut all = Vec::new();
+    let files = match fs::read_dir(process.path("fd")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(all), // it has just ended
+        files => files?,
+    };
+    for file in files.flatten() {
+        match fs::read_link(file.path()) {
+            Ok(link) => all.push((file.file_name(), link.to_string_lossy().into())),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => return Err(error),
+            Err(_) => {} // it has just been closed
+        }
+    }
+    Ok(all)
+}
+
+/// Parses hexadecimal 32-bit words in native byte order, followed by the port.
+fn address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let port = u16::from_str_radix(port, 16).ok()?;
+    let word = |at: usize| u32::from_str_radix(words.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let bytes = (0..words.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
+    let ip = match <[u8; 16]>::try_from(bytes) {
+        Ok(six) => IpAddr::from(six).to_canonical(), // dual-stack sockets show IPv4-mapped addresses
+        Err(four) => <[u8; 4]>::try_from(four).ok()?.into(),
+    };
+    Some(SocketAddr::new(ip, port))
+}
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod tests {
+    use std::net::{Shutdown, TcpListener, TcpStream};
+
+    use super::*;
+
+    fn count(address: SocketAddr) -> usize {
+        let open = connections_of(&[HostProcess::of(std::process::id()).unwrap()]).unwrap();
+        open.iter().filter(|upstream| upstream.remote == address).count()
+    }
+
+    #[test]
+    fn a_connection_counts_until_its_process_has_closed_both_directions() {
+        for host in ["127.0.0.1:0", "[::1]:0"] {
+            let Ok(listener) = TcpListener::bind(host) else {
+                return crate::skip::skip(&format!("this host cannot bind {host}"));
+            };
+            let address = listener.local_addr().unwrap();
+            let streams: Vec<_> = (0..3).map(|_| TcpStream::connect(address).unwrap()).collect();
+            drop(listener.accept().unwrap());
+            streams[1].shutdown(Shutdown::Write).unwrap();
+            assert_eq!(count(address), 3, "{host}");
+            drop(streams);
+            assert_eq!(count(address), 0, "{host}");
+        }
+    }
+
+    #[test]
+    fn a_table_of_many_pages_is_read_to_its_end() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let _streams: Vec<_> = (0..100).map(|_| (TcpStream::connect(address), listener.accept())).collect();
+        assert_eq!(count(address), 100);
+    }
+
+    #[test]
+    fn a_process_that_has_ended_is_skipped() {
+        let mut child =
+            std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let ended = HostProcess::of(child.id()).unwrap();
+        child.wait().unwrap();
+        assert_eq!(connections_of(&[ended]).unwrap(), BTreeSet::new());
+    }
+
+    #[test]
+    fn a_repeated_row_counts_once_and_a_cut_table_is_read_as_far_as_it_goes() {
+        let text = "0: 0100007F:A411 0100007F:A412 01 0:0 0:0 0 0 0 7\n\
+            1: 0000000000000000FFFF00000100007F:A411 0000000000000000FFFF00000100007F:A412 01 0:0 0:0 0 0 0 7";
+        let cuts = (0..=text.len()).flat_map(|end| text[..end].lines());
+        let open: BTreeSet<_> = cuts.filter_map(upstream).collect();
+        assert_eq!(open, [Upstream { remote: "127.0.0.1:42002".parse().unwrap(), id: 7 }].into());
+    }
+}

@@ -1,0 +1,98 @@
+//! Learns from trial renderings what a template does with a backend: whether it heeds a drain, and which addresses it has.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
+
+use phalanx::lb::BackendState;
+
+use super::{Program, source::addresses_between};
+use crate::agent::balancers::{ledger::Addresses, target::DesiredBackend};
+
+/// A trial has at most this many other backends, or draining a zone would render the whole list for each of its backends.
+const TRIAL_OTHERS: usize = 32;
+
+/// The results of rendering the template for other states than the current one. They hold until the template changes.
+#[derive(Default)]
+pub(super) struct Trials {
+    /// The addresses that the template itself has for the backends that it names.
+    written: Option<BTreeMap<String, BTreeSet<String>>>,
+    /// Whether each draining backend stands in the file just as if it were ready.
+    is_ignored: BTreeMap<String, bool>,
+    /// The backends that neither the list nor the template has an address for.
+    pub(super) unaddressed: BTreeSet<String>,
+}
+
+impl Trials {
+    pub(super) fn ignores(&self, backend: &str) -> bool {
+        self.is_ignored.get(backend) == Some(&true)
+    }
+}
+
+impl Program {
+    /// Renders the template with one backend in another state, or without it; `None` if that fails.
+    fn render_with(&self, name: &str, state: Option<BackendState>) -> Option<String> {
+        let all = || self.targets.iter().flatten();
+        let own: Vec<_> = all().filter(|target| target.name == name).collect();
+        let render = |others: usize| {
+            let mut targets: Vec<_> =
+                all().filter(|target| target.name != name).take(others).cloned().collect();
+            for own in &own {
+                let plain =
+                    |state| DesiredBackend { state, weight: Some(1), why: String::new(), ..(*own).clone() };
+                // With two more backends in its pool, the file cannot differ by `.only` alone.
+                let address = Some((Ipv4Addr::UNSPECIFIED, 0).into());
+                let filler =
+                    |name: &str| DesiredBackend { name: name.into(), address, ..plain(BackendState::Ready) };
+                targets.extend(state.map(plain).into_iter().chain(["~1", "~2"].map(filler)));
+            }
+            targets.sort_by(|a, b| a.name.cmp(&b.name));
+            self.rendered(&targets).ok().flatten()
+        };
+        render(TRIAL_OTHERS).or_else(|| render(usize::MAX))
+    }
+
+    /// Brings the trials up to date, and gives the witness the addresses of all backends of the template.
+    pub(super) fn list_addresses(&mut self) {
+        let both = |program: &Self, name: &str| {
+            [BackendState::Ready, BackendState::Draining].map(|state| program.render_with(name, Some(state)))
+        };
+        if self.trials.written.is_none() {
+            let written = |name: String| {
+                let [ready, drained] = both(self, &name).map(Option::unwrap_or_default);
+                (name, addresses_between(&ready, &drained).into_iter().map(Into::into).collect())
+            };
+            self.trials.written = Some(self.source.named().into_iter().map(written).collect());
+        }
+        let before = std::mem::take(&mut self.trials.is_ignored);
+        for target in self
+            .targets
+            .iter()
+            .flatten()
+            .filter(|target| target.is_ordered() && self.settings.process.is_some())
+        {
+            let is_ignored = before.get(&target.name).copied().unwrap_or_else(|| {
+                let [ready, drained] = both(self, &target.name);
+                ready == drained && (ready.is_none() || ready != self.render_with(&target.name, None))
+            });
+            self.trials.is_ignored.insert(target.name.clone(), is_ignored);
+        }
+        let resolved = |word: &String| match word.parse::<IpAddr>() {
+            Ok(ip) => vec![SocketAddr::new(ip, 0)],
+            Err(_) => self.bridge.node.names.lookup(word).unwrap_or_default(),
+        };
+        let mut addresses = Addresses::new();
+        self.trials.unaddressed.clear();
+        for DesiredBackend { name, address, .. } in self.targets.iter().flatten() {
+            let written =
+                self.trials.written.iter().filter_map(|all| all.get(name)).flatten().flat_map(resolved);
+            let own: Vec<_> = written.chain(*address).map(|address| (address, name.clone())).collect();
+            if own.is_empty() {
+                self.trials.unaddressed.insert(name.clone());
+            }
+            addresses.extend(own);
+        }
+        self.bridge.witness.ledger.set_listed(addresses);
+    }
+}
