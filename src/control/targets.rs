@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Service, refusal::Refusal};
+use super::{Service, open::BalancerReports, refusal::Refusal};
 use crate::{
     config,
     lb::{Backend, Fleet, PoolServer},
@@ -328,8 +328,8 @@ pub(super) async fn blind_balancer(service: &Service, target: &OrderTarget) -> O
     })
 }
 
-/// Fails unless some node knows the backend.
-pub(super) async fn known(service: &Service, name: &str, can_force: bool) -> Result<(), Refusal> {
+/// Fails unless some node knows the backend. `is_order` if it is to get one, which could also be forced.
+pub(super) async fn known(service: &Service, name: &str, is_order: bool) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
     if fleet.backends().get(name).is_some()
         || fleet.look(name).drain.is_some()
@@ -340,12 +340,16 @@ pub(super) async fn known(service: &Service, name: &str, can_force: bool) -> Res
     let mut names: BTreeSet<String> = fleet.look_at_all().into_keys().collect();
     if !names.contains(name) {
         // A backend without checks or orders is known only to the balancers that use it.
-        names.extend(service.shared.everywhere.ask(fleet).await?.names());
+        if is_order {
+            names.extend(BalancerReports::ask(fleet).await?.names()); // its server may be a moment old
+        } else {
+            names.extend(service.shared.everywhere.ask(fleet).await?.names());
+        }
     }
     if names.contains(name) {
         return Ok(());
     }
-    Err(Refusal::Unknown { backend: name.into(), near: near(name, &names), can_force })
+    Err(Refusal::Unknown { backend: name.into(), near: near(name, &names), can_force: is_order })
 }
 
 /// The closest known name, if it is close enough for a typo.

@@ -150,8 +150,8 @@ async fn a_request_in_a_slot_stays_counted_when_the_entry_is_removed() {
 async fn a_dynamic_server_that_is_deleted_and_added_again_is_drained_again() {
     let Some(host) = started(PLAIN).await else { return };
     let add = format!("add server web/new {}; enable server web/new", host.backends[2].address);
+    host.run(&["backends"]); // the agent reuses this answer for a moment, but not for an order
     host.program.ask_haproxy(&add);
-    host.uses(2).await;
     host.drain(&["new"], &[2]).await;
     until("it is deleted", || {
         host.program.ask_haproxy("disable server web/new; del server web/new").contains("deleted")
