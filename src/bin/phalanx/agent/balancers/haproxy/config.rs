@@ -129,6 +129,11 @@ impl ConfigFiles {
         self.servers.get(place)?.as_ref()
     }
 
+    /// Whether the files have the server's section, but no line for it.
+    pub(super) fn lacks(&self, place: &ServerId) -> bool {
+        self.sections.contains_key(&*place.0) && !self.servers.contains_key(place)
+    }
+
     /// Whether a process of this age has read the files as they are now.
     pub(super) fn are_older_than(&self, uptime: Duration) -> bool {
         self.stamps.iter().all(|(_, modified, _)| modified.elapsed().is_ok_and(|age| age >= uptime))

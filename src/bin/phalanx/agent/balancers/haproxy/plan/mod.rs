@@ -162,6 +162,10 @@ impl Reconciler {
             let place = row.place();
             let Some(wish) = wishes.remove(&place) else { continue };
             let server = self.servers.entry(place.clone()).or_default();
+            // A server from `add server` may have been deleted and added again, which looks like a manual `ready`.
+            if inputs.config.lacks(&place) && wish.order > Some(row.order()) {
+                server.wish = None;
+            }
             let traffic = report.traffic.get(&place);
             let differences = server.settle(
                 row,

@@ -37,7 +37,7 @@ impl Model {
         Self {
             report,
             reconciler: Reconciler::default(),
-            config: ConfigFiles::of("backend web"),
+            config: ConfigFiles::of("backend web\nserver web-1 $ONE\nserver web-2 $TWO"),
             may_cut: false,
             is_new: true,
         }
@@ -140,6 +140,10 @@ fn an_order_applies_again_to_a_server_that_was_deleted_and_added() {
         haproxy.set("web-2", AdminState::Ready);
         assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
     }
+    // Without a line in the configuration, it need not have had a request.
+    haproxy.config = ConfigFiles::of("backend web");
+    haproxy.set("web-2", AdminState::Ready);
+    assert_eq!(haproxy.settle(&draining), commands(&["web-2 state drain"]));
 }
 
 #[test]
