@@ -1,50 +1,52 @@
 //! Resolves seeds from DNS SRV records (RFC 2782). Answers need not be trusted, since every peer authenticates itself.
 //! Caches nothing, and a dropped lookup leaves no task behind.
 
+mod query;
 #[cfg(feature = "agent")]
 pub mod records;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{Error, ErrorKind, Result},
+    io::{Error, Result},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
-use simple_dns::{
-    CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE, header_buffer, rdata::RData,
-};
+use simple_dns::{Packet, PacketFlag, RCODE, TYPE, rdata::RData};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpStream, UdpSocket},
     task::{JoinSet, spawn_blocking},
-    time::timeout,
+    time::{Instant, timeout_at},
 };
 
+use self::query::{DnsTransport, Query};
 use crate::{config::read_bounded, util::clock};
 
-/// Time limit of one query. Two in sequence, for the records and then their hosts, fit a seed's limit.
+/// Time limit of a seed's query. Two in sequence, for the records and then their hosts, fit a seed's limit.
 const ASK_MAX: Duration = Duration::from_secs(2);
+/// The next server is asked after this long, and the earlier ones may still answer. Three fit [`ASK_MAX`].
+const NEXT_SERVER: Duration = Duration::from_millis(600);
 /// The most system name servers queried, as in resolver(5).
 const SERVERS_MAX: usize = 3;
 /// The most targets resolved. One that answers is enough, since it knows all members.
 const HOSTS_MAX: usize = 16;
 /// How many addresses of one host are taken, of each family.
 const ADDRESSES_MAX: usize = 8;
-/// The longest answer by datagram, in bytes: nothing longer is asked for (RFC 1035 §4.2.1).
-const DATAGRAM_MAX: usize = 512;
 const FILE_LEN_MAX: u64 = 1 << 16;
 
 /// Name servers, in the order in which they are asked.
 #[derive(Clone)]
 pub(super) struct Resolver {
     servers: Arc<[SocketAddr]>,
-    /// Some servers shorten a datagram without marking it as truncated.
-    over_tcp: bool,
-    /// An answer that is truncated even over TCP is an error.
-    needs_all: bool,
+    /// The position of the server that has answered last. It is asked first, so that a silent one costs time only once.
+    first: Arc<AtomicUsize>,
+    transport: DnsTransport,
+    /// The end of a source's whole lookup. With it, an answer that is truncated even over TCP is an error.
+    deadline: Option<Instant>,
 }
 
 struct Target {
@@ -54,15 +56,14 @@ struct Target {
     host: String,
 }
 
-struct Query<'a> {
-    id: u16,
-    name: &'a str,
-    kind: TYPE,
-}
-
 impl Resolver {
     pub(super) fn new(servers: &[SocketAddr]) -> Self {
-        Self { servers: servers.into(), over_tcp: false, needs_all: false }
+        Self {
+            servers: servers.into(),
+            first: Arc::default(),
+            transport: DnsTransport::Datagram,
+            deadline: None,
+        }
     }
 
     /// The system's name servers, read again for each lookup because they change with the network.
@@ -118,113 +119,81 @@ impl Resolver {
         Ok(ips)
     }
 
-    /// Queries the servers in turn and maps the first answer's records with `read`. Owner names are not checked: a
-    /// CNAME may intervene, and a lying server could use the right name anyway.
+    /// Maps the records of the first answer with `read`. Owner names are not checked: a CNAME may intervene, and a lying
+    /// server could use the right name anyway.
     async fn ask<T>(&self, name: &str, kind: TYPE, read: fn(&RData<'_>) -> Option<T>) -> Result<Vec<T>> {
-        let tries = self.servers.len().max(2); // a datagram may be lost
-        let wait = ASK_MAX / u32::try_from(tries).unwrap_or(u32::MAX);
-        let mut fault = Error::other("no name server is known");
-        for server in self.servers.iter().cycle().take(tries) {
-            let id = fastrand::Rng::with_seed(clock::entropy()).u16(..);
-            let query = Query { id, name, kind };
-            let answer = match timeout(wait, query.put_to(*server, self.over_tcp)).await {
-                Ok(Ok(answer)) => answer,
-                Ok(Err(error)) => {
-                    fault = Error::new(error.kind(), format!("name server {server}: {error}"));
-                    continue;
-                }
-                Err(_) => {
-                    fault = Error::new(ErrorKind::TimedOut, format!("name server {server} does not answer"));
+        self.ask_for(name, kind, |packet| packet.answers.iter().filter_map(|it| read(&it.rdata)).collect())
+            .await
+    }
+
+    /// Queries the servers in turn, and reads the first answer.
+    async fn ask_for<T>(&self, name: &str, kind: TYPE, read: impl Fn(&Packet<'_>) -> T) -> Result<T> {
+        let deadline = self.deadline.unwrap_or_else(|| clock::monotonic() + ASK_MAX);
+        let query = Arc::new(Query::new(name, kind));
+        let count = self.servers.len();
+        let mut unasked = (0..count).cycle().skip(self.first.load(Relaxed)).take(count);
+        let mut asking = JoinSet::new();
+        let mut faults = BTreeMap::new();
+        loop {
+            let mut until = deadline;
+            if let Some(at) = unasked.next() {
+                let query = Arc::clone(&query);
+                let server = self.servers[at];
+                let transport = self.transport;
+                asking.spawn(async move { (at, query.put_to(server, transport).await) });
+                faults.insert(at, format!("name server {server} does not answer"));
+                until = deadline.min(clock::monotonic() + NEXT_SERVER);
+            }
+            let (at, answer) = match timeout_at(until, asking.join_next()).await {
+                Ok(Some(Ok(answered))) => answered,
+                Err(_) if until < deadline => continue,
+                _ => return Err(Error::other(faults.into_values().collect::<Vec<_>>().join("; "))),
+            };
+            let server = self.servers[at];
+            let answer = match answer {
+                Ok(answer) => answer,
+                Err(error) => {
+                    faults.insert(at, format!("name server {server}: {error}"));
                     continue;
                 }
             };
             let packet = query.read(&answer)?;
-            match packet.rcode() {
-                RCODE::NoError if self.needs_all && packet.has_flags(PacketFlag::TRUNCATION) => {
-                    fault =
-                        Error::other(format!("name server {server} has more records than fit one answer"));
-                }
-                RCODE::NoError => return Ok(packet.answers.iter().filter_map(|r| read(&r.rdata)).collect()),
-                RCODE::NameError => return Err(Error::other(format!("{name:?} does not exist"))),
-                code => fault = Error::other(format!("name server {server} has no answer: {code:?}")),
+            if let Some(fault) = self.fault_of(&packet) {
+                faults.insert(at, format!("name server {server} {fault}"));
+                continue;
             }
+            self.first.store(at, Relaxed);
+            return match packet.rcode() {
+                RCODE::NameError => Err(Error::other(format!("{name:?} does not exist"))),
+                _ => Ok(read(&packet)),
+            };
         }
-        Err(fault)
     }
-}
 
-impl Query<'_> {
-    async fn put_to(&self, server: SocketAddr, over_tcp: bool) -> Result<Vec<u8>> {
-        let question = self.write()?;
-        if over_tcp {
-            return self.put_over_tcp(server, &question).await;
-        }
-        let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
-        socket.connect(server).await?;
-        socket.send(&question).await?;
-        let mut answer = vec![0; DATAGRAM_MAX];
-        loop {
-            let length = socket.recv(&mut answer).await?;
-            let bytes = &answer[..length];
-            // Checked first, since a record cut in the middle cannot be parsed.
-            if header_buffer::id(bytes) == Ok(self.id)
-                && header_buffer::has_flags(bytes, PacketFlag::RESPONSE | PacketFlag::TRUNCATION) == Ok(true)
-            {
-                return self.put_over_tcp(server, &question).await;
+    /// The reason why a response settles nothing, so that another server must be asked.
+    fn fault_of(&self, packet: &Packet<'_>) -> Option<String> {
+        match packet.rcode() {
+            RCODE::NoError if self.deadline.is_some() && packet.has_flags(PacketFlag::TRUNCATION) => {
+                Some("has more records than fit one answer".into())
             }
-            if self.read(bytes).is_ok() {
-                answer.truncate(length);
-                return Ok(answer);
-            } // else spoofed or late: keep waiting
-        }
-    }
-
-    async fn put_over_tcp(&self, server: SocketAddr, question: &[u8]) -> Result<Vec<u8>> {
-        let mut stream = TcpStream::connect(server).await?;
-        let length = u16::try_from(question.len()).map_err(Error::other)?;
-        stream.write_all(&[&length.to_be_bytes(), question].concat()).await?;
-        let mut answer = vec![0; stream.read_u16().await?.into()];
-        stream.read_exact(&mut answer).await?;
-        self.read(&answer).map(drop)?;
-        Ok(answer)
-    }
-
-    fn question(&self) -> Result<Question<'_>> {
-        let name = Name::new(self.name).map_err(unreadable)?;
-        Ok(Question::new(name, QTYPE::TYPE(self.kind), QCLASS::CLASS(CLASS::IN), false))
-    }
-
-    fn write(&self) -> Result<Vec<u8>> {
-        let mut packet = Packet::new_query(self.id);
-        packet.set_flags(PacketFlag::RECURSION_DESIRED);
-        packet.questions.push(self.question()?);
-        packet.build_bytes_vec().map_err(unreadable)
-    }
-
-    /// Parses a response, and fails unless it answers this query.
-    fn read<'b>(&self, bytes: &'b [u8]) -> Result<Packet<'b>> {
-        let packet = Packet::parse(bytes).map_err(unreadable)?;
-        let asked = self.question()?;
-        let is_ours = packet.id() == self.id
-            && packet.has_flags(PacketFlag::RESPONSE)
-            && matches!(packet.questions.as_slice(), [one] if one.qname == asked.qname && one.qtype == asked.qtype);
-        if is_ours {
-            Ok(packet)
-        } else {
-            Err(Error::new(ErrorKind::InvalidData, "it answers another question"))
+            RCODE::NoError if is_referral(packet) => Some("does not resolve this name".into()),
+            RCODE::NoError | RCODE::NameError => None,
+            code => Some(format!("has no answer: {code:?}")),
         }
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "so `map_err` hands it over")]
-fn unreadable(error: simple_dns::SimpleDnsError) -> Error {
-    Error::new(ErrorKind::InvalidData, format!("its answer cannot be read ({error})"))
+/// Whether an empty response only points to other servers, and so does not say that there is no record (RFC 2308 §2.2).
+fn is_referral(packet: &Packet<'_>) -> bool {
+    let has = |kind| packet.name_servers.iter().any(|record| record.rdata.type_code() == kind);
+    let knows_name = packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER)
+        || (packet.has_flags(PacketFlag::RECURSION_AVAILABLE) && !has(TYPE::NS));
+    packet.answers.is_empty() && !has(TYPE::SOA) && !knows_name
 }
 
 fn target(data: &RData<'_>) -> Option<Target> {
     let RData::SRV(record) = data else { return None };
-    let host = record.target.to_string();
+    let host = record.target.to_string().to_ascii_lowercase();
     Some(Target { priority: record.priority, weight: record.weight, port: record.port, host })
 }
 

@@ -105,7 +105,7 @@ async fn a_failing_command_is_never_an_empty_list() {
 }
 
 #[tokio::test]
-async fn a_source_keeps_the_floor_and_what_operators_have_ordered() {
+async fn a_source_shrinks_a_pool_at_once_but_never_empties_it_and_keeps_what_operators_have_ordered() {
     let desk = Desk::new();
     put(&desk, "list", "a 127.0.0.1:1\nb 127.0.0.1:2\nc 127.0.0.1:3\nd 127.0.0.1:4");
     let settings = format!("min-ready = 2\n{}", source("web", "command = 'cat list'\nallow-empty = true"));
@@ -115,12 +115,26 @@ async fn a_source_keeps_the_floor_and_what_operators_have_ordered() {
         desk.ok(&agent, order);
     }
     put(&desk, "list", "");
-    until_listed(&agent, "web", "c d").await;
-    until_says(&agent, "web", "c and 1 more are gone, but kept by the floor").await;
+    until_listed(&agent, "web", "b c d").await;
+    until_says(&agent, "web", "b and 2 more are gone, but kept by the floor").await;
+    put(&desk, "list", "d 127.0.0.1:4");
+    until_listed(&agent, "web", "d").await;
     put(&desk, "list", "a 127.0.0.1:1\nb 127.0.0.1:2\nd 127.0.0.1:4 weight=9\nhand 127.0.0.1:5");
     until_listed(&agent, "web", "a:disabled b d").await;
     until_says(&agent, "web", "hand is listed by hand").await;
     assert_eq!(pool(&agent, "web")["d"]["entry"]["weight"], 3);
+}
+
+#[tokio::test]
+async fn a_command_may_leave_a_child_behind_but_not_print_two_addresses_as_one_backend() {
+    let desk = Desk::new();
+    put(&desk, "list", "127.0.0.1");
+    // The child holds both pipes until the agent has gone.
+    let lines = "port = 80\ncommand = 'tail --pid=$PPID -f /dev/null & cat list'";
+    let agent = start(&desk, "lb-1", "", &source("web", lines)).await;
+    until_listed(&agent, "web", "web-127.0.0.1-80").await;
+    put(&desk, "list", "127.0.0.1 127.0.0.2");
+    until_says(&agent, "web", "line 1: it has several addresses").await;
 }
 
 #[tokio::test]
@@ -149,7 +163,7 @@ async fn pools_follow_all_records_of_dnsmasq() {
     ];
     let sources = sources.map(|(pool, lines)| source(pool, &format!("{lines}\nname-server = '{at}'")));
     let agent = start(&desk, "lb-1", "", &sources.concat()).await;
-    let wanted = ["both---1-80 both-127.0.0.1-80", "six---1-80", "srv---1-82 srv-127.0.0.1-81"];
+    let wanted = ["both-127.0.0.1-80", "six---1-80", "srv---1-82 srv-127.0.0.1-81"];
     let is_whole =
         || pool(&agent, "many").len() == 60 && ["both", "six", "srv"].map(|it| listed(&agent, it)) == wanted;
     until("all records are listed", is_whole).await;
@@ -157,7 +171,7 @@ async fn pools_follow_all_records_of_dnsmasq() {
 
     drop(server);
     until_says(&agent, "many", "name server").await;
-    let server = dnsmasq(&format!("{service} --host-record=a.test,127.0.0.1 --local=/many.test/b.test/"));
+    let server = dnsmasq(&format!("{service} --host-record=a.test,::1 --local=/many.test/b.test/"));
     for (source, says) in
         [("many", "does not exist"), ("both", "only one of A and AAAA"), ("srv", "\"b.test\" does not exist")]
     {

@@ -5,12 +5,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io::{Error, Result},
     net::{IpAddr, SocketAddr},
+    time::Duration,
 };
 
-use simple_dns::TYPE;
+use simple_dns::{Packet, TYPE};
 use tokio::task::JoinSet;
 
-use super::{Resolver, ip, target};
+use super::{Resolver, Target, ip, query::DnsTransport, target};
+use crate::util::clock;
 
 /// The hosts of a service that are looked up at once.
 const AT_ONCE: usize = 16;
@@ -23,7 +25,7 @@ pub enum DnsRecords {
     A,
     /// IPv6 addresses.
     Aaaa,
-    /// Addresses of both families.
+    /// IPv4 addresses, or else IPv6 addresses. With both, a machine would be listed twice.
     Addresses,
     /// The hosts of a service's first priority.
     Srv,
@@ -37,45 +39,66 @@ pub struct DnsAnswer {
     pub found: BTreeMap<SocketAddr, u16>,
     /// The fault of a question for IPv4 addresses, if only IPv6 addresses were found in their place.
     pub v4_fault: Option<String>,
-    /// The fault of the question for IPv6 addresses, if only IPv4 addresses were found.
-    pub v6_fault: Option<String>,
 }
 
-/// Asks `servers`, or the system's if there are none.
+/// Asks `servers`, or the system's if there are none. The first question goes over TCP, and unless `only_tcp` is set, by
+/// datagram if that fails.
 ///
 /// # Errors
-/// If a name does not exist or has no address, or if no server gives a whole answer.
+/// If a name does not exist or has no address, or if no server gives a whole answer within `limit`.
 pub async fn look_up(
     name: &str,
     records: DnsRecords,
     servers: &[SocketAddr],
-    over_tcp: bool,
+    only_tcp: bool,
+    limit: Duration,
 ) -> Result<DnsAnswer> {
+    let deadline = Some(clock::monotonic() + limit);
     let resolver = if servers.is_empty() { Resolver::of_the_system().await } else { Resolver::new(servers) };
-    let resolver = Resolver { needs_all: true, ..resolver };
-    let first = Resolver { over_tcp, ..resolver.clone() };
-    let (v4, v6) = match records {
-        DnsRecords::A => (first.ask(name, TYPE::A, ip).await, Ok(Vec::new())),
-        DnsRecords::Aaaa => (Ok(Vec::new()), first.ask(name, TYPE::AAAA, ip).await),
-        DnsRecords::Addresses => tokio::join!(first.ask(name, TYPE::A, ip), first.ask(name, TYPE::AAAA, ip)),
-        DnsRecords::Srv => return service(name, &first, &resolver).await,
-    };
-    joined(name, v4, v6)
+    let resolver = Resolver { deadline, ..resolver };
+    let transport = if only_tcp { DnsTransport::Tcp } else { DnsTransport::TcpFirst(limit / 3) };
+    let first = Resolver { transport, ..resolver.clone() };
+    match records {
+        DnsRecords::A => answer_of(name, first.ask(name, TYPE::A, ip).await?),
+        DnsRecords::Aaaa => answer_of(name, first.ask(name, TYPE::AAAA, ip).await?),
+        DnsRecords::Addresses => host(name, &first).await,
+        DnsRecords::Srv => service(name, &first, &resolver).await,
+    }
 }
 
-/// Some servers refuse the question for a family that they lack, so the caller decides whether one fault matters.
-fn joined(name: &str, v4: Result<Vec<IpAddr>>, v6: Result<Vec<IpAddr>>) -> Result<DnsAnswer> {
-    let found: BTreeMap<_, _> =
-        v4.iter().chain(&v6).flatten().map(|ip| (SocketAddr::new(*ip, 0), 0)).collect();
-    if found.is_empty() {
-        return v4.and(v6).and_then(|_| Err(Error::other(format!("{name:?} has no address"))));
+fn answer_of(name: &str, ips: Vec<IpAddr>) -> Result<DnsAnswer> {
+    if ips.is_empty() {
+        return Err(Error::other(format!("{name:?} has no address")));
     }
-    let [v4_fault, v6_fault] = [v4, v6].map(|family| family.err().map(|error| error.to_string()));
-    Ok(DnsAnswer { found, v4_fault, v6_fault })
+    Ok(DnsAnswer { found: ips.into_iter().map(|ip| (SocketAddr::new(ip, 0), 0)).collect(), v4_fault: None })
+}
+
+/// A host's IPv4 addresses, or else its IPv6 addresses.
+async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
+    let v4_fault = match resolver.ask(name, TYPE::A, ip).await {
+        Ok(ips) if !ips.is_empty() => return answer_of(name, ips),
+        found => found.err(),
+    };
+    // Some servers refuse the question for a family that they lack, so the caller decides whether that fault matters.
+    match resolver.ask(name, TYPE::AAAA, ip).await.and_then(|ips| answer_of(name, ips)) {
+        Ok(answer) => Ok(DnsAnswer { v4_fault: v4_fault.map(|fault| fault.to_string()), ..answer }),
+        Err(error) => Err(v4_fault.unwrap_or(error)),
+    }
+}
+
+/// The targets of a service, and the IPv4 addresses that the server has added for their hosts (RFC 2782).
+fn targets(packet: &Packet<'_>) -> (Vec<Target>, BTreeMap<String, Vec<IpAddr>>) {
+    let mut added = BTreeMap::<_, Vec<_>>::new();
+    for record in &packet.additional_records {
+        if let Some(address) = ip(&record.rdata).filter(IpAddr::is_ipv4) {
+            added.entry(record.name.to_string().to_ascii_lowercase()).or_default().push(address);
+        }
+    }
+    (packet.answers.iter().filter_map(|record| target(&record.rdata)).collect(), added)
 }
 
 async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<DnsAnswer> {
-    let mut targets = first.ask(name, TYPE::SRV, target).await?;
+    let (mut targets, mut added) = first.ask_for(name, TYPE::SRV, targets).await?;
     targets.retain(|target| !target.host.is_empty() && target.port > 0);
     let priority = targets.iter().map(|target| target.priority).min();
     let priority = priority.ok_or_else(|| Error::other(format!("{name:?} has no service records")))?;
@@ -83,13 +106,23 @@ async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<Dn
     for target in targets.into_iter().filter(|target| target.priority == priority) {
         hosts.entry(target.host).or_default().insert((target.port, target.weight));
     }
-    let (mut answer, mut asking) = (DnsAnswer::default(), JoinSet::new());
+    let mut answer = DnsAnswer::default();
+    let mut asking = JoinSet::new();
     loop {
         while asking.len() < AT_ONCE
             && let Some((name, ports)) = hosts.pop_first()
         {
             let resolver = resolver.clone();
-            asking.spawn(async move { host(&name, &resolver).await.map(|of_host| (of_host, ports)) });
+            let known = added.remove(&name);
+            asking.spawn(async move {
+                let found = match known {
+                    Some(ips) => answer_of(&name, ips),
+                    None => host(&name, &resolver).await,
+                };
+                found
+                    .map(|found| (found, ports))
+                    .map_err(|error| Error::other(format!("the host {name:?}: {error}")))
+            });
         }
         let Some(asked) = asking.join_next().await else { return Ok(answer) };
         let (of_host, ports) = asked??;
@@ -101,12 +134,4 @@ async fn service(name: &str, first: &Resolver, resolver: &Resolver) -> Result<Dn
             }
         }
     }
-}
-
-/// A host's IPv4 addresses, or else its IPv6 addresses. With both, it would get twice its weight.
-async fn host(name: &str, resolver: &Resolver) -> Result<DnsAnswer> {
-    let v4 = resolver.ask(name, TYPE::A, ip).await;
-    let has_v4 = v4.as_ref().is_ok_and(|found| !found.is_empty());
-    let v6 = if has_v4 { Ok(Vec::new()) } else { resolver.ask(name, TYPE::AAAA, ip).await };
-    joined(name, v4, v6).map_err(|error| Error::other(format!("the host {name:?}: {error}")))
 }

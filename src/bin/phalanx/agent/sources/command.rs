@@ -1,16 +1,23 @@
 //! Runs a source's command. No message quotes the command, which may hold a password.
 
-use std::{io, path::Path, process::Stdio};
+use std::{io, path::Path, process::Stdio, time::Duration};
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, copy, sink};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _},
+    sync::watch,
+    time::sleep,
+};
 
 use crate::{agent::shell::ShellCommand, shown};
 
 /// The longest output, in bytes: 400 for each backend of a full list.
-const OUTPUT_MAX: u64 = 8 << 20;
+const OUTPUT_MAX: usize = 8 << 20;
 /// The bytes of the standard error that are searched for a last line, and the characters of that line that are shown.
-const ERRORS_MAX: u64 = 16 << 10;
+const ERRORS_MAX: usize = 16 << 10;
 const SHOWN_MAX: usize = 300;
+/// Once the command has ended, a pipe that is silent for this long counts as closed. A child in the background may keep
+/// it open, as the master of `ssh`'s `ControlPersist` does.
+const QUIET: Duration = Duration::from_secs(1);
 
 /// Returns the output of a command that succeeds. Dropping the future ends the command.
 pub(super) async fn run(line: &str, dir: &Path) -> Result<Vec<u8>, String> {
@@ -18,26 +25,50 @@ pub(super) async fn run(line: &str, dir: &Path) -> Result<Vec<u8>, String> {
         let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
         let pipes = command.child.stdout.take().zip(command.child.stderr.take());
         let (out, err) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-        let (output, last_error) = tokio::try_join!(bounded(out), last_line(err))?;
-        let status = command.wait().await?;
+        let (end, ended) = watch::channel(false);
+        let waiting = async {
+            let status = command.child.wait().await;
+            end.send_replace(true);
+            status
+        };
+        let (output, last_error, status) =
+            tokio::try_join!(bounded(out, &ended), last_line(err, &ended), waiting)?;
         if status.success() { Ok(output) } else { Err(io::Error::other(format!("{status}{last_error}"))) }
     };
     ran.await.map_err(|error| format!("the command failed: {error}"))
 }
 
-async fn bounded(pipe: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
+async fn bounded(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<bool>) -> io::Result<Vec<u8>> {
     let mut output = Vec::new();
-    if pipe.take(OUTPUT_MAX + 1).read_to_end(&mut output).await? as u64 > OUTPUT_MAX {
-        return Err(io::Error::other(format!("it prints more than {} MiB", OUTPUT_MAX >> 20)));
+    while output.len() <= OUTPUT_MAX {
+        tokio::select! {
+            biased;
+            read = pipe.read_buf(&mut output) => if read? == 0 { return Ok(output) },
+            () = quiet_after_end(ended) => return Ok(output),
+        }
     }
-    Ok(output)
+    Err(io::Error::other(format!("it prints more than {} MiB", OUTPUT_MAX >> 20)))
 }
 
-/// The last line after a colon, or nothing.
-async fn last_line(mut pipe: impl AsyncRead + Unpin) -> io::Result<String> {
+/// The last line after a colon, or nothing. A child that goes on writing there after the command's end is not waited for.
+async fn last_line(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<bool>) -> io::Result<String> {
     let mut said = Vec::new();
-    (&mut pipe).take(ERRORS_MAX).read_to_end(&mut said).await?;
-    copy(&mut pipe, &mut sink()).await?;
+    let reading = async {
+        while pipe.read_buf(&mut said).await? > 0 {
+            said.truncate(ERRORS_MAX);
+        }
+        io::Result::Ok(())
+    };
+    tokio::select! {
+        biased;
+        read = reading => read?,
+        () = quiet_after_end(ended) => {}
+    }
     let said = shown::whole(String::from_utf8_lossy(&said).into());
     Ok(said.trim().lines().next_back().map(|line| format!(": {line:.SHOWN_MAX$}")).unwrap_or_default())
+}
+
+async fn quiet_after_end(ended: &watch::Receiver<bool>) {
+    let _ = ended.clone().wait_for(|ended| *ended).await; // the sender outlives this future
+    sleep(QUIET).await;
 }

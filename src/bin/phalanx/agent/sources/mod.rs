@@ -31,8 +31,8 @@ const WARN_AGAIN: Duration = Duration::from_secs(600);
 struct Fetched {
     began: Instant,
     found: Result<Vec<DeclaredBackend>, String>,
-    /// The faults of DNS for IPv4 and IPv6, if the other family has answered.
-    family_faults: [Option<String>; 2],
+    /// The fault of a question for IPv4 addresses, if IPv6 addresses were found in their place.
+    v4_fault: Option<String>,
 }
 
 pub(super) async fn run(service: Service, settings: SourceSettings) {
@@ -51,21 +51,25 @@ pub(super) async fn run(service: Service, settings: SourceSettings) {
 }
 
 async fn fetch(settings: &SourceSettings) -> Fetched {
-    let (began, mut family_faults) = (clock::now(), [None, None]);
-    let asking = async {
-        match &settings.kind {
-            SourceKind::Command(line) => output::read(&command::run(line, &settings.dir).await?, settings),
-            SourceKind::Dns { name, records, servers, tcp } => {
-                let answer =
-                    dns::look_up(name, *records, servers, *tcp).await.map_err(|error| error.to_string())?;
-                family_faults = [answer.v4_fault.clone(), answer.v6_fault.clone()];
-                of_dns(&answer, settings)
+    let began = clock::now();
+    match &settings.kind {
+        SourceKind::Command(line) => {
+            let late = |_| Err(format!("there was no answer within the timeout of {:?}", settings.timeout));
+            let output =
+                timeout(settings.timeout, command::run(line, &settings.dir)).await.unwrap_or_else(late);
+            Fetched {
+                began,
+                found: output.and_then(|output| output::read(&output, settings)),
+                v4_fault: None,
             }
         }
-    };
-    let late = |_| Err(format!("there was no answer within the timeout of {:?}", settings.timeout));
-    let found = timeout(settings.timeout, asking).await.unwrap_or_else(late);
-    Fetched { began, found, family_faults }
+        SourceKind::Dns { name, records, servers, tcp } => {
+            match dns::look_up(name, *records, servers, *tcp, settings.timeout).await {
+                Ok(answer) => Fetched { began, found: of_dns(&answer, settings), v4_fault: answer.v4_fault },
+                Err(error) => Fetched { began, found: Err(error.to_string()), v4_fault: None },
+            }
+        }
+    }
 }
 
 fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredBackend>, String> {
@@ -86,24 +90,17 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
 }
 
 impl Fetched {
-    /// The answer, unless it is only half of one: it lacks a listed address of a family that has failed.
+    /// The answer, unless it is only half of one: a question for IPv4 has failed, and it lacks such a listed address.
     fn whole(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
         let found = self.found.as_ref()?;
-        if self.family_faults.iter().all(Option::is_none) {
-            return Ok(found);
-        }
-        let fault_of = |address: &SocketAddr| self.family_faults[usize::from(address.is_ipv6())].as_ref();
+        let Some(fault) = &self.v4_fault else { return Ok(found) };
         let answered: BTreeSet<SocketAddr> =
             found.iter().filter_map(|it| it.address.as_ref()?.parse().ok()).collect();
-        match follower
-            .listed_addresses()
-            .iter()
-            .filter(|address| !answered.contains(*address))
-            .find_map(fault_of)
+        if follower.listed_addresses().iter().any(|address| address.is_ipv4() && !answered.contains(address))
         {
-            Some(fault) => Err(format!("only one of A and AAAA was answered: {fault}")),
-            None => Ok(found),
+            return Err(format!("only one of A and AAAA was answered: {fault}"));
         }
+        Ok(found)
     }
 }
 

@@ -25,6 +25,12 @@ pub(super) fn read(output: &[u8], settings: &SourceSettings) -> Result<Vec<Decla
             continue;
         }
         let at_line = |fault| format!("the command's output, line {number}: {fault}");
+        if let [name, address, ..] = words[..]
+            && let (Ok(name), Ok(address)) = (name.parse::<IpAddr>(), address.parse::<IpAddr>())
+            && name != address
+        {
+            return Err(at_line("it has several addresses; print each on a line of its own".into()));
+        }
         let new = backend(&words, settings).map_err(at_line)?;
         // Kubernetes lists an endpoint twice while it moves between slices.
         if found.entry(new.name.clone()).or_insert_with(|| new.clone()).address != new.address {

@@ -5,8 +5,12 @@
 use std::{net::Ipv4Addr, ops::RangeInclusive};
 
 use proptest::prelude::*;
-use simple_dns::{ResourceRecord, rdata::SRV};
-use tokio::net::TcpListener;
+use simple_dns::{CLASS, Name, QTYPE, ResourceRecord, rdata::SRV};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, UdpSocket},
+    time::timeout,
+};
 
 use super::*;
 use crate::{Authority, Cluster, Config, NodeId};
@@ -55,6 +59,7 @@ async fn server(answers: impl Fn(&Packet<'_>, By) -> Vec<Vec<u8>> + Send + Sync 
 
 fn reply<'a>(question: &Packet<'a>, records: impl IntoIterator<Item = RData<'a>>) -> Packet<'a> {
     let mut reply = Packet::new_reply(question.id());
+    reply.set_flags(PacketFlag::RECURSION_AVAILABLE);
     reply.questions.clone_from(&question.questions);
     let name = question.questions[0].qname.clone();
     reply.answers =
@@ -153,7 +158,7 @@ async fn of_hundreds_of_records_a_few_are_looked_up() {
     let records: Vec<_> = (1..=600).map(|host| record(0, 1, 7, &format!("h{host}.test"))).collect();
     let server = server(move |question, by| {
         let whole = honest(question, &records);
-        if by == By::Tcp || whole.len() <= DATAGRAM_MAX {
+        if by == By::Tcp || whole.len() <= 512 {
             return vec![whole];
         }
         let mut cut = reply(question, []);
@@ -207,7 +212,7 @@ proptest! {
         noise in prop::collection::vec(any::<u8>(), 0..600),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
     ) {
-        let query = Query { id: 7, name: SERVICE, kind: TYPE::SRV };
+        let query = Query { id: 7, ..Query::new(SERVICE, TYPE::SRV) };
         let _ = query.read(&noise);
         let question = query.write().unwrap();
         let question = Packet::parse(&question).unwrap();
@@ -219,7 +224,7 @@ proptest! {
         if let Ok(packet) = query.read(&answer) {
             let targets = packet.answers.iter().filter_map(|record| target(&record.rdata));
             for target in targets {
-                let _ = Query { id: 7, name: &target.host, kind: TYPE::A }.write();
+                let _ = Query::new(&target.host, TYPE::A).write();
             }
         }
     }
@@ -264,6 +269,9 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
     second.stop().await.unwrap();
     first.stop().await.unwrap();
 }
+
+#[cfg(feature = "agent")]
+mod sources;
 
 mod slow {
     use super::*;

@@ -1,0 +1,137 @@
+//! Puts one question to one name server, by datagram or over TCP (RFC 1035 §4.2, RFC 7766). The caller limits the time.
+
+use std::{
+    io::{Error, ErrorKind, Result},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+
+use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE, header_buffer};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpStream, UdpSocket},
+    time::timeout,
+};
+
+use crate::util::clock;
+
+/// A datagram is sent again after this long, and then after twice as long each time. Earlier ones may still be answered.
+const RESEND: Duration = Duration::from_secs(1);
+/// A connection gets this long before a datagram is tried in its place. That allows for one lost SYN.
+const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
+/// Nothing over 512 bytes is asked for, but some servers send more.
+const DATAGRAM_MAX: usize = 65_535;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "agent"), expect(dead_code, reason = "only the agent's sources prefer TCP"))]
+pub(super) enum DnsTransport {
+    /// A datagram, and TCP if the answer is truncated.
+    Datagram,
+    /// TCP, and a datagram if that fails or takes this long. Some servers shorten a datagram and do not say so.
+    TcpFirst(Duration),
+    Tcp,
+}
+
+pub(super) struct Query {
+    pub(super) id: u16,
+    pub(super) name: String,
+    pub(super) kind: TYPE,
+}
+
+impl Query {
+    pub(super) fn new(name: &str, kind: TYPE) -> Self {
+        Self { id: fastrand::Rng::with_seed(clock::entropy()).u16(..), name: name.into(), kind }
+    }
+
+    pub(super) async fn put_to(&self, server: SocketAddr, transport: DnsTransport) -> Result<Vec<u8>> {
+        let question = self.write()?;
+        match transport {
+            DnsTransport::Tcp => return self.put_over(TcpStream::connect(server).await?, &question).await,
+            DnsTransport::TcpFirst(limit) => {
+                let asking = async {
+                    let stream = timeout(CONNECTS_WITHIN, TcpStream::connect(server)).await??;
+                    self.put_over(stream, &question).await
+                };
+                if let Ok(Ok(answer)) = timeout(limit, asking).await {
+                    return Ok(answer);
+                }
+            }
+            DnsTransport::Datagram => {}
+        }
+        let any = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+        socket.connect(server).await?;
+        let mut wait = RESEND;
+        let answer = loop {
+            socket.send(&question).await?;
+            if let Ok(answer) = timeout(wait, self.receive(&socket)).await {
+                break answer?;
+            }
+            wait *= 2;
+        };
+        match answer {
+            Some(answer) => Ok(answer),
+            None => self.put_over(TcpStream::connect(server).await?, &question).await,
+        }
+    }
+
+    /// Waits for the answer; `None` if it is truncated.
+    async fn receive(&self, socket: &UdpSocket) -> Result<Option<Vec<u8>>> {
+        let mut buffer = vec![0; DATAGRAM_MAX];
+        loop {
+            let length = socket.recv(&mut buffer).await?;
+            let bytes = &buffer[..length];
+            // Checked first, since a record cut in the middle cannot be parsed.
+            if header_buffer::id(bytes) == Ok(self.id)
+                && header_buffer::has_flags(bytes, PacketFlag::RESPONSE | PacketFlag::TRUNCATION) == Ok(true)
+            {
+                return Ok(None);
+            }
+            if self.read(bytes).is_ok() {
+                return Ok(Some(bytes.into()));
+            } // else spoofed or late: keep waiting
+        }
+    }
+
+    async fn put_over(&self, mut stream: TcpStream, question: &[u8]) -> Result<Vec<u8>> {
+        let length = u16::try_from(question.len()).map_err(Error::other)?;
+        stream.write_all(&[&length.to_be_bytes(), question].concat()).await?;
+        let mut answer = vec![0; stream.read_u16().await?.into()];
+        stream.read_exact(&mut answer).await?;
+        self.read(&answer).map(drop)?;
+        Ok(answer)
+    }
+
+    pub(super) fn write(&self) -> Result<Vec<u8>> {
+        let name = Name::new(&self.name).map_err(unreadable)?;
+        let mut packet = Packet::new_query(self.id);
+        packet.set_flags(PacketFlag::RECURSION_DESIRED);
+        packet.questions.push(Question::new(name, QTYPE::TYPE(self.kind), QCLASS::CLASS(CLASS::IN), false));
+        packet.build_bytes_vec().map_err(unreadable)
+    }
+
+    /// Parses a response, and fails unless it answers this query.
+    pub(super) fn read<'b>(&self, bytes: &'b [u8]) -> Result<Packet<'b>> {
+        let packet = Packet::parse(bytes).map_err(unreadable)?;
+        let repeats_question = match packet.questions.as_slice() {
+            // A server that refuses need not repeat the question.
+            [] => !matches!(packet.rcode(), RCODE::NoError | RCODE::NameError),
+            // Names compare without regard to case (RFC 1035 §2.3.3).
+            [one] => {
+                one.qtype == QTYPE::TYPE(self.kind)
+                    && one.qname.to_string().eq_ignore_ascii_case(self.name.trim_end_matches('.'))
+            }
+            _ => false,
+        };
+        if packet.id() == self.id && packet.has_flags(PacketFlag::RESPONSE) && repeats_question {
+            Ok(packet)
+        } else {
+            Err(Error::new(ErrorKind::InvalidData, "it answers another question"))
+        }
+    }
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "so `map_err` hands it over")]
+fn unreadable(error: simple_dns::SimpleDnsError) -> Error {
+    Error::new(ErrorKind::InvalidData, format!("its answer cannot be read ({error})"))
+}
