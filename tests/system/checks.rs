@@ -227,3 +227,18 @@ async fn a_check_follows_a_backend_into_and_out_of_its_second_pool() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_certificate_with_only_a_common_name_passes_where_the_check_skips_verifying() {
+    let Some(desk) = certified() else { return };
+    let [old, new] = [(); 2].map(|()| reserved_port().port());
+    let servers = [(old, "client", "ssl_protocols TLSv1.2;"), (new, "client", "ssl_protocols TLSv1.3;")];
+    let Some(_server) = nginx(&desk, &servers) else { return };
+    let skipping = "https = '/'\ntls.skip-verify = true";
+    let cases = [
+        ("old", old, skipping.into(), HEALTHY),
+        ("new", new, skipping.into(), HEALTHY),
+        ("verified", new, "https = '/'".into(), "tls.skip-verify"),
+    ];
+    check_all(&desk, &cases).await;
+}

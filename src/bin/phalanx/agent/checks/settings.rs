@@ -419,6 +419,7 @@ mod tests {
             ("http = '/'\nheaders.Content-Length = '1'", "take it out"),
             ("https = '/'\ntls = false", "contradicts"),
             ("https = '/'\ntls.cert = 'a'", "both"),
+            ("https = '/'\ntls.ca = 'a'\ntls.skip-verify = true", "contradicts tls.ca"),
             ("https = '/'\ntls.roots = 'a'", "unknown field"),
             ("https = '/'\ntls.ca = '-----BEGIN CERTIFICATE-----'", "path of its file"),
             ("https = '/'\ntls.server-name = 'a b'", "a DNS name"),

@@ -43,6 +43,9 @@ pub(super) struct CheckTls {
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
     pub(super) server_name: Option<String>,
+    /// Any certificate passes, as at nginx and Envoy by default.
+    #[serde(default)]
+    skip_verify: bool,
     /// The protocol to offer in the handshake.
     #[serde(skip)]
     pub(super) alpn: Option<&'static str>,
@@ -93,12 +96,15 @@ impl CheckTls {
             toml::Value::Table(keys) => {
                 keys.try_into().map_err(|error| format!("tls: {}", error.message()))?
             }
-            _ => return Err("tls is true, or has the keys ca, cert, key and server-name".into()),
+            _ => return Err("tls is true, or has the keys ca, cert, key, server-name and skip-verify".into()),
         };
         if tls.cert.is_some() != tls.key.is_some() {
             return Err(
                 "a client certificate needs both tls.cert and tls.key, which may name one file".into()
             );
+        }
+        if tls.skip_verify && tls.ca.is_some() {
+            return Err("tls.skip-verify contradicts tls.ca; take one out".into());
         }
         Ok(Some(tls))
     }
@@ -147,6 +153,7 @@ impl CheckTls {
     fn load(&self, contents: Contents) -> Result<Loaded, String> {
         let (provider, [ca, cert, key]) = (Arc::new(backend::default_provider()), &contents);
         let verifier = match &self.ca {
+            None if self.skip_verify => BackendVerifier::accepting_all(&provider),
             Some(path) => certificates(ca)
                 .and_then(|roots| BackendVerifier::new(roots, &provider))
                 .ok_or_else(|| fault("ca", Some(path), NO_CERTIFICATE))?,

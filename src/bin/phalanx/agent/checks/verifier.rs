@@ -19,7 +19,10 @@ use x509_parser::{certificate::Validity, parse_x509_certificate};
 /// `openssl req -x509` marks a self-signed certificate as an authority. webpki refuses that from a server; balancers do not.
 #[derive(Debug)]
 pub(super) struct BackendVerifier {
-    usual: Arc<WebPkiServerVerifier>,
+    /// `None` with `tls.skip-verify`. The handshake's signature then proves nothing either, and webpki could not check that
+    /// of a certificate of version 1.
+    usual: Option<Arc<WebPkiServerVerifier>>,
+    schemes: Vec<SignatureScheme>,
     roots: Vec<CertificateDer<'static>>,
 }
 
@@ -29,7 +32,15 @@ impl BackendVerifier {
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(roots.iter().cloned());
         let usual = WebPkiServerVerifier::builder_with_provider(store.into(), Arc::clone(provider)).build();
-        Some(Self { usual: usual.ok()?, roots })
+        Some(Self { usual: Some(usual.ok()?), roots, ..Self::accepting_all(provider) })
+    }
+
+    pub(super) fn accepting_all(provider: &CryptoProvider) -> Self {
+        Self {
+            usual: None,
+            schemes: provider.signature_verification_algorithms.supported_schemes(),
+            roots: Vec::new(),
+        }
     }
 }
 
@@ -42,12 +53,13 @@ impl ServerCertVerifier for BackendVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let Some(usual) = &self.usual else { return Ok(ServerCertVerified::assertion()) };
         if self.roots.contains(shown)
             && parse_x509_certificate(shown).is_ok_and(|(_, it)| covers(it.validity(), now))
         {
             return verify_server_name(&shown.try_into()?, name).map(|()| ServerCertVerified::assertion());
         }
-        self.usual.verify_server_cert(shown, intermediates, name, ocsp, now)
+        usual.verify_server_cert(shown, intermediates, name, ocsp, now)
     }
 
     fn verify_tls12_signature(
@@ -56,7 +68,8 @@ impl ServerCertVerifier for BackendVerifier {
         shown: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls12_signature(message, shown, signature)
+        let Some(usual) = &self.usual else { return Ok(HandshakeSignatureValid::assertion()) };
+        usual.verify_tls12_signature(message, shown, signature)
     }
 
     fn verify_tls13_signature(
@@ -65,11 +78,12 @@ impl ServerCertVerifier for BackendVerifier {
         shown: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls13_signature(message, shown, signature)
+        let Some(usual) = &self.usual else { return Ok(HandshakeSignatureValid::assertion()) };
+        usual.verify_tls13_signature(message, shown, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.schemes.clone()
     }
 }
 
@@ -85,7 +99,7 @@ pub(super) fn describe(error: &Error) -> String {
         Error::InvalidMessage(_) => return "the response is not TLS".into(),
         other => return format!("TLS: {other}"),
     };
-    match fault {
+    let text = match fault {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate has expired".into()
         }
@@ -99,5 +113,6 @@ pub(super) fn describe(error: &Error) -> String {
             _ => format!("its certificate is invalid: {other}"),
         },
         other => format!("its certificate is invalid: {other}"),
-    }
+    };
+    format!("{text} (tls.skip-verify = true accepts any)")
 }
