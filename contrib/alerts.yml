@@ -235,6 +235,16 @@ groups:
           description: >-
             Drains wait for it. Run `phalanx thaw` there once the fleet can be trusted again.
 
+      - alert: PhalanxStateUnsaved
+        expr: phalanx_state_unsaved == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.node_id }} cannot write its state file"
+          description: >-
+            It confirms no order, and a restart would lose the latest ones. The summary line of `phalanx top` has the cause;
+            check the free space and the rights of `state-dir`.
+
       - alert: PhalanxPoolDegraded
         expr: 0 < phalanx_pool_backends_ready / phalanx_pool_backends < 0.5
         for: 10m

@@ -37,6 +37,15 @@ impl ClientAccess {
     }
 }
 
+/// Whether a request gives an order, which must be on the disk before it is confirmed.
+pub(super) fn is_order(request: &Request) -> bool {
+    match request {
+        Request::Set { .. } | Request::Remove { .. } => false,
+        Request::Apply(part) => !part.dry_run && !part.more,
+        request => matches!(Action::of(request), Action::Write(_)),
+    }
+}
+
 enum Action<'a> {
     Read,
     /// The request changes this node, and names no single type of record.

@@ -7,11 +7,12 @@ use tokio::sync::mpsc;
 
 use super::{
     Reloaded, Service,
-    access::ClientAccess,
+    access::{self, ClientAccess},
     answers::{AdoptedOrders, WriteCheck},
     apply, backends,
     client::{ControlClient, failure, next},
     entries,
+    journal::OrderLine,
     json::{millis, moment, of_change, of_event, of_record, plain},
     limits,
     protocol::{ApplyRequest, BACKENDS, Request},
@@ -39,16 +40,15 @@ pub(super) async fn answer(
     if let Err(fault) = access.check(&request, cluster) {
         return client.send(&failure(&fault)).await;
     }
-    let answered = match request {
+    let is_order = access::is_order(&request);
+    let mut answered = match request {
         Request::Members {} => Ok(json!({ "members": members(cluster), "summary": service.summary() })),
         Request::Info {} => Ok(json!({ "info": info(service).await })),
         // Commands greet with this request. By `version` they know that the agent takes `who` with every order.
         Request::Latency {} => Ok(json!({ "latencies": service.latencies(), "version": env!("CARGO_PKG_VERSION") })),
         Request::Stats {} => Ok(json!({ "stats": plain(&cluster.stats()) })),
         Request::Explain { node } => explain(cluster, &node),
-        Request::Forget { node } => {
-            NodeId::new(node).and_then(|node| cluster.forget(&node)).map(|()| json!({})).map_err(Refusal::from)
-        }
+        Request::Forget { node, who } => forget(cluster, &node, &who),
         Request::Join { addresses } => {
             cluster.join(&addresses).await.map(|answered| json!({ "answered": answered })).map_err(Refusal::from)
         }
@@ -106,6 +106,12 @@ pub(super) async fn answer(
             None => return Ok(()), // the client has gone
         },
     };
+    if is_order
+        && answered.is_ok()
+        && let Err(fault) = cluster.driver().save().await
+    {
+        answered = Err(format!("the order is in force, but a restart may lose it: {fault}").into());
+    }
     client.send(&answered.map_or_else(|refusal| refusal.to_json(), good)).await
 }
 
@@ -179,6 +185,13 @@ fn explain(cluster: &Cluster, node: &str) -> Result<Value, Refusal> {
     let node = NodeId::new(node)?;
     let explained = cluster.explain(&node);
     Ok(json!({ "explanation": explained.as_ref().map(plain), "text": explained.map(|why| why.to_string()) }))
+}
+
+fn forget(cluster: &Cluster, node: &str, who: &str) -> Result<Value, Refusal> {
+    let node = NodeId::new(node)?;
+    cluster.forget(&node)?;
+    OrderLine::of_forget(&node).note_author(cluster, who);
+    Ok(json!({}))
 }
 
 fn adopt_orders(cluster: &Cluster, from: &str) -> Result<AdoptedOrders, Refusal> {

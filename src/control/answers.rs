@@ -8,7 +8,10 @@ use serde_json::{Map, Value};
 
 use crate::{
     NodeId,
-    lb::{Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin},
+    lb::{
+        Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin, PoolServer,
+        external::Unused,
+    },
 };
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -74,6 +77,12 @@ pub struct BackendRow {
     /// The listed pools, and those in which the balancers have the backend.
     pub pools: BTreeSet<String>,
     pub balancers: Vec<AtBalancer>,
+    /// The number of `balancers` that send the backend requests, if one does not although no order says so.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub used_at: Option<usize>,
+    /// The authors of the entry's `disabled` and `weight`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub authors: BTreeMap<String, AuthorPart>,
     #[serde(flatten)]
     pub rest: Map<String, Value>,
 }
@@ -135,6 +144,13 @@ pub struct OrderPart {
     pub drain: crate::lb::Drain,
 }
 
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct AuthorPart {
+    pub who: String,
+    pub given_at: String,
+}
+
 /// A backend at one balancer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -147,9 +163,33 @@ pub struct AtBalancer {
     pub silent: bool,
     pub differs: Option<String>,
     pub unusable: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unused: Vec<Unused>,
+    /// The backend in each pool of the balancer.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<PoolServer>,
     /// Only while the backend has a drain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answer: Option<DrainAnswer>,
+}
+
+impl AtBalancer {
+    /// The node and the balancer's name. Only the node is known if it has not answered.
+    #[must_use]
+    pub fn place(&self) -> String {
+        if self.balancer.is_empty() {
+            self.node_id.clone()
+        } else {
+            format!("{}/{}", self.node_id, self.balancer)
+        }
+    }
+
+    /// The reason why the balancer sends the backend no requests in any pool, although no order says so.
+    #[must_use]
+    pub fn why_unused(&self) -> Option<&String> {
+        let unused = self.unused.iter().find(|unused| !unused.is_used_elsewhere).map(|unused| &unused.why);
+        if self.unused.is_empty() { self.unusable.as_ref() } else { unused }
+    }
 }
 
 /// The answer to `balancers`.
@@ -186,6 +226,9 @@ pub struct ForEach<T> {
     /// The pools that the order has left without a ready backend.
     #[serde(default)]
     pub emptied: Vec<PoolMargin>,
+    /// The live nodes whose floors could not be checked.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent: BTreeSet<NodeId>,
     /// The node is in sync with its cluster.
     #[serde(default = "yes")]
     pub current: bool,
@@ -224,6 +267,8 @@ pub struct EntryRemoval {
     pub backend: String,
     pub removed: Option<Backend>,
     pub emptied: Vec<PoolMargin>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent: BTreeSet<NodeId>,
 }
 
 /// The answer to `undrain`.
@@ -233,6 +278,9 @@ pub struct EntryRemoval {
 pub struct Undrained {
     pub backend: String,
     pub undrained: bool,
+    /// The orders that have ended.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub orders: Vec<OrderPart>,
     pub state: BackendState,
 }
 
@@ -267,6 +315,9 @@ pub struct DrainReport {
     pub progress: DrainProgress,
     pub(crate) answer: Option<DrainAnswer>,
     pub order: Option<OrderPart>,
+    /// The orders that stand beside this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_orders: Vec<OrderPart>,
     pub served_by: usize,
     /// The balancers that are waited for.
     #[serde(skip_serializing_if = "Option::is_none")]

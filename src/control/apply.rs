@@ -12,6 +12,7 @@ use super::{
         AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclaredBackend, DeclaredMistake, KeyFault,
         RULES_MAX,
     },
+    floor,
     journal::OrderLine,
     limits, plan,
     protocol::{BACKENDS, LIMIT_RULES},
@@ -22,6 +23,7 @@ use crate::{
     lb::{
         Backend, Fleet, LimitRule,
         backends::{EntryField, EntryOwner, EntryWrite, Listing},
+        fleet::PoolChange,
         typed_limits,
     },
     util::shown,
@@ -131,18 +133,16 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     }
     request.backends = Vec::new(); // the writes need their memory
     fleet.backends().check_room(&writes)?;
-    let mut margins = plan::margins_after(fleet, &writes).await;
-    if !request.below_floor && margins.iter().any(|margin| margin.crosses_floor) {
-        margins.retain(|margin| margin.crosses_floor);
-        return Err(Refusal::Floor { backends: "the backends that the file takes out".into(), margins });
-    }
+    let passed = floor::check(service, &PoolChange::of(&writes, true), request.below_floor).await?;
     if report.changed && !request.dry_run {
         let count = writes.len() + rules.len();
-        plan::interleave(&mut writes, &margins);
+        // Balancers apply the writes one by one, and a pool must not be empty in between.
+        writes.sort_by_key(EntryWrite::leaves_a_pool);
         write(service, &request, writes, rules)?;
         OrderLine::of_apply(count).note_author(service.cluster(), &request.who);
     }
-    report.emptied = margins.into_iter().filter(|margin| margin.is_last).collect();
+    report.emptied = passed.emptied;
+    report.silent = passed.silent;
     Ok(report)
 }
 
@@ -179,7 +179,7 @@ fn plan_backends(
         let write = plan::declare(fleet, name, old.clone(), declared.entry(), &EntryOwner::File);
         // An export must apply, even if an earlier release has stored a value that is refused today.
         if write.is_some() || !plan::is_declared(&old) {
-            declared.check().map_err(|fault| mistake(index, fault))?;
+            declared.check().and(declared.entry().check_typed()).map_err(|fault| mistake(index, fault))?;
         }
         match &write {
             None => changes.unchanged += 1,
@@ -304,10 +304,10 @@ fn write(
 ) -> Result<(), Refusal> {
     let fleet = service.fleet()?;
     for write in writes.iter_mut().filter(|_| request.below_floor) {
-        if write.new.is_off() && !write.old.is_off() {
+        if write.switches_off() {
             write.new.entry.below_floor = true;
             write.fields.push(EntryField::BelowFloor);
-        } else if plan::leaves_a_pool(write) {
+        } else if write.leaves_a_pool() {
             fleet.waive_floor(&write.name)?;
         }
     }

@@ -1,4 +1,4 @@
-//! Passes the control requests about backends to their handlers, and lists and watches backends.
+//! Passes the control requests about backends to their handlers, and watches backends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,19 +11,20 @@ use tokio::time::interval;
 
 use super::{
     Service,
-    answers::{BackendList, BackendRow, EntryChange, ForEach, FreezeState, MarginList},
-    balancers::{self, FleetBalancers},
+    answers::{EntryChange, ForEach, FreezeState, MarginList},
+    balancers,
     client::{ControlClient, next},
     drains::{self, DrainRequest},
     entries::{self, EntryEdit, EntryOrder},
     floor,
-    json::{millis, moment, plain, readable_as},
+    json::moment,
     protocol::Request,
     refusal::{Refusal, sent},
+    rows::{self, brief},
     targets::{self, Named, OrderTarget, Purpose},
 };
 use crate::{
-    lb::{Backend, BackendState, BackendView, Change, ChangeStream, Drain, Fleet, backends::EntryOwner},
+    lb::{Backend, BackendView, Change, ChangeStream, Drain, Fleet},
     util::clock,
 };
 
@@ -37,7 +38,7 @@ pub(super) async fn answer(
     client: &mut ControlClient,
 ) -> io::Result<Option<Result<Value, Refusal>>> {
     Ok(Some(match request {
-        Request::Backends { backend } => sent(all(service, backend.as_deref()).await),
+        Request::Backends { backend } => sent(rows::all(service, backend.as_deref()).await),
         Request::Balancers {} => sent(balancers::list(service).await),
         Request::AddBackend {
             backend,
@@ -116,7 +117,8 @@ async fn change(
 
 async fn margins(service: &Service, named: &Named) -> Result<MarginList, Refusal> {
     let targets = targets::resolve(service, named, Purpose::Give { force: true }).await?;
-    Ok(MarginList { margins: floor::margins(service.fleet()?, &targets).await })
+    let (margins, _) = service.fleet()?.margins_everywhere(service.cluster(), &floor::taking(&targets)).await;
+    Ok(MarginList { margins })
 }
 
 fn reason(why: String, who: &str) -> String {
@@ -136,79 +138,6 @@ fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
         tracing::info!("this node is {now}");
     }
     Ok(FreezeState { node_id: service.cluster().node_id().to_string(), frozen, changed })
-}
-
-/// Lists all backends, or only one, with the open connections at each balancer.
-pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<BackendList, Refusal> {
-    let fleet = service.fleet()?;
-    let seen = service.shared.everywhere.ask(fleet).await?;
-    let names: BTreeSet<String> = match only {
-        Some(name) => {
-            targets::known(service, name, false).await?;
-            [name.to_owned()].into()
-        }
-        None => fleet.look_at_all().into_keys().chain(seen.names()).collect(),
-    };
-    let known = FleetBalancers::of(service.cluster(), fleet);
-    let mut pools = BTreeMap::<&str, BTreeSet<String>>::new();
-    for (pool, members) in seen.balancers().flat_map(|(.., view)| &view.members) {
-        for name in members {
-            pools.entry(name).or_default().insert(pool.clone());
-        }
-    }
-    let row = |name: &String| {
-        let view = fleet.look(name);
-        let mut row = if only.is_some() { whole(&view) } else { readable_as(&brief(&view)) };
-        row.since_ago =
-            view.since.and_then(|since| millis(since.elapsed().unwrap_or_default()).as_number().cloned());
-        row.pools = pools.get(name.as_str()).into_iter().flatten().cloned().collect();
-        row.pools.extend(view.entry.pools().map(Into::into));
-        if let EntryOwner::Source(source) = fleet.backends().listing(name).owner {
-            row.source = Some(source);
-        }
-        row.balancers = seen.of(name, view.drain.is_some());
-        row.open = row.balancers.iter().map(|at| at.open).reduce(u64::saturating_add);
-        // A backend that none of its balancers can use takes no requests, whatever the fleet says.
-        let unusable = row.balancers.first().and_then(|at| at.unusable.clone());
-        let unusable = unusable.filter(|_| row.balancers.iter().all(|at| at.unusable.is_some()));
-        row.balancers.extend(view.drain.iter().flat_map(|drain| known.unanswered(drain, &seen)));
-        match (row.state, unusable, view.entry.pools().find(|pool| known.lack(pool))) {
-            (BackendState::Ready, Some(why), _) => (row.state, row.why) = (BackendState::Down, why),
-            (BackendState::Ready, None, Some(pool)) => {
-                row.why = format!("no balancer has pool {pool}");
-            }
-            _ => {}
-        }
-        row
-    };
-    Ok(BackendList {
-        backends: names.iter().map(row).collect(),
-        silent: seen.silent.clone(),
-        current: fleet.is_current(),
-        frozen: fleet.is_frozen(),
-        observing: fleet.is_observing(),
-    })
-}
-
-/// A backend with each node's observation.
-fn whole(view: &BackendView) -> BackendRow {
-    let mut row: BackendRow = readable_as(view);
-    for (shown, opinion) in row.health.opinions.iter_mut().flatten().zip(&view.health.opinions) {
-        // Records store this time as a number.
-        let checked = opinion.health.last_check;
-        shown.health.last_check = moment(checked).into();
-        shown.health.checked_ago = millis(checked.elapsed().unwrap_or_default());
-    }
-    row
-}
-
-/// A backend without per-node detail.
-fn brief(view: &BackendView) -> Value {
-    let mut fields = plain(view);
-    for (part, detail) in [("health", "opinions"), ("circuit", "opinions"), ("drain", "nodes")] {
-        fields[part].as_object_mut().map(|part| part.remove(detail));
-    }
-    fields
 }
 
 /// Streams all backends, `complete` once the node has synced, and then each change.

@@ -1,15 +1,10 @@
-//! Shares the condition of this node's balancers, and lists those of all nodes.
-//!
-//! The conditions are a record, not an answer to a query. So the summary line of every node has them without waiting, and
-//! they outlast an agent whose balancer goes on serving.
+//! Shares this node's record, and lists the balancers of all nodes.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -19,157 +14,86 @@ use super::{
     refusal::Refusal,
 };
 use crate::{
-    Cluster, NodeId, NodeInfo, NodeStatus, StateType,
+    Cluster, NodeId, NodeInfo, NodeStatus,
     lb::{
-        BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet, backends::POOLS_MAX,
-        live_nodes::has_tables,
+        BalancerCondition, BalancerStatus, DrainAnswer, DrainView, Fleet,
+        fleet::{BalancerRecords, MemberRecord},
     },
-    util::{clock, sync::lock},
+    util::{clock, shown::listed, sync::lock},
 };
 
-const TYPE: &str = "lb-balancers";
-const KEY: &str = "all";
 const EVERY: Duration = Duration::from_millis(500);
 /// Short against [`EVERY`], by which the records lag anyway.
 const POOLS_FRESH: Duration = Duration::from_millis(20);
 
-/// A node's record.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-struct NodeBalancers {
-    balancers: BTreeMap<String, BalancerStatus>,
-    /// The pools from which the balancers can take backends; `None` if that is not known.
-    pools: Option<BTreeSet<String>>,
-    /// The pools in which no backend takes requests.
-    empty: Vec<String>,
-}
-
-impl NodeBalancers {
-    fn of(fleet: &Fleet) -> Self {
-        let (mut own, mut pools) = (Self::default(), Some(BTreeSet::new()));
-        for (name, (status, of_balancer)) in fleet.balancer_statuses() {
-            own.balancers.insert(name, status);
-            pools = pools.zip(of_balancer).map(|(all, more)| &all | &more);
-        }
-        if !own.balancers.is_empty() {
-            own.pools = pools.filter(|pools| pools.len() <= POOLS_MAX);
-            own.empty = fleet.empty_pools().into_iter().take(POOLS_MAX).collect();
-        }
-        own
-    }
-}
-
-/// Keeps this node's record up to date until the socket closes. A node without external balancers has none.
+/// Keeps this node's record up to date, and saves new drains, until the socket closes.
 pub(super) async fn share(service: &Service) {
-    let (cluster, of, Ok(fleet)) = (service.cluster(), StateType::per_node(TYPE), service.fleet()) else {
-        return;
+    let Ok(fleet) = service.fleet() else { return };
+    let sharing = async {
+        loop {
+            fleet.share_record(service.cluster());
+            sleep(EVERY).await;
+        }
     };
-    loop {
-        let own = NodeBalancers::of(fleet);
-        // A failed write is repeated in the next round.
-        match cluster.get(&of, KEY).map(|record| record.value.decode::<NodeBalancers>().ok()) {
-            Some(_) if own.balancers.is_empty() => _ = cluster.remove(&of, KEY),
-            stored if !own.balancers.is_empty() && stored.as_ref().and_then(Option::as_ref) != Some(&own) => {
-                let _ = cluster.broadcast(&of, KEY, &own);
-            }
-            _ => {}
-        }
-        tokio::select! {
-            () = sleep(EVERY) => {}
-            () = service.stopped() => return,
-        }
+    tokio::select! {
+        _ = async { tokio::join!(sharing, fleet.save_drains(service.cluster())) } => {}
+        () = service.stopped() => {}
     }
 }
 
 /// Remembers for a moment which pools no balancer has, so that a run of `add-backend` does not read all records each time.
 #[derive(Default)]
-pub(super) struct PoolCache(Mutex<Option<(Instant, Arc<FleetBalancers>)>>);
+pub(super) struct PoolCache(Mutex<Option<(Instant, Arc<BalancerRecords>)>>);
 
 impl PoolCache {
     pub(super) fn lacks(&self, cluster: &Cluster, fleet: &Fleet, pool: &str) -> bool {
         let recent = lock(&self.0).clone().filter(|(at, _)| at.elapsed() < POOLS_FRESH);
         let (at, known) =
-            recent.unwrap_or_else(|| (clock::monotonic(), FleetBalancers::of(cluster, fleet).into()));
+            recent.unwrap_or_else(|| (clock::monotonic(), BalancerRecords::of(cluster, fleet).into()));
         *lock(&self.0) = Some((at, Arc::clone(&known)));
         known.lack(pool)
     }
 }
 
-/// The balancers of all members that have tables, as their records describe them.
-pub(super) struct FleetBalancers(BTreeMap<NodeId, (NodeInfo, Option<NodeBalancers>)>);
-
-impl FleetBalancers {
-    pub(super) fn of(cluster: &Cluster, fleet: &Fleet) -> Self {
-        let records = cluster.states(&StateType::per_node(TYPE)).into_iter();
-        let mut records: BTreeMap<_, _> =
-            records.filter_map(|record| Some((record.source_node, record.value.decode().ok()?))).collect();
-        let own = NodeBalancers::of(fleet);
-        records.remove(&cluster.node_id());
-        records.extend((!own.balancers.is_empty()).then(|| (cluster.node_id(), own)));
-        let members = cluster.all_nodes().into_iter().filter(|(_, info)| has_tables(&info.tags));
-        Self(members.map(|(node, info)| (node.clone(), (info, records.remove(&node)))).collect())
+/// The balancers that a drain has not heard from, because their node does not answer.
+pub(super) fn unanswered(
+    known: &BalancerRecords,
+    drain: &DrainView,
+    seen: &BalancerReports,
+) -> Vec<AtBalancer> {
+    let mut all = Vec::new();
+    for node in drain.waiting_for.union(&drain.unconfirmed).filter(|node| !seen.nodes.contains_key(*node)) {
+        let Some(MemberRecord { info, last: Some(record) }) = known.0.get(node) else { continue };
+        all.extend(record.balancers.keys().map(|name| AtBalancer {
+            node_id: node.to_string(),
+            balancer: name.clone(),
+            silent: true,
+            answer: Some(DrainAnswer::Unknown { because: why_gone(info) }),
+            ..AtBalancer::default()
+        }));
     }
-
-    /// Whether the fleet has balancers, and all are known to lack the pool.
-    pub(super) fn lack(&self, pool: &str) -> bool {
-        let mut present =
-            self.0.values().filter(|(info, record)| record.is_some() || !is_gone(info)).peekable();
-        let lacks = |(_, record): &(_, Option<NodeBalancers>)| {
-            record
-                .as_ref()
-                .and_then(|record| record.pools.as_ref())
-                .is_some_and(|pools| !pools.contains(pool))
-        };
-        present.peek().is_some() && present.all(lacks)
-    }
-
-    /// Says why a node's balancers obey no order, if the node observes or is frozen.
-    pub(super) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
-        let mut statuses = self.0.get(node)?.1.as_ref()?.balancers.values();
-        let ignoring = [BalancerCondition::Observing, BalancerCondition::Frozen];
-        statuses.find(|status| ignoring.contains(&status.condition)).map(|status| status.why.clone())
-    }
-
-    /// The pools in which no backend takes requests at some live node.
-    pub(super) fn empty_pools(&self) -> impl Iterator<Item = &String> {
-        let live = self.0.values().filter(|(info, _)| !is_gone(info));
-        live.filter_map(|(_, record)| record.as_ref()).flat_map(|record| &record.empty)
-    }
-
-    /// The balancers that a drain has not heard from, because their node does not answer.
-    pub(super) fn unanswered(&self, drain: &DrainView, seen: &BalancerReports) -> Vec<AtBalancer> {
-        let nodes =
-            drain.waiting_for.union(&drain.unconfirmed).filter(|node| !seen.nodes.contains_key(*node));
-        let of_node = |(info, record): &(NodeInfo, Option<NodeBalancers>)| {
-            let at = |name: &String| AtBalancer {
-                node_id: info.node_id.to_string(),
-                balancer: name.clone(),
-                silent: true,
-                answer: Some(DrainAnswer::Unknown { because: why_gone(info) }),
-                ..AtBalancer::default()
-            };
-            record.iter().flat_map(|record| record.balancers.keys()).map(at).collect::<Vec<_>>()
-        };
-        nodes.filter_map(|node| self.0.get(node)).flat_map(of_node).collect()
-    }
-
-    pub(super) fn rows(&self) -> Vec<BalancerRow> {
-        let of_node = |(info, record): &(NodeInfo, Option<NodeBalancers>)| {
-            let all = record.iter().flat_map(|record| &record.balancers);
-            let has_ended =
-                |status: &BalancerStatus| is_gone(info) && status.condition == BalancerCondition::Stopped;
-            let row = |(name, status): (&String, &BalancerStatus)| {
-                let unattended = BalancerStatus::new(BalancerCondition::Unattended, why_gone(info));
-                row(info, name, if is_gone(info) { unattended } else { status.clone() })
-            };
-            all.filter(|(_, status)| !has_ended(status)).map(row).collect::<Vec<_>>()
-        };
-        self.0.values().flat_map(of_node).collect()
-    }
+    all
 }
 
-const fn is_gone(node: &NodeInfo) -> bool {
-    matches!(node.status, NodeStatus::Dead | NodeStatus::Left)
+/// The balancers as the records describe them.
+pub(super) fn rows(known: &BalancerRecords) -> Vec<BalancerRow> {
+    let mut rows = Vec::new();
+    for member in known.0.values() {
+        for (name, status) in member.last.iter().flat_map(|record| &record.balancers) {
+            if !member.is_gone() {
+                rows.push(row(&member.info, name, status.clone()));
+            } else if status.condition != BalancerCondition::Stopped {
+                let unattended = BalancerStatus::new(BalancerCondition::Unattended, why_gone(&member.info));
+                rows.push(row(&member.info, name, unattended));
+            }
+        }
+    }
+    rows
+}
+
+pub(super) fn no_backend_in<'a>(pools: impl IntoIterator<Item = &'a String>) -> String {
+    let pools = pools.into_iter().map(|pool| if pool.is_empty() { "(no name)" } else { pool });
+    format!("no backend takes requests in pool {}", listed(pools))
 }
 
 /// Whether a node's records arrive although it cannot be asked.
@@ -208,20 +132,27 @@ fn row(node: &NodeInfo, name: &str, BalancerStatus { condition, why }: BalancerS
 pub(super) async fn list(service: &Service) -> Result<BalancerList, Refusal> {
     let fleet = service.fleet()?;
     let seen = service.shared.everywhere.ask(fleet).await?;
-    let known = FleetBalancers::of(service.cluster(), fleet);
-    let mut balancers = known.rows();
-    balancers.retain(|row| !seen.nodes.keys().any(|node| node.as_str() == row.node_id));
-    let is_silent = |node: &&NodeId| known.0.get(*node).is_none_or(|(info, _)| !is_behind_hub(info));
+    let known = BalancerRecords::of(service.cluster(), fleet);
+    let mut balancers = rows(&known);
+    balancers.retain(|row| !seen.nodes.contains_key(row.node_id.as_str()));
+    let is_silent = |node: &&NodeId| known.0.get(*node).is_none_or(|member| !is_behind_hub(&member.info));
     let silent: Vec<_> = seen.silent.iter().filter(is_silent).map(NodeId::as_str).collect();
     for row in balancers.iter_mut().filter(|row| silent.contains(&row.node_id.as_str())) {
-        (row.condition, row.level, row.why) =
-            (BalancerCondition::Unattended, SummaryLevel::Warn, "its agent does not answer".into());
+        row.condition = BalancerCondition::Unattended;
+        row.level = SummaryLevel::Warn;
+        row.why = "its agent does not answer".into();
     }
     for (node, name, view) in seen.balancers() {
-        let Some((info, _)) = known.0.get(node) else { continue };
+        let Some(MemberRecord { info, last }) = known.0.get(node) else { continue };
         let open = view.carried.values().fold(0_u64, |sum, carried| sum.saturating_add(carried.open));
         let (backends, open) = (!view.is_silent).then_some((view.carried.len(), open)).unzip();
-        balancers.push(BalancerRow { backends, open, ..row(info, name, view.status()) });
+        let mut row = BalancerRow { backends, open, ..row(info, name, view.status()) };
+        if let Some(record) = last.as_ref().filter(|it| row.level == SummaryLevel::Ok && !it.empty.is_empty())
+        {
+            row.level = SummaryLevel::Bad;
+            row.why = no_backend_in(&record.empty);
+        }
+        balancers.push(row);
     }
     balancers.sort_by(|a, b| (b.level, &a.node_id, &a.balancer).cmp(&(a.level, &b.node_id, &b.balancer)));
     Ok(BalancerList { balancers })

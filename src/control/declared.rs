@@ -1,10 +1,16 @@
 //! Backends and limit rules as a file or a source declares them, and the answer to `apply`.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use serde::{Deserialize, Deserializer, Serialize, de};
 
-use crate::lb::{Backend, BackendLabels, Backends, PoolMargin, backends};
+use crate::{
+    NodeId,
+    lb::{Backend, BackendLabels, Backends, PoolMargin, backends},
+};
 
 /// The most backends of a file or a source.
 pub const BACKENDS_MAX: usize = backends::BACKENDS_MAX;
@@ -171,6 +177,8 @@ pub struct ApplyReport {
     /// The operators' orders that stay in force, and other consequences that the caller may not expect.
     pub notes: Vec<String>,
     pub emptied: Vec<PoolMargin>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub silent: BTreeSet<NodeId>,
 }
 
 /// The effect of `apply` on the backends, or on the rules.

@@ -12,10 +12,10 @@ use tokio::time::{interval, sleep};
 use super::{
     Service,
     answers::{DrainProgress, DrainReport, ForEach, Undrained},
-    balancers::{FleetBalancers, is_behind_hub, why_gone},
+    balancers::{is_behind_hub, why_gone},
     client::{ControlClient, next},
-    floor,
-    journal::OrderLine,
+    floor::{self, Passed},
+    journal::{OrderLine, drain_key},
     json::{readable_as, unix_millis},
     open::BalancerReports,
     refusal::Refusal,
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     ClusterView, NodeId,
-    lb::{Drain, DrainAnswer, DrainState, DrainView, Fleet, NodeProgress, PoolMargin},
+    lb::{Drain, DrainAnswer, DrainState, DrainView, Fleet, NodeProgress, Order, fleet::BalancerRecords},
 };
 
 /// Interval between progress reports to a client that waits for a drain.
@@ -81,7 +81,7 @@ async fn carry_out(
         Some(limit) => wait(service, request, &mut given, limit, client).await?,
         None => given.views(fleet),
     };
-    let GivenOrders { targets, emptied } = given;
+    let GivenOrders { targets, passed } = given;
     let is_waiting = views.iter().any(|view| !view.waiting_for.is_empty());
     let is_small = || fleet.pool_sizes().values().map(|(size, _)| size).sum::<usize>() <= DETAILED_MAX;
     let seen = if is_waiting && (request.wait.is_some() || is_small()) {
@@ -89,7 +89,7 @@ async fn carry_out(
     } else {
         None
     };
-    let known = FleetBalancers::of(service.cluster(), fleet);
+    let known = BalancerRecords::of(service.cluster(), fleet);
     let mut reports = Vec::new();
     for (target, view) in targets.iter().zip(&views) {
         let mut report = report(service, request, target, view, seen.as_ref()).await;
@@ -99,7 +99,7 @@ async fn carry_out(
         }
         reports.push(report);
     }
-    Ok(for_each(fleet, reports, emptied))
+    Ok(for_each(fleet, reports, passed))
 }
 
 /// Returns the views that have ended the wait. Later ones could show another client's order.
@@ -157,12 +157,13 @@ async fn wait(
 }
 
 /// Puts the answers on several targets together.
-pub(super) fn for_each<T: Default>(fleet: &Fleet, answers: Vec<T>, emptied: Vec<PoolMargin>) -> ForEach<T> {
+pub(super) fn for_each<T: Default>(fleet: &Fleet, answers: Vec<T>, passed: Passed) -> ForEach<T> {
     let mut answers = answers.into_iter();
     ForEach {
         first: answers.next().unwrap_or_default(),
         others: answers.collect(),
-        emptied,
+        emptied: passed.emptied,
+        silent: passed.silent,
         current: fleet.is_current(),
     }
 }
@@ -173,11 +174,11 @@ fn is_pending(view: &DrainView, request: &DrainRequest) -> bool {
     view.state == DrainState::Draining || (request.strict && has_old_worker())
 }
 
-/// The targets of a request that have its order, and the pools that those orders empty.
+/// The targets of a request that have its order, and the consequences of those orders.
 #[derive(Default)]
 struct GivenOrders {
     targets: Vec<OrderTarget>,
-    emptied: Vec<PoolMargin>,
+    passed: Passed,
 }
 
 impl GivenOrders {
@@ -195,45 +196,56 @@ impl GivenOrders {
         let mut targets = targets::resolve(service, &request.named, purpose).await?;
         let known: BTreeSet<_> = self.targets.iter().map(|target| &target.key).collect();
         targets.retain(|target| !known.contains(&target.key));
-        if !targets.is_empty() {
-            self.emptied.extend(give(service.fleet()?, &request.drain, &targets).await?);
-            self.targets.extend(targets);
+        let fleet = service.fleet()?;
+        let new = targets.iter().filter(|target| fleet.drains().status(&target.key).orders.is_empty());
+        let mut passed = floor::check(service, &floor::taking(new), request.drain.below_floor).await?;
+        self.passed.emptied.append(&mut passed.emptied);
+        self.passed.silent.append(&mut passed.silent);
+        for target in targets {
+            give(fleet, &target.key, request.drain.clone())?;
+            self.targets.push(target);
         }
         Ok(())
     }
 }
 
-/// Gives the orders, and returns the pools that they empty.
-async fn give(fleet: &Fleet, asked: &Drain, targets: &[OrderTarget]) -> Result<Vec<PoolMargin>, Refusal> {
-    // A source cancels its own order, so an operator's must not repeat that.
-    let standing = |target: &OrderTarget| {
-        fleet.drains().status(&target.key).orders.into_iter().rfind(|order| !sources::has_given(order))
-    };
-    let new: Vec<_> = targets.iter().filter(|target| standing(target).is_none()).cloned().collect();
-    let emptied = floor::check(&new, floor::margins(fleet, &new).await, asked.below_floor)?;
-    // Even an order that is in force is written again. This node may have missed its end, and then its progress is stale too.
-    for target in targets {
-        let mut drain = asked.clone();
-        drain.proxy_name = fleet.backends().get(&target.key).and_then(|entry| entry.pool).unwrap_or_default();
-        match standing(target) {
-            // Waiting or a flag keeps the reason and the time limit.
-            Some(order) if asked.why.is_empty() && asked.deadline.is_none() => {
-                drain = Drain {
-                    below_floor: asked.below_floor || order.drain.below_floor,
-                    close_after: asked.close_after.or(order.drain.close_after),
-                    repeats: Some(unix_millis(order.given_at)),
-                    ..order.drain
-                };
-            }
-            Some(order) => {
-                drain.below_floor |= order.drain.below_floor;
-                drain.why = if asked.why.is_empty() { order.drain.why } else { drain.why };
-            }
-            None => {}
+/// Gives an order beside the standing ones, so that it shortens none and erases no name or reason. It replaces only a
+/// source's, which that would cancel, and one of its author's that it repeats or extends.
+///
+/// The others are written again. This node may have missed their end, and then the progress on them is stale too.
+fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
+    asked.proxy_name = fleet.backends().get(target).and_then(|entry| entry.pool).unwrap_or_default();
+    let mut others = fleet.drains().status(target).orders;
+    asked.below_floor |= others.iter().any(|order| order.drain.below_floor);
+    let mut replaced: Vec<_> = others.extract_if(.., |order| sources::has_given(order)).collect();
+    let is_own =
+        |it: &Order| it.drain.who == asked.who && (asked.why.is_empty() || it.drain.why == asked.why);
+    if let Some(at) = others.iter().rposition(is_own) {
+        let Order { drain, given_at, .. } = &others[at];
+        let rest = drain.deadline.map(|all| all.saturating_sub(given_at.elapsed().unwrap_or_default()));
+        let is_shorter = asked.deadline.is_some_and(|limit| rest.is_none_or(|rest| limit < rest));
+        asked.close_after = asked.close_after.or(drain.close_after);
+        // Waiting or a flag keeps the time limit.
+        if asked.deadline.is_none() && (asked.why.is_empty() || rest.is_none()) {
+            asked.deadline = drain.deadline;
+            asked.repeats = Some(unix_millis(*given_at));
         }
-        fleet.drains().start(&target.key, drain)?;
+        asked.why.clone_from(&drain.why);
+        if !is_shorter {
+            replaced.push(others.remove(at));
+        }
     }
-    Ok(emptied)
+    for order in others {
+        let key = drain_key(target, &order);
+        fleet.drains().replace(
+            target,
+            Drain { repeats: Some(unix_millis(order.given_at)), ..order.drain },
+            &[key],
+        )?;
+    }
+    let replaced: Vec<_> = replaced.iter().map(|order| drain_key(target, order)).collect();
+    fleet.drains().replace(target, asked, &replaced)?;
+    Ok(())
 }
 
 fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress {
@@ -307,6 +319,7 @@ async fn report(
         progress,
         answer: Some(answer),
         order: view.orders.last().map(readable_as),
+        other_orders: view.orders.iter().rev().skip(1).map(readable_as).collect(),
         served_by,
         balancers,
     }
@@ -341,11 +354,13 @@ pub(super) async fn undrain(
     let mut answers = Vec::new();
     for OrderTarget { key, .. } in targets::resolve(service, named, Purpose::Undrain).await? {
         let line = OrderLine::undrain(&key);
+        let orders = fleet.drains().status(&key).orders.iter().map(readable_as).collect();
         let undrained = fleet.drains().cancel(&key)?;
         if undrained {
             line.note_author(service.cluster(), who);
         }
-        answers.push(Undrained { undrained, state: fleet.look(&key).state, backend: key });
+        answers.push(Undrained { undrained, state: fleet.look(&key).state, backend: key, orders });
     }
-    Ok(for_each(fleet, answers, Vec::new()))
+    service.shared.everywhere.clear().await;
+    Ok(for_each(fleet, answers, Passed::default()))
 }

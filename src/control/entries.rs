@@ -1,6 +1,6 @@
 //! Handlers for the orders that edit the shared list. Each writes only the fields that it names.
 
-use std::{collections::BTreeMap, slice, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::Deserialize as _;
 
@@ -10,6 +10,7 @@ use super::{
     drains::for_each,
     floor,
     journal::OrderLine,
+    json::unix_millis,
     plan,
     refusal::Refusal,
     targets::{self, OrderTarget},
@@ -17,9 +18,10 @@ use super::{
 use crate::{
     lb::{
         Backend, Backends, Fleet,
-        backends::{EntryField, EntryOwner, EntryWrite},
+        backends::{Author, EntryField, EntryOwner, EntryWrite},
+        fleet::PoolChange,
     },
-    util::shown,
+    util::{clock, shown},
 };
 
 /// A node that has just started gets this long to learn an entry before it writes a new one. If only agents of an earlier
@@ -66,6 +68,12 @@ impl EntryEdit {
             }
         }
         let EntryWrite { old, new, fields, .. } = &mut write;
+        let author = Author { who: shown::beginning(&self.who, 120), at_ms: unix_millis(clock::wall_now()) };
+        if fields.contains(&EntryField::Disabled) {
+            new.disabled_by = Some(author.into());
+        } else if fields.contains(&EntryField::OperatorWeight) {
+            new.weight_by = Some(author.into());
+        }
         new.entry.below_floor = new.is_off() && (old.entry.below_floor || self.below_floor);
         fields.extend((new.entry.below_floor != old.entry.below_floor).then_some(EntryField::BelowFloor));
         Ok(write)
@@ -82,6 +90,7 @@ fn add(
     given.entry.labels.retain(|name| !labels.contains_key(name));
     given.entry.labels.extend(labels.iter().filter_map(|(name, text)| Some((name.clone(), text.clone()?))));
     given.entry.check_new()?;
+    values.check_typed().map_err(|(_, fault)| fault)?;
     // A file or a source would take a declared weight back.
     given.operator_weight = values.weight.filter(|_| !given.owner.is_hand());
     let fields = [
@@ -120,41 +129,41 @@ pub(super) async fn edit(
     if matches!(edit.order, EntryOrder::Add(..)) {
         fleet.backends().check_room(&writes)?;
     }
-    let off = targets.iter().zip(&writes).filter(|(_, write)| write.new.is_off() && !write.old.is_off());
-    let off: Vec<_> = off.map(|(target, _)| target.clone()).collect();
-    let mut emptied = floor::check(&off, floor::margins(fleet, &off).await, edit.below_floor)?;
+    let mut change = PoolChange::of(&writes, false);
+    let off = targets.iter().zip(&writes).filter(|(_, write)| write.switches_off());
+    change.taken = floor::taking(off.map(|(target, _)| target)).taken;
+    let passed = floor::check(service, &change, edit.below_floor).await?;
+    if edit.below_floor {
+        change.removed.iter().try_for_each(|(name, _)| fleet.waive_floor(name))?;
+    }
+    plan::commit(service, fleet, &writes, &edit.who)?;
     let mut answers = Vec::new();
     for write in &writes {
         let name = &write.name;
-        let left: Vec<_> = pools_left(write).map(|pool| (name.clone(), Some(pool.into()))).collect();
-        emptied.extend(floor::check(targets, fleet.margins_of(&left, true), edit.below_floor)?);
-        if edit.below_floor && !left.is_empty() {
-            fleet.waive_floor(name)?;
-        }
-        plan::commit(service, fleet, slice::from_ref(write), &edit.who)?;
         let view = fleet.look(name);
         let entry = fleet.backends().get(name).unwrap_or_default();
+        let mut notes = notes(service, fleet, write);
+        if let EntryOrder::Weight(Some(1..)) = edit.order {
+            notes.extend(fleet.shares(&service.shared.everywhere.ask(fleet).await?.nodes, name));
+        }
         answers.push(EntryChange {
             backend: name.clone(),
             changed: entry != write.old.effective(),
             entry,
             state: view.state,
             held: view.held,
-            notes: notes(service, fleet, write),
+            notes,
         });
     }
-    Ok(for_each(fleet, answers, emptied))
-}
-
-fn pools_left(write: &EntryWrite) -> impl Iterator<Item = &str> {
-    write.old.entry.pools().filter(|old| write.new.entry.pools().all(|new| new != *old))
+    Ok(for_each(fleet, answers, passed))
 }
 
 fn notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {
     use EntryField::{Address, Labels, Pool, Zone};
     let left =
         |pool| format!("it has left pool {}: to keep it in several, give --pool for each", shown::bare(pool));
-    let mut notes: Vec<_> = pools_left(write).map(left).collect();
+    let is_left = |old: &&str| write.new.entry.pools().all(|new| new != *old);
+    let mut notes: Vec<_> = write.old.entry.pools().filter(is_left).map(left).collect();
     for pool in write.new.entry.pools().filter(|_| write.fields.contains(&Pool)) {
         if service.shared.pools.lacks(service.cluster(), fleet, pool) {
             notes.push(format!("no balancer has pool {}, so it gets no requests", shown::bare(pool)));
@@ -204,12 +213,12 @@ pub(super) async fn remove(
             if fleet.is_current() { "" } else { " at this node, which is not in sync with its cluster" };
         return Err(Refusal::Unknown { backend: format!("{name}{doubt}"), near, can_force: false });
     }
-    let target = OrderTarget::new(name.into());
-    let emptied = floor::check(&[target], fleet.margins_of(&[(name.into(), None)], true), below_floor)?;
+    let change = PoolChange { removed: vec![(name.into(), None)], ..PoolChange::default() };
+    let floor::Passed { emptied, silent } = floor::check(service, &change, below_floor).await?;
     let lines = OrderLine::of_entry(name, &listed.clone().unwrap_or_default(), &Backend::default());
     if below_floor { fleet.remove_below_floor(name) } else { fleet.backends().remove(name) }?;
     for line in lines {
         line.note_author(cluster, who);
     }
-    Ok(EntryRemoval { backend: name.into(), removed: listed, emptied })
+    Ok(EntryRemoval { backend: name.into(), removed: listed, emptied, silent })
 }

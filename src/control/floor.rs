@@ -1,47 +1,46 @@
 //! Checks an order against the floor before it is given. Balancers enforce the floor again, because two commands can race.
 
-use super::{
-    refusal::Refusal,
-    targets::{ANSWER_WITHIN, OrderTarget},
-};
-use crate::lb::{Fleet, PoolMargin, steering::Taken};
+use std::collections::BTreeSet;
 
-/// The margins of the targets' pools at this node, or at the other nodes if only their balancers know those pools.
-pub(super) async fn margins(fleet: &Fleet, targets: &[OrderTarget]) -> Vec<PoolMargin> {
-    let is_in_use = |target: &&OrderTarget| {
-        let view = fleet.look(&target.key);
-        (view.entry.off().is_none() && view.drain.is_none()) || view.held.is_some()
-    };
-    let taken = |target: &OrderTarget| -> Vec<Taken> {
-        let of_scope = target.servers.iter().map(|server| (server.name.clone(), Some(server.pool.clone())));
-        of_scope.chain(target.servers.is_empty().then(|| (target.key.clone(), None))).collect()
-    };
-    let taken: Vec<_> = targets.iter().filter(is_in_use).flat_map(taken).collect();
-    let mut all = fleet.margins_of(&taken, false);
-    if taken.is_empty() || (taken.len() == 1 && !all.is_empty()) {
-        return all;
-    }
-    let is_further = |margin: &PoolMargin| all.iter().all(|own| own.pool != margin.pool);
-    let further: Vec<_> =
-        fleet.margins_everywhere(&taken, ANSWER_WITHIN).await.into_iter().filter(is_further).collect();
-    all.extend(further);
-    // The tightest of each pool.
-    all.sort_by_key(|margin| (margin.pool.clone(), !margin.crosses_floor, margin.remaining));
-    all.dedup_by(|later, first| later.pool == first.pool);
-    all
+use super::{Service, refusal::Refusal, targets::OrderTarget};
+use crate::{
+    NodeId,
+    lb::{PoolMargin, fleet::PoolChange},
+};
+
+/// The consequences of an order that the floor has let pass.
+#[derive(Default)]
+pub(super) struct Passed {
+    /// The pools that it leaves without a working backend.
+    pub(super) emptied: Vec<PoolMargin>,
+    /// The live nodes whose floors could not be checked.
+    pub(super) silent: BTreeSet<NodeId>,
 }
 
-/// Refuses an order that would cross a floor. Otherwise returns the pools that it leaves without a ready backend.
-pub(super) fn check(
-    targets: &[OrderTarget],
-    mut margins: Vec<PoolMargin>,
+/// The change of an order that takes these targets out.
+pub(super) fn taking<'a>(targets: impl IntoIterator<Item = &'a OrderTarget>) -> PoolChange {
+    let mut change = PoolChange::default();
+    for OrderTarget { key, servers } in targets {
+        if servers.is_empty() {
+            change.taken.push((key.clone(), None));
+        }
+        change.taken.extend(servers.iter().map(|server| (server.name.clone(), Some(server.pool.clone()))));
+    }
+    change
+}
+
+/// Refuses an order that would cross the floor of any balancer.
+pub(super) async fn check(
+    service: &Service,
+    change: &PoolChange,
     below_floor: bool,
-) -> Result<Vec<PoolMargin>, Refusal> {
+) -> Result<Passed, Refusal> {
+    let (mut margins, silent) = service.fleet()?.margins_everywhere(service.cluster(), change).await;
     if !below_floor && margins.iter().any(|margin| margin.crosses_floor) {
         margins.retain(|margin| margin.crosses_floor);
-        let keys: Vec<_> = targets.iter().map(|target| target.key.as_str()).collect();
-        return Err(Refusal::Floor { backends: keys.join(", "), margins });
+        let backends = change.losses().map(|(name, _)| name.clone()).collect();
+        return Err(Refusal::Floor { backends, margins, has_additions: !change.added.is_empty() });
     }
     margins.retain(|margin| margin.is_last);
-    Ok(margins)
+    Ok(Passed { emptied: margins, silent })
 }

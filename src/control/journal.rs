@@ -2,7 +2,7 @@
 //!
 //! A line is made from the change of a table, so the orders of programs and older agents have one too. Only a drain names
 //! its author. For other orders the command writes a short-lived note, under the text of the line. A reset of
-//! a limit changes no table, so its line is made from its note, and so is the sum of an `apply`.
+//! a limit changes no table, so its line is made from its note, and so are those of `forget` and of the sum of an `apply`.
 //!
 //! The line of a signed order begins with the certificate. Every other part is the caller's text, which can therefore
 //! neither take that place nor push it past the end of a truncated line.
@@ -13,7 +13,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::{
     sync::mpsc,
@@ -29,7 +28,7 @@ use super::{
 };
 use crate::{
     Cluster, NodeId, Options, StateChange, StateType, Subscription,
-    lb::{Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules, Order},
+    lb::{Backend, Change, Drain, DrainView, Fleet, LimitRule, LimitRules, Order, backends::Author},
     util::{clock, shown},
 };
 
@@ -37,6 +36,7 @@ const NOTES: &str = "lb-order";
 const DRAIN_ID_LEN: usize = 32;
 const RESET: &str = "limits reset ";
 const APPLY: &str = "apply: ";
+const FORGET: &str = "forget ";
 /// A node that is cut off for longer logs the order without its author.
 const NOTE_STAYS: Duration = Duration::from_secs(3_600);
 /// The wait for a note that follows its order, and the interval at which it is looked for.
@@ -46,12 +46,6 @@ const POLL: Duration = Duration::from_millis(2);
 const STARTING: Duration = Duration::from_secs(10);
 /// The lines that can wait; further ones are dropped.
 const WAITING_MAX: usize = 65_536;
-
-#[derive(PartialEq, Serialize, Deserialize)]
-struct AuthorNote {
-    who: String,
-    at_ms: u64,
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OrderLine {
@@ -212,23 +206,27 @@ impl OrderLine {
         Self::new(format!("{APPLY}{changes} of the backends and limit rules changed"), NOTES, "")
     }
 
+    pub(super) fn of_forget(node: &NodeId) -> Self {
+        Self::new(format!("{FORGET}{node}"), NOTES, "")
+    }
+
     pub(super) fn of_reset(key: &str, rule: Option<&str>) -> Self {
         let mut what = format!("{RESET}{key}");
         what.extend(rule.map(|rule| format!(" --rule {rule}")));
         Self::new(shown::one_line(&what), NOTES, "")
     }
 
-    /// The line of a reset or an `apply`, if the change is the note of one.
+    /// The line of a reset, `forget` or `apply`, if the change is the note of one.
     fn of_note(cluster: &Cluster, change: StateChange) -> Option<Self> {
         let StateChange::Put { old, new, .. } = change else { return None };
         let is_adoption = old.is_some_and(|old| old.value == new.value);
-        let is_own_line = new.key.starts_with(RESET) || new.key.starts_with(APPLY);
-        let note: AuthorNote = new.value.decode().ok().filter(|_| is_own_line && !is_adoption)?;
+        let is_own_line = [RESET, APPLY, FORGET].iter().any(|word| new.key.starts_with(word));
+        let note: Author = new.value.decode().ok().filter(|_| is_own_line && !is_adoption)?;
         Some(Self {
             signer: OrderSigner::of(cluster, NOTES, &new.key, Some(&note)),
             what: new.key,
             why: String::new(),
-            at: SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(note.at_ms))?,
+            at: note.time(),
             author: OrderAuthor::Known { who: note.who, node: new.source_node },
         })
     }
@@ -239,7 +237,7 @@ impl OrderLine {
 
     /// Tells all nodes who has given the order. Called after the order, so that a later one has a later version.
     pub(super) fn note_author(&self, cluster: &Cluster, who: &str) {
-        let note = AuthorNote { who: shown::beginning(who, 120), at_ms: unix_millis(self.at) };
+        let note = Author { who: shown::beginning(who, 120), at_ms: unix_millis(self.at) };
         let options = Options { ttl: Some(NOTE_STAYS), urgent: true };
         let _ = cluster.broadcast_with(StateType::shared(NOTES), self.key(), &note, options); // the line then lacks its author
     }
@@ -380,11 +378,11 @@ async fn author(
     loop {
         if let Some(stored) = cluster.get(&notes, &key)
             && signer.is_none_or(|signer| *signer == stored.source_node)
-            && let Ok(note) = stored.value.decode::<AuthorNote>()
+            && let Ok(note) = stored.value.decode::<Author>()
             && used.insert(key.clone(), note.at_ms) != Some(note.at_ms)
         {
-            let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(note.at_ms));
-            return (note.who, Some(stored.source_node), at.unwrap_or(line.at));
+            let at = note.time();
+            return (note.who, Some(stored.source_node), at);
         }
         if noticed.elapsed() >= NOTE_WITHIN {
             let at = record.as_ref().map_or(line.at, |record| record.timestamp);

@@ -43,6 +43,7 @@ mod plan;
 #[doc(hidden)]
 pub mod protocol;
 mod refusal;
+mod rows;
 mod signer;
 mod socket;
 mod sources;
@@ -81,7 +82,7 @@ pub use self::{
 use crate::{
     Cluster, ClusterView, Error, NodeStatus,
     driver::Core,
-    lb::{Fleet, LimitRules},
+    lb::{Fleet, LimitRules, fleet::BalancerRecords},
 };
 
 /// Time allowed for a process that hands its node over to close its socket.
@@ -419,14 +420,14 @@ impl Service {
 
     /// All backends, with the open connections at each balancer.
     pub async fn backends(&self) -> BackendList {
-        backends::all(self, None).await.unwrap_or_default()
+        rows::all(self, None).await.unwrap_or_default()
     }
 
     /// The balancers of all agents, as their records describe them. Asks no other node.
     #[must_use]
     pub fn known_balancers(&self) -> Vec<BalancerRow> {
         self.fleet()
-            .map(|fleet| balancers::FleetBalancers::of(self.cluster(), fleet).rows())
+            .map(|fleet| balancers::rows(&BalancerRecords::of(self.cluster(), fleet)))
             .unwrap_or_default()
     }
 

@@ -7,7 +7,7 @@ use tokio::{sync::Mutex, time::Instant};
 use super::answers::AtBalancer;
 use crate::{
     DirectFault, Error, NodeId,
-    lb::{BalancerView, Carried, Fleet},
+    lb::{BalancerView, Carried, Fleet, PoolServer, external::Unused},
     util::clock,
 };
 
@@ -26,6 +26,11 @@ pub(super) struct BalancerReports {
 }
 
 impl OpenCache {
+    /// Drops the result, which is from before an order.
+    pub(super) async fn clear(&self) {
+        *self.0.lock().await = None;
+    }
+
     pub(super) async fn ask(&self, fleet: &Fleet) -> Result<Arc<BalancerReports>, Error> {
         let mut last = self.0.lock().await;
         if let Some((at, seen)) = &*last
@@ -44,7 +49,12 @@ impl BalancerReports {
         let mut seen = Self::default();
         for (node, balancers) in fleet.everywhere(ANSWER_WITHIN).await? {
             match balancers {
-                Ok(balancers) => _ = seen.nodes.insert(node, balancers),
+                Ok(mut balancers) => {
+                    for view in balancers.values_mut() {
+                        view.servers.sort_by(|a, b| a.name.cmp(&b.name));
+                    }
+                    seen.nodes.insert(node, balancers);
+                }
                 // The node has no fleet, or runs an older version.
                 Err(Error::Direct { fault: DirectFault::NoHandler, .. }) => {}
                 Err(_) => seen.silent.push(node),
@@ -68,6 +78,11 @@ impl BalancerReports {
             let answer = view.answer(backend).filter(|_| is_draining);
             let carried =
                 view.carried.get(backend).copied().or_else(|| answer.as_ref().map(|_| Carried::default()))?;
+            let mut unused = view.unused.get(backend).cloned().unwrap_or_default();
+            // Only an agent's `obeys` is false without an order.
+            if carried.obeys && view.knows_scopes && !is_draining {
+                unused.push(Unused::by_order());
+            }
             Some(AtBalancer {
                 node_id: node.to_string(),
                 balancer: balancer.clone(),
@@ -76,9 +91,16 @@ impl BalancerReports {
                 silent: view.is_silent,
                 differs: view.differs.get(backend).cloned(),
                 unusable: view.unusable.get(backend).cloned(),
+                unused,
+                servers: servers_named(view, backend).cloned().collect(),
                 answer,
             })
         };
         self.balancers().filter_map(at).collect()
     }
+}
+
+fn servers_named<'a>(view: &'a BalancerView, name: &'a str) -> impl Iterator<Item = &'a PoolServer> {
+    let first = view.servers.partition_point(|server| server.name.as_str() < name);
+    view.servers[first..].iter().take_while(move |server| server.name == name)
 }

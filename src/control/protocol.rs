@@ -39,6 +39,8 @@ pub enum Request {
     },
     Forget {
         node: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        who: String,
     },
     Join {
         addresses: Vec<String>,

@@ -1,13 +1,16 @@
 //! The reasons for which a request is refused, and their answers.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{client::failure, declared::DeclaredMistake};
-use crate::{Error, lb::PoolMargin, util::shown};
-
-/// The choices that a message lists.
-const CHOICES_MAX: usize = 8;
+use crate::{
+    Error, NodeId,
+    lb::PoolMargin,
+    util::shown::{self, listed},
+};
 
 pub(super) enum Refusal {
     Fault(String),
@@ -25,10 +28,13 @@ pub(super) enum Refusal {
         choices: Vec<String>,
         can_force: bool,
     },
+    /// These nodes may know a name as another machine, and have not answered.
+    Unanswered(BTreeSet<NodeId>),
     /// The order would take these pools below their floor.
     Floor {
-        backends: String,
+        backends: BTreeSet<String>,
         margins: Vec<PoolMargin>,
+        has_additions: bool,
     },
 }
 
@@ -64,21 +70,28 @@ impl Refusal {
             }
             Self::Ambiguous { backend, choices, can_force } => {
                 let force = if *can_force { " (--force means all of them)" } else { "" };
-                let listed: Vec<_> =
-                    choices.iter().take(CHOICES_MAX).map(|choice| shown::bare(choice)).collect();
-                let (name, more) =
-                    (shown::bare(backend), if choices.len() > CHOICES_MAX { ", …" } else { "" });
                 let error = format!(
-                    "{name} stands for different machines; name one of {}{more}; nothing was changed{force}",
-                    listed.join(", ")
+                    "{} stands for different machines; name one of {}; nothing was changed{force}",
+                    shown::bare(backend),
+                    listed(choices.iter().map(|choice| shown::bare(choice)))
                 );
                 json!({ "ok": false, "error": error, "choices": choices })
             }
-            Self::Floor { backends, margins } => {
-                let left: Vec<_> = margins.iter().map(ToString::to_string).collect();
-                let (backends, left) = (shown::bare(backends), left.join("; "));
+            Self::Unanswered(nodes) => {
                 let error = format!(
-                    "without {backends}, {left}; nothing was changed (--below-floor overrides the floor)"
+                    "no answer from {}, where the order may mean another machine; nothing was changed: \
+                     try again (--force gives the order without that answer)",
+                    listed(nodes.iter().map(NodeId::as_str))
+                );
+                json!({ "ok": false, "error": error, "choices": [], "silent": nodes })
+            }
+            Self::Floor { backends, margins, has_additions } => {
+                let left = margins.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+                let backends = listed(backends.iter().map(|name| shown::bare(name)));
+                let first =
+                    if *has_additions { ": add new backends first, and let them pass a check" } else { "" };
+                let error = format!(
+                    "without {backends}, {left}; nothing was changed{first} (--below-floor overrides the floor)"
                 );
                 json!({ "ok": false, "error": error, "margins": margins })
             }

@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     answers::{BalancerRow, Summary, SummaryLevel as Level},
-    balancers::FleetBalancers,
+    balancers::{self, no_backend_in},
     sources,
 };
 use crate::{
     Cluster, ClusterView, NodeInfo, NodeStatus, Status,
-    lb::{BackendState, BalancerCondition, Fleet, HoldCause},
-    util::{clock, shown, utc::utc},
+    lb::{BackendState, BalancerCondition, Fleet, HoldCause, external::UnusedCause, fleet::BalancerRecords},
+    util::{
+        clock,
+        shown::{self, listed},
+        utc::utc,
+    },
 };
 
-/// Names listed per kind of problem.
-const NAMES_MAX: usize = 5;
 /// The characters of a balancer's cause.
 const CAUSE_MAX: usize = 160;
 
@@ -34,6 +36,18 @@ struct Seen {
     troubled_sources: Vec<String>,
     certificate: Option<(Level, String)>,
     local: Local,
+    reported: Reported,
+}
+
+/// The exceptions that the nodes have published. Each backend has its nodes and a reason behind its name.
+#[derive(Default)]
+struct Reported {
+    failing: BTreeMap<String, String>,
+    set_aside: Vec<String>,
+    /// A node has more failing backends than it names.
+    is_partial: bool,
+    kept: BTreeSet<String>,
+    unsaved: Vec<String>,
 }
 
 /// The ways in which this node and its balancers do not follow the fleet.
@@ -42,7 +56,6 @@ struct Local {
     is_frozen: bool,
     is_observing: bool,
     held: Vec<(String, HoldCause)>,
-    unusable: Vec<String>,
     empty_pools: BTreeSet<String>,
 }
 
@@ -58,41 +71,18 @@ pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
         .collect();
     let nodes = nodes.into_iter().filter(|(_, node)| node.status != NodeStatus::Left);
     let zones = cluster.stats().membership.zones.into_iter();
-    let backends = fleet.map(Fleet::all).unwrap_or_default();
-    let held = backends.iter().filter_map(|(name, view)| Some((name.clone(), view.held.as_ref()?.cause)));
-    let known = fleet.map(|fleet| FleetBalancers::of(cluster, fleet));
-    let mut balancers = known.as_ref().map(FleetBalancers::rows).unwrap_or_default();
-    balancers.retain(|row| {
-        row.node_id != cluster.node_id().as_str()
-            || !matches!(row.condition, BalancerCondition::Frozen | BalancerCondition::Observing)
-    });
-    let mut unused_pools: BTreeSet<_> =
-        backends.values().flat_map(|view| view.entry.pools().map(str::to_owned)).collect();
-    unused_pools.retain(|pool| known.as_ref().is_some_and(|known| known.lack(pool)));
-    let local = fleet.map(|fleet| Local {
-        is_frozen: fleet.is_frozen(),
-        is_observing: fleet.is_observing(),
-        held: held.collect(),
-        unusable: fleet.unusable(),
-        empty_pools: known
-            .iter()
-            .flat_map(FleetBalancers::empty_pools)
-            .cloned()
-            .chain(fleet.empty_pools())
-            .collect(),
-    });
-    let seen = Seen {
-        balancers,
-        unused_pools,
+    let mut seen = Seen {
         troubled_sources: sources::troubles(cluster),
         reached_through,
         certificate: certificate(&cluster.local_node()),
-        local: local.unwrap_or_default(),
         is_isolated: matches!(cluster.view(), ClusterView::Isolated(_)),
         nodes: nodes.map(|(id, node)| (id.to_string(), node.status, node.zone.unwrap_or_default())).collect(),
         lost_zones: zones.filter(|(_, zone)| zone.unreachable).map(|(name, _)| name).collect(),
-        backends: backends.into_iter().map(|(name, view)| (name, view.state)).collect(),
+        ..Seen::default()
     };
+    if let Some(fleet) = fleet {
+        seen.add_fleet(cluster, fleet);
+    }
     let (level, text) = seen.summary();
     Summary { level, text }
 }
@@ -108,6 +98,32 @@ fn certificate(me: &NodeInfo) -> Option<(Level, String)> {
 }
 
 impl Seen {
+    fn add_fleet(&mut self, cluster: &Cluster, fleet: &Fleet) {
+        let records = BalancerRecords::of(cluster, fleet);
+        let has_no_verdict = records.speak_for(fleet);
+        for (name, mut view) in fleet.all() {
+            if has_no_verdict {
+                records.replace_verdict(&mut view);
+            }
+            self.unused_pools.extend(view.entry.pools().map(str::to_owned));
+            self.local.held.extend(view.held.map(|held| (name.clone(), held.cause)));
+            self.backends.push((name, view.state));
+        }
+        self.unused_pools.retain(|pool| records.lack(pool));
+        self.balancers = balancers::rows(&records);
+        self.local.empty_pools.extend(records.empty_pools().cloned());
+        if !has_no_verdict {
+            self.local.empty_pools.extend(fleet.empty_pools());
+        }
+        self.balancers.retain(|row| {
+            row.node_id != cluster.node_id().as_str()
+                || !matches!(row.condition, BalancerCondition::Frozen | BalancerCondition::Observing)
+        });
+        self.local.is_frozen = fleet.is_frozen();
+        self.local.is_observing = fleet.is_observing();
+        self.reported = Reported::of(&records);
+    }
+
     fn summary(&self) -> (Level, String) {
         let all = self.nodes.len();
         let alive = self.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Alive).count();
@@ -135,17 +151,23 @@ impl Seen {
         let in_state = |state| self.backends.iter().filter(move |(_, is)| *is == state).map(|(name, _)| name);
         line.add_named(Level::Bad, "backend", "down", in_state(BackendState::Down));
         line.add_named(Level::Bad, "backend", "broken", in_state(BackendState::Broken));
-        let (ready, backends) = (in_state(BackendState::Ready).count(), self.backends.len());
-        if backends > 0 && ready == 0 {
+        let mut failing = self.reported.failing.clone();
+        for name in in_state(BackendState::Down).chain(in_state(BackendState::Broken)) {
+            failing.remove(name);
+        }
+        let more = if self.reported.is_partial { "or more " } else { "" };
+        line.add_named(Level::Bad, "backend", &format!("{more}down at a balancer"), failing.values());
+        let ready = in_state(BackendState::Ready).filter(|name| !failing.contains_key(*name)).count();
+        let backends = self.backends.len();
+        if backends > 0 && in_state(BackendState::Ready).next().is_none() {
             line.add(Level::Bad, "no backend takes requests".into());
         } else if !self.local.empty_pools.is_empty() {
-            let pools =
-                self.local.empty_pools.iter().map(|pool| if pool.is_empty() { "(no name)" } else { pool });
-            line.add(Level::Bad, format!("no backend takes requests in pool {}", listed(pools)));
+            line.add(Level::Bad, no_backend_in(&self.local.empty_pools));
         }
         self.report_balancers(&mut line);
         line.add_named(Level::Warn, "source", "not followed", self.troubled_sources.iter());
-        self.local.report(&mut line);
+        line.add_named(Level::Bad, "node", "unable to save orders", self.reported.unsaved.iter());
+        self.local.report(&mut line, self.reported.kept.clone());
         let mut well = match (alive == all, all) {
             (true, 1) => "1 node alive, and no other is known".into(),
             (true, _) => format!("all {all} nodes alive"),
@@ -155,6 +177,7 @@ impl Seen {
             well = format!("{well}, {ready} of {} ready", plural(backends, "backend"));
         }
         line.add(Level::Ok, well);
+        line.add_named(Level::Ok, "backend", "set aside", self.reported.set_aside.iter());
         let text = line.parts.join("; ");
         let first = text.chars().next().map(|first| first.to_uppercase().to_string()).unwrap_or_default();
         (line.level, first + text.get(1..).unwrap_or_default())
@@ -200,8 +223,32 @@ impl Seen {
     }
 }
 
+impl Reported {
+    fn of(records: &BalancerRecords) -> Self {
+        let mut all = Self::default();
+        for (name, mut places) in records.unused() {
+            places.sort_by_key(|(_, unused)| unused.cause);
+            let worst = places[0].1;
+            places.retain(|(_, unused)| unused.cause == worst.cause);
+            let why = shown::beginning(&worst.why, CAUSE_MAX);
+            let text = format!("{name} ({}: {why})", listed(places.iter().map(|(node, _)| node)));
+            if worst.cause == UnusedCause::Failing {
+                all.failing.insert(name.clone(), text);
+            } else {
+                all.set_aside.push(text);
+            }
+        }
+        for (node, record) in records.current() {
+            all.is_partial |= record.omits_failing;
+            all.kept.extend(record.kept.iter().cloned());
+            all.unsaved.extend(record.save_fault.as_ref().map(|fault| format!("{node} ({fault})")));
+        }
+        all
+    }
+}
+
 impl Local {
-    fn report(&self, line: &mut SummaryLine) {
+    fn report(&self, line: &mut SummaryLine, mut kept: BTreeSet<String>) {
         if self.is_frozen {
             line.add(Level::Warn, "this node is frozen, and ignores the fleet".into());
         }
@@ -210,10 +257,10 @@ impl Local {
         }
         let held = |cause| self.held.iter().filter(move |(_, is)| *is == cause).map(|(name, _)| name);
         let ordered = held(HoldCause::Order).chain(held(HoldCause::Removal));
-        line.add_named(Level::Bad, "backend", "failing, but kept by the floor", held(HoldCause::Health));
+        kept.extend(held(HoldCause::Health).cloned());
+        line.add_named(Level::Bad, "backend", "failing, but kept by the floor", kept.iter());
         line.add_named(Level::Warn, "backend", "with an order held by the floor", ordered);
         line.add_named(Level::Bad, "backend", "with a refused address", held(HoldCause::Address));
-        line.add_named(Level::Warn, "backend", "that a balancer cannot use", self.unusable.iter());
     }
 }
 
@@ -243,15 +290,6 @@ fn plural(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
-    let mut names = names.into_iter();
-    let first: Vec<_> = names.by_ref().take(NAMES_MAX).map(|name| name.as_ref().to_owned()).collect();
-    match names.count() {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -278,6 +316,7 @@ mod tests {
             troubled_sources: Vec::new(),
             is_isolated: false,
             local: Local::default(),
+            reported: Reported::default(),
             balancers: Vec::new(),
             unused_pools: BTreeSet::new(),
             certificate: None,

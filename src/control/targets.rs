@@ -4,20 +4,15 @@
 //! names. Only otherwise is it written for a [scope](PoolServer::scopes). Unknown names are refused with a suggestion,
 //! because an order for a misspelt name would silently do nothing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Service, open::BalancerReports, refusal::Refusal};
 use crate::{
-    config,
+    NodeId, config,
     lb::{Backend, Fleet, PoolServer},
     util::shown,
 };
 
-/// An order is not delayed for longer by a node that does not answer.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_millis(250);
 /// The most words of one order. Each is compared with every server.
 const WORDS_MAX: usize = 1_000;
 
@@ -106,7 +101,10 @@ async fn look_up(service: &Service, named: &Named, purpose: Purpose) -> Result<V
             found => words.extend(found.unwrap_or_default()),
         }
     }
-    let all = servers(fleet, &words).await;
+    let (all, silent) = servers(service, fleet, &words).await;
+    if purpose == (Purpose::Give { force: false }) && !silent.is_empty() {
+        return Err(Refusal::Unanswered(silent));
+    }
     let mut by_name = BTreeMap::<&String, BTreeSet<PoolServer>>::new();
     for server in &all {
         by_name.entry(&server.name).or_default().insert(server.clone());
@@ -141,7 +139,7 @@ async fn look_up(service: &Service, named: &Named, purpose: Purpose) -> Result<V
 /// The other entries that a pool has for the address of one of these. They are the same backend, and follow its orders.
 fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
     let mut pools_at = BTreeMap::<String, BTreeSet<String>>::new();
-    let pools = |entry: &Backend| listed_servers("", entry).into_iter().map(|server| server.pool);
+    let pools = |entry: &Backend| entry.servers("").into_iter().map(|server| server.pool);
     for entry in names.iter().filter_map(|name| fleet.backends().get(name)) {
         if let Some(address) = &entry.address {
             pools_at.entry(address.clone()).or_default().extend(pools(&entry));
@@ -169,10 +167,15 @@ fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
     Err(Refusal::Unknown { backend: format!("in zone {zone}"), near, can_force: false })
 }
 
-/// The servers that the words mean at any balancer or in the list, with all others of the same names.
-async fn servers(fleet: &Fleet, words: &[String]) -> BTreeSet<PoolServer> {
-    let of_list = |name: &str| listed_servers(name, &fleet.backends().get(name).unwrap_or_default());
-    let mut servers = fleet.servers_everywhere(words, ANSWER_WITHIN).await;
+/// The servers that the words mean at any balancer or in the list, with all others of the same names, and the nodes
+/// whose answer is missing.
+async fn servers(
+    service: &Service,
+    fleet: &Fleet,
+    words: &[String],
+) -> (BTreeSet<PoolServer>, BTreeSet<NodeId>) {
+    let of_list = |name: &str| fleet.backends().get(name).unwrap_or_default().servers(name);
+    let (mut servers, silent) = fleet.servers_everywhere(service.cluster(), words).await;
     let mut names: BTreeSet<_> = servers.iter().map(|server| server.name.clone()).collect();
     names.extend(words.iter().filter(|word| !of_list(word).is_empty()).cloned());
     // Only a word that is no name costs a search of the list.
@@ -183,13 +186,13 @@ async fn servers(fleet: &Fleet, words: &[String]) -> BTreeSet<PoolServer> {
                 server.is_meant_by(word) || it.entry.address.as_ref() == Some(word)
             };
             let is_meant = |server: &PoolServer| others.iter().any(|word| means(server, word));
-            listed_servers(name, &it.entry).iter().any(is_meant).then(|| name.to_owned())
+            it.entry.servers(name).iter().any(is_meant).then(|| name.to_owned())
         }));
     }
     // A name that was found by an address may be another machine at a balancer that lacks that address.
     let further = Vec::from_iter(&names - &words.iter().cloned().collect());
     if !further.is_empty() {
-        servers.extend(fleet.servers_everywhere(&further, ANSWER_WITHIN).await);
+        servers.extend(fleet.servers_everywhere(service.cluster(), &further).await.0);
     }
     // The list decides on the address in its pools, even if a balancer has not followed yet.
     let is_listed = |server: &PoolServer| {
@@ -201,22 +204,7 @@ async fn servers(fleet: &Fleet, words: &[String]) -> BTreeSet<PoolServer> {
         }
         None => server,
     };
-    servers.into_iter().map(follow).chain(names.iter().flat_map(|name| of_list(name))).collect()
-}
-
-/// An entry as a server of each of its pools; none if it has no address.
-fn listed_servers(name: &str, entry: &Backend) -> Vec<PoolServer> {
-    let Some(text) = &entry.address else { return Vec::new() };
-    let address = text.parse().ok();
-    let host = text.rsplit_once(':').filter(|_| address.is_none()).map(|(host, _)| host);
-    let server = |pool: &str| PoolServer {
-        pool: pool.into(),
-        name: name.into(),
-        address,
-        host: host.map(Into::into),
-        is_dynamic: false,
-    };
-    entry.pools().chain(entry.pool.is_none().then_some("")).map(server).collect()
+    (servers.into_iter().map(follow).chain(names.iter().flat_map(|name| of_list(name))).collect(), silent)
 }
 
 /// The standing orders that a word ends: its own, and those for scopes of the one machine that has this name.
@@ -369,7 +357,7 @@ mod tests {
             let (scope, address) = text.split_once(' ').unwrap();
             let (pool, name) = scope.split_once('/').unwrap();
             let (address, is_dynamic) = (address.parse().ok(), name.starts_with("dns"));
-            PoolServer { pool: pool.into(), name: name.into(), address, host: None, is_dynamic }
+            PoolServer { pool: pool.into(), name: name.into(), address, is_dynamic, ..PoolServer::default() }
         };
         servers.iter().map(server).collect()
     }

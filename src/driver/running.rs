@@ -83,6 +83,8 @@ pub(super) struct Saving {
     /// A state file exists that this run could not read.
     pub(super) is_unread: AtomicBool,
     pub(super) lists: UnsavedLists,
+    /// The reason why the last write has failed.
+    pub(super) fault: Mutex<Option<String>>,
 }
 
 pub(crate) struct Running {

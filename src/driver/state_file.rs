@@ -290,7 +290,8 @@ pub(super) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>)
         }
         let contents = (hashes.0, file.with_records.then(|| (hashes.1, alive.basis())));
         let is_saved = written.is_some_and(|(saved, at)| saved == contents && !is_outdated(at, now));
-        if is_saved && alive.saving.lists.is_empty() && !alive.saving.is_unread.load(SeqCst) {
+        let has_fault = alive.saving.is_unread.load(SeqCst) || lock(&alive.saving.fault).is_some();
+        if is_saved && alive.saving.lists.is_empty() && !has_fault {
             continue;
         }
         let begun = clock::monotonic();
@@ -323,8 +324,22 @@ fn is_clock_set(before: Now, now: Now) -> bool {
 
 /// Writes the file on the blocking pool.
 pub(super) async fn write(run: Arc<Running>, file: StateFile) -> io::Result<()> {
-    let written = spawn_blocking(move || file.write(&run)).await;
-    written.unwrap_or_else(|error| Err(io::Error::other(error)))
+    let writing = move || {
+        let written = file.write(&run);
+        if !is_interrupted(&written) {
+            *lock(&run.saving.fault) = written
+                .as_ref()
+                .err()
+                .map(|error| format!("{} cannot be written: {error}", file.path.display()));
+        }
+        written
+    };
+    spawn_blocking(writing).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+}
+
+/// Whether the records have changed in a way that calls for another write.
+fn is_interrupted(written: &io::Result<()>) -> bool {
+    written.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted)
 }
 
 /// Waits for a write in progress; `None` if it takes longer than `limit`.
@@ -344,6 +359,28 @@ impl Driver {
     pub(super) async fn initial_state(&self) -> InitialState {
         let (saved, fault) = self.read_state_file().await;
         InitialState { saved, fault, advertised: self.advertised_ip().await, ..InitialState::default() }
+    }
+
+    /// With `persist-state`, writes the records to the disk now, and fails with the reason if they are not there.
+    #[cfg(feature = "control")]
+    pub(crate) async fn save(&self) -> Result<(), String> {
+        let Some(file) = self.state_file().filter(|file| file.with_records) else { return Ok(()) };
+        // A file that is written before the old one is loaded would lack its records.
+        let run = self.run().filter(|run| run.saving.is_restored.load(SeqCst));
+        let run = run.ok_or("the node does not run")?;
+        while is_interrupted(&write(Arc::clone(&run), file.clone()).await) {}
+        self.save_fault().map_or(Ok(()), Err)
+    }
+
+    /// With `persist-state`, the reason why a restart would lose records.
+    #[cfg(feature = "control")]
+    pub(crate) fn save_fault(&self) -> Option<String> {
+        let file = self.state_file().filter(|file| file.with_records)?;
+        let run = self.run()?;
+        if run.saving.is_unread.load(SeqCst) {
+            return Some(format!("{} could not be read, and so is not replaced", file.path.display()));
+        }
+        lock(&run.saving.fault).clone()
     }
 
     pub(super) fn report_state_file_fault(&self, fault: String) {

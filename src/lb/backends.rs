@@ -22,7 +22,7 @@ pub use self::labels::BackendLabels;
 #[cfg(all(feature = "control", unix))]
 pub(crate) use self::{
     edits::{BACKENDS_MAX, EntryWrite, POOLS_MAX},
-    listing::{EntryField, EntryOwner, Listing},
+    listing::{Author, EntryField, EntryOwner, Listing},
 };
 use super::table::{AttachedTable, TableLogic};
 use super::{Change, ChangeStream, check, list::SharedList};
@@ -97,6 +97,22 @@ impl Backend {
         (self.pool, self.other_pools) = (pools.next(), pools.collect());
     }
 
+    /// The entry as a server of each of its pools; none if it has no address.
+    #[cfg(feature = "control")]
+    pub(crate) fn servers(&self, name: &str) -> Vec<super::PoolServer> {
+        let Some(text) = &self.address else { return Vec::new() };
+        let address = text.parse().ok();
+        let host = if address.is_none() { text.rsplit_once(':').map(|(host, _)| host) } else { None };
+        let server = |pool: &str| super::PoolServer {
+            pool: pool.into(),
+            name: name.into(),
+            address,
+            host: host.map(Into::into),
+            ..super::PoolServer::default()
+        };
+        self.pools().chain(self.pool.is_none().then_some("")).map(server).collect()
+    }
+
     /// The reason why the entry disables the backend, if it does.
     pub(crate) fn off(&self) -> Option<&str> {
         self.disabled.as_deref().or_else(|| (self.weight == Some(0)).then_some("its weight is 0"))
@@ -111,6 +127,23 @@ impl Backend {
         self.check_pools()?;
         self.labels.check()?;
         self.check()
+    }
+
+    /// Refuses a pool or a zone that a person cannot have meant, with its key. The library and sources accept any name.
+    #[cfg(feature = "control")]
+    pub(crate) fn check_typed(&self) -> Result<(), (&'static str, String)> {
+        let pools = self.pools().map(|pool| ("pool", pool));
+        for (key, name) in pools.chain(self.zone.as_deref().map(|zone| ("zone", zone))) {
+            let remedy = if name.trim() != name {
+                "take the white space around it out"
+            } else if key == "pool" && name.contains(',') {
+                "for several, write pools = [\"a\", \"b\"], or give --pool for each"
+            } else {
+                continue;
+            };
+            return Err((key, format!("the {key} {}: {remedy}", shown::quoted(name))));
+        }
+        Ok(())
     }
 
     fn check_pools(&self) -> Result<(), Error> {

@@ -84,6 +84,9 @@ pub struct Health {
     /// The address of the checked service, if the observer knows it.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "address")]
     pub address: Option<SocketAddr>,
+    /// The check got no connection. A [floor](super::FloorRules) keeps a failing backend in use only where this is not so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unreachable: bool,
     /// The observer was away since, and has not checked again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_outdated: bool,
@@ -150,6 +153,7 @@ impl Health {
             reason: reason.into(),
             pool: None,
             address: None,
+            is_unreachable: false,
             is_outdated: false,
         }
     }
@@ -181,7 +185,7 @@ impl Health {
 
     /// Compares two reports, ignoring the time, and the streak counters unless `counts` is set.
     fn says(&self, other: &Self, counts: bool) -> bool {
-        let report = |health: &Self| (health.status, health.check, health.address, health.is_outdated);
+        let report = |it: &Self| (it.status, it.check, it.address, it.is_unreachable, it.is_outdated);
         let often = |health: &Self| (health.consecutive_successes, health.consecutive_failures);
         report(self) == report(other)
             && (&self.reason, &self.pool) == (&other.reason, &other.pool)

@@ -53,6 +53,7 @@ mod limit_layer;
 pub(crate) mod limits;
 mod list;
 pub(crate) mod live_nodes;
+mod network;
 pub(crate) mod observations;
 mod pool;
 pub(crate) mod registers;
@@ -81,8 +82,9 @@ pub use self::{
         Limited, Limits, Rate, client_key,
     },
     live_nodes::ONLOOKER,
+    network::IpNetwork,
     pool::{NoBackend, Picked, Pool},
-    steering::{FloorRules, Hold, HoldCause, IpNetwork, MinReady, PoolMargin},
+    steering::{FloorRules, Hold, HoldCause, MinReady, PoolMargin},
     table::{Change, ChangeStream},
 };
 // The paths that the names of `external` have had since their release. They stay for good.
@@ -97,7 +99,10 @@ pub mod external {
     //! [`Fleet::balancer`](super::Fleet::balancer). A program that sends its requests itself needs nothing of this.
 
     pub use super::{
-        drain::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer},
+        drain::{
+            BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer, Unused,
+            UnusedCause,
+        },
         fleet::{Balancer, LoadQueries, LoadQuery},
         health::service_target,
         steering::{Evidence, PoolMember},

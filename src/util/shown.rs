@@ -216,6 +216,17 @@ fn decoded(run: &[u8]) -> Vec<u8> {
         .collect()
 }
 
+/// The first five names, and the number of the others.
+#[cfg(feature = "control")]
+pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
+    let mut names = names.into_iter();
+    let first: Vec<_> = names.by_ref().take(5).map(|name| name.as_ref().to_owned()).collect();
+    match names.count() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

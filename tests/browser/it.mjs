@@ -1,5 +1,5 @@
 // Five agents, two of them with an HAProxy, and the live view of the first in a real browser. Usage: node it.mjs PHALANX
-/* global document, MutationObserver, showView, showBackends, showTypes, note -- in functions that run in the page */
+/* global document, MutationObserver, showView, showBackends, showTypes, note, noteAll -- in functions that run in the page */
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { connect, createServer } from "node:net";
@@ -150,11 +150,14 @@ async function shows(page, table, ...patterns) {
   }).catch((error) => assert.fail(`${error.message}, but\n${rows.join("\n")}`));
 }
 
+/** Sends a command to an HAProxy. */
+const tell = (socket, command) => once(connect(socket).end(`${command}\n`).resume(), "close");
+
 /** Balancers, pools, and the answers on a drain. */
 async function steered(page, node) {
   await shows(page, "balancer", /^lb-4.haproxy refusing ams/, /level operator/, /^lb-2.haproxy ok fra 0$/);
   assert.equal(await page.locator("#balancer-count").innerText(), "1 of 2 ok");
-  assert.doesNotMatch(await page.inputValue("#type"), /^lb-/, "the state does not open on an internal type");
+  assert.equal(await page.inputValue("#type"), "", "the state does not open on an internal type");
   console.log("ok  a balancer that refuses orders comes first, with its cause");
 
   await shows(page, "backend", /^Pool api 3 of 3 ready$/, /^Pool web 17 of 17 ready$/);
@@ -162,6 +165,12 @@ async function steered(page, node) {
   await api.press("Enter");
   await shows(page, "backend", /^Pool api/, /^api-1 ready/, /^api-2 ready/, /^both ready/, /^Pool web/);
   assert.equal(await api.getAttribute("aria-expanded"), "true");
+  assert((await rowsOf(page, "backend"))[1].includes(`${address} 1`), "a server of haproxy.cfg has its address and weight");
+  assert.match(await page.title(), /^✖ 1 balancer refusing · 5 of 5 alive/);
+  await tell(front.replace(/front$/, "admin"), "set server api/api-2 state maint");
+  await shows(page, "backend", /^Pool api/, /^api-2 ready.*at 1 of 2; lb-2.haproxy: it is in maintenance by hand/, /by hand/, /^api-1/, /^both/, /^Pool web/);
+  await tell(front.replace(/front$/, "admin"), "set server api/api-2 state ready");
+  await shows(page, "backend", /^Pool api/, /^api-1 ready/, /^api-2 ready –/, /^both ready/, /^Pool web/);
   await api.press("Enter");
 
   const client = connect(front).on("error", () => {});
@@ -174,7 +183,12 @@ async function steered(page, node) {
   await shows(page, "backend", ...draining, /^lb-2.haproxy: drained$/, /^Pool api/);
   const weight = (kind) => page.locator(`#backend-rows .${kind}`).evaluate((cell) => Number(cell.computedStyleMap().get("font-weight")));
   assert((await weight("unknown")) > (await weight("known")), "an unknown answer stands out");
-  await until("the order is an event", async () => (await page.locator("#event-rows").innerText()).includes("order: drain web-1"));
+  await until("the order is an event", async () => (await page.locator("#event-rows").innerText()).includes(": drain web-1 (kernel update)"));
+  const signed = await page.evaluate(() => {
+    noteAll([{ kind: "order", timestamp: Date.now(), text: "signed", what: "drain a", who: "alice", node_id: "ops", signer: { node_id: "ops", serial: "7f" } }]);
+    return document.querySelector("#event-rows li > span").innerText;
+  });
+  assert.match(signed, /^alice: drain a\s+signed by ops, certificate 7f$/);
   console.log("ok  pools with trouble come first, and a drain shows each balancer's answer");
 }
 
@@ -189,7 +203,8 @@ async function filtered(page, node) {
     ["api", "backend", /^Pool api/, /^api-1/, /^api-2/, /^both/],
     ["web draining", "backend", /^Pool web/, /^web-1/, /^Unknown/, /drained/],
     ["lon", "backend", /^Without a pool 1 of 1/, /^spare/],
-    [address, "backend", /^Without a pool/, /^spare/],
+    [`${address} sp`, "backend", /^Without a pool/, /^spare/],
+    [`${address} api-1`, "backend", /^Pool api/, /^api-1/],
     ["refusing", "balancer", /^lb-4/, /level operator/],
     ["fra", "balancer", /^lb-2/],
     ["ams", "node", /^lb-4/, /^lb-5/],
@@ -203,7 +218,7 @@ async function filtered(page, node) {
 
   const [cut, type] = await page.evaluate(() => {
     showBackends({ backends: [], count: 700, ready: 700, pools: [{ name: "big", ready: 700, count: 700 }] });
-    showTypes(["lb-balancers", "lb-order"].map((name) => ({ name, records: 1 })));
+    showTypes(["backend", "lb-order", "lb-source"].map((name) => ({ name, records: 1 })));
     return [document.querySelector(".backends").innerText, document.getElementById("type").value];
   });
   assert.match(cut, /Pool big\s+700 of 700 ready.*leave out 700 backends/s);

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     agents::{Agent, Desk},
+    ports::reserved_port,
     wait::until,
 };
 
@@ -36,8 +37,13 @@ fn file(numbers: impl IntoIterator<Item = u32>, lines: &str) -> String {
     text
 }
 
-/// The check makes the agent one that others ask for its floor.
-const FLOOR: &str = "min-ready = '75%'\n[[check]]\npool = 'other'\ntcp = true";
+/// Starts an agent with a floor of three quarters, whose balancer is a file.
+async fn balancer(desk: &Desk, tables: &str) -> Agent {
+    desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}\n{% endfor %}");
+    alone(desk, &format!("min-ready = '75%'\n[[template]]\nsource = 'list.tmpl'\ntarget = 'list'\n{tables}"))
+        .await
+}
+
 const RULE: &str = "[[limit]]\nname = 'all'\nkeys = 'edge/*'\nrate = '5/s'\n";
 
 #[tokio::test]
@@ -90,6 +96,8 @@ async fn a_mistake_names_its_line_and_changes_nothing() {
         (file([2], "zone = fra"), 8, "quoted"),
         (file([2], "labels = { 'a b' = 'c' }"), 8, "label name"),
         (file([2], "labels.a = \"b\\n\""), 8, "control characters"),
+        (file([2], "pool = 'web '"), 8, "white space"),
+        (file([2], "pool = 'web,api'"), 8, "pools = ["),
         (file([2], &pools), 8, "at most 16 pools"),
         (file([2], "").replace(":80", ""), 7, "use ip:port"),
         (file([1], ""), 6, "declared twice"),
@@ -141,7 +149,7 @@ async fn an_operators_orders_outlast_a_changed_file() {
 #[tokio::test]
 async fn the_floor_of_any_balancer_is_judged_on_the_end_state() {
     let desk = Desk::new();
-    let balancer = alone(&desk, FLOOR).await;
+    let balancer = balancer(&desk, "").await;
     let laptop = desk.start("ops", &[&balancer]).await;
     let apply = |flags: &str, text: String, code| {
         run(&desk, &laptop, &format!("apply - --prune{flags}"), &text, code)
@@ -169,6 +177,43 @@ async fn the_floor_of_any_balancer_is_judged_on_the_end_state() {
 }
 
 #[tokio::test]
+async fn every_order_obeys_the_floor_of_a_balancer_at_a_node_without_one() {
+    let desk = Desk::new();
+    let balancer = balancer(&desk, "").await;
+    desk.configure("ops", &format!("bind-port = 0\nseeds = ['{}']", balancer.address), "min-ready = '100%'");
+    let laptop = desk.start_configured("ops").await;
+    run(&desk, &laptop, "apply -", &file(1..=4, "pool = 'web'"), 0);
+    let has_records = || desk.run(&laptop, &["get", "lb-balancers", "--json"], "").out.contains("75%");
+    until("the balancer has the list", || has_records() && !row(&balancer, "web-4").is_null()).await;
+    run(&desk, &laptop, "drain web-1", "", 0);
+    assert_ne!(row(&laptop, "web-1")["state"], "ready", "its own floor holds nothing");
+    until("the balancer obeys", || row(&balancer, "web-1")["state"] != "ready").await;
+    for line in ["drain web-2", "disable web-2", "weight web-2 0", "backends remove web-2"] {
+        assert!(run(&desk, &laptop, line, "", 1).contains("2 of 4 backends ready, and its floor is 3"));
+    }
+
+    // The balancer's record decides, so nobody is waited for.
+    balancer.signal("STOP");
+    run(&desk, &laptop, "undrain web-1", "", 0);
+    assert!(!run(&desk, &laptop, "disable web-2", "", 0).contains("no answer from"));
+}
+
+#[tokio::test]
+async fn backends_that_await_their_first_check_replace_no_working_ones() {
+    let desk = Desk::new();
+    let agent = balancer(&desk, "[[check]]\ntcp = true").await;
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let at =
+        |name: &str, address| format!("[[backend]]\nname = '{name}'\naddress = '{address}'\npool = 'web'\n");
+    run(&desk, &agent, "apply -", &at("old", listener.local_addr().unwrap()), 0);
+    until("it is checked", || row(&agent, "old")["health"]["verdict"] == "healthy").await;
+    for name in ["new", "old"] {
+        let said = run(&desk, &agent, "apply - --prune", &at(name, reserved_port()), 1);
+        assert!(said.contains("add new backends first"), "{said}");
+    }
+}
+
+#[tokio::test]
 async fn a_file_needs_the_grants_for_all_that_it_changes() {
     let desk = Desk::new();
     desk.grant("deploy", "writes:backend");
@@ -192,9 +237,9 @@ async fn an_unsynced_agent_neither_applies_nor_exports() {
 }
 
 #[tokio::test]
-async fn another_nodes_floor_counts_for_more_names_than_fit_a_question() {
+async fn another_nodes_floor_counts_for_more_names_than_fit_a_value() {
     let desk = Desk::new();
-    let balancer = alone(&desk, FLOOR).await;
+    let balancer = balancer(&desk, "").await;
     let laptop = desk.start("ops", &[&balancer]).await;
     run(&desk, &laptop, "apply -", &file(0..600, "pool = 'web'").replace("web-", &"w".repeat(470)), 0);
     let has_all = || desk.json(&balancer, &["export"])["message"] == "600 backends, 0 limit rules";

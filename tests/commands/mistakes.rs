@@ -56,6 +56,7 @@ async fn commands_read_units_and_refuse_addresses_that_would_become_others() {
         desk.run(&agent, &["drain", "web-1", "--for", typed], "");
         let order = desk.json(&agent, &["get", "drain"])["records"][0]["value"].take();
         assert_eq!(order["deadline_ms"], millis, "{typed}: {order}");
+        desk.run(&agent, &["undrain", "web-1"], "");
     }
     assert!(desk.fails(&agent, &["drain", "web-1", "--for", "5x"], 2).contains("5x"));
     let moved = desk.run(&agent, &["backends", "add", "web-1", "10.0.0.1:80", "--pool", "api"], "");

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::support::{
     agents::{Agent, Desk},
+    process::outcome,
     wait::until,
 };
 
@@ -11,6 +12,21 @@ use crate::support::{
 fn order(desk: &Desk, agent: &Agent, line: &str) {
     let ran = desk.run(agent, &line.split(' ').collect::<Vec<_>>(), "");
     assert_eq!(ran.code, Some(0), "{line}\n{}{}", ran.out, ran.err);
+}
+
+/// Gives an order as a user, and returns the answer.
+#[track_caller]
+fn order_as(desk: &Desk, agent: &Agent, user: &str, line: &str) -> String {
+    let mut command = desk.command(&line.split(' ').collect::<Vec<_>>());
+    command.env("PHALANX_SOCKET", &agent.socket).env("USER", user).env_remove("SUDO_USER");
+    let ran = outcome(&command.output().unwrap());
+    assert_eq!(ran.code, Some(0), "{line}\n{}{}", ran.out, ran.err);
+    ran.out
+}
+
+async fn persisting(desk: &Desk, name: &str) -> Agent {
+    desk.configure(name, "bind-port = 0\nstate-dir = 'state'\npersist-state = true", "");
+    desk.start_configured(name).await
 }
 
 fn backends(desk: &Desk, agent: &Agent) -> Vec<Value> {
@@ -56,11 +72,8 @@ async fn an_order_names_backends_by_name_pool_address_or_zone() {
 #[tokio::test]
 async fn orders_on_both_sides_of_a_cut_all_take_effect() {
     let desk = Desk::new();
-    let start = async |name: &str| {
-        desk.configure(name, "bind-port = 0\nstate-dir = 'state'\npersist-state = true", "");
-        desk.start_configured(name).await
-    };
-    let (one, two) = (start("lb-1").await, start("lb-2").await);
+    let one = persisting(&desk, "lb-1").await;
+    let two = persisting(&desk, "lb-2").await;
     order(&desk, &one, "backends add web-1 10.0.0.1:80 --pool web");
     order(&desk, &one, "disable web-1 --why disk");
     order(&desk, &two, "weight web-1 7 --force");
@@ -93,9 +106,7 @@ async fn each_order_and_its_end_is_one_line_at_every_agent() {
         ("limits remove logins", "limits remove logins"),
         ("backends remove web-1", "backends remove web-1"),
     ] {
-        let mut command = desk.command(&line.split(' ').collect::<Vec<_>>());
-        command.env("PHALANX_SOCKET", &agents[1].socket).env("USER", "alice").env_remove("SUDO_USER");
-        assert!(command.output().unwrap().status.success(), "{line}");
+        order_as(&desk, &agents[1], "alice", line);
         let why = line.split_once("--why ").map(|(_, why)| format!(": {why}")).unwrap_or_default();
         let text = format!("order: {logged}, by alice, at lb-2{why}");
         for agent in &agents {
@@ -107,4 +118,89 @@ async fn each_order_and_its_end_is_one_line_at_every_agent() {
             assert_eq!(log.matches(&text).count(), 1, "{text}\n{log}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_second_drain_neither_shortens_the_first_nor_takes_its_name() {
+    let desk = Desk::new();
+    let agent = desk.start("lb-1", &[]).await;
+    order(&desk, &agent, "backends add web-1 10.0.0.1:80");
+    let why = || backends(&desk, &agent)[0]["why"].clone();
+    order_as(&desk, &agent, "alice", "drain web-1 --why disk");
+    order_as(&desk, &agent, "alice", "drain web-1");
+    let since = backends(&desk, &agent)[0]["since"].clone();
+    for user in ["deploy", "alice"] {
+        assert!(order_as(&desk, &agent, user, "drain web-1 --for 1").contains("it also has alice's order"));
+        until("the timed order has ended", || why() == "disk (alice)").await;
+    }
+    order_as(&desk, &agent, "bob", "drain web-1 --why fan");
+    assert_eq!((why(), &backends(&desk, &agent)[0]["since"]), (json!("disk (alice); fan (bob)"), &since));
+    let said = order_as(&desk, &agent, "carol", "undrain web-1");
+    assert!(said.contains("this ends alice's order") && said.contains("this ends bob's order"), "{said}");
+
+    order_as(&desk, &agent, "deploy", "drain web-1 --for 1");
+    order_as(&desk, &agent, "alice", "drain web-1");
+    until("only the timed order has ended", || why() == "ordered by alice").await;
+}
+
+#[tokio::test]
+async fn a_confirmed_order_outlasts_a_kill_with_its_author_and_time() {
+    let desk = Desk::new();
+    let mut agent = persisting(&desk, "lb-1").await;
+    for number in 1..=3 {
+        order(&desk, &agent, &format!("backends add web-{number} 10.0.0.{number}:80"));
+    }
+    for line in ["disable web-1", "weight web-2 0", "drain web-3"] {
+        order_as(&desk, &agent, "bob", line);
+    }
+    let times =
+        |agent: &Agent| backends(&desk, agent).iter().map(|row| row["since"].clone()).collect::<Vec<_>>();
+    let before = times(&agent);
+    agent.kill();
+    let agent = desk.start_configured("lb-1").await;
+    until("all orders are back", || out(&desk, &agent) == "web-1 web-2 web-3").await;
+    assert_eq!(times(&agent), before);
+    for name in ["web-1", "web-2", "web-3"] {
+        assert!(desk.ok(&agent, &["backends", "show", name]).contains(" by bob "));
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_cannot_save_confirms_no_order_and_every_summary_says_so() {
+    let desk = Desk::new();
+    desk.write("list.tmpl", "{% for b in backends if not b.down %}{{ b.name }}{% endfor %}");
+    let tables = "[[template]]\nsource = 'list.tmpl'\ntarget = 'list'";
+    desk.configure("lb-1", "bind-port = 0\nstate-dir = 'state'\npersist-state = true", tables);
+    let saver = desk.start_configured("lb-1").await;
+    let other = desk.start("lb-2", &[&saver]).await;
+    order(&desk, &saver, "backends add web-1 10.0.0.1:80");
+    until("the file has it", || desk.path("list").exists() && desk.read("list").contains("web-1")).await;
+    until("both have it", || backends(&desk, &other).len() == 1).await;
+    let draft = desk.path("state/lb-1.new");
+    until("no write is under way", || std::fs::create_dir(&draft).is_ok()).await;
+
+    assert!(desk.fails(&saver, &["weight", "web-1", "2"], 3).contains("a restart may lose it"));
+    let wait = || desk.run(&other, &["drain", "web-1", "--wait", "2"], "");
+    until("the drain names the cause", || wait().out.contains("cannot be written")).await;
+    let summary = || desk.json(&other, &["top"])["summary"].take();
+    until("the summary has it", || summary()["text"].to_string().contains("unable to save orders: lb-1"))
+        .await;
+    std::fs::remove_dir(draft).unwrap();
+    desk.ok(&other, &["drain", "web-1", "--wait", "60"]);
+    until("that is over", || !summary()["text"].to_string().contains("unable")).await;
+}
+
+#[tokio::test]
+async fn forget_is_an_order_with_an_author_and_a_date() {
+    let desk = Desk::new();
+    let [one, two, mut three] = desk.three().await;
+    three.kill();
+    until("it is dead", || desk.status(&one, &["lb-3"]) == ["dead"]).await;
+    order_as(&desk, &one, "bob", "forget lb-3");
+    let line = || {
+        desk.ok(&two, &["events"]).lines().find(|line| line.contains("forget lb-3, by bob")).map(String::from)
+    };
+    until("another node has the line", || line().is_some()).await;
+    let shape = line().unwrap().replace(|letter: char| letter.is_ascii_digit(), "0");
+    assert!(shape.starts_with("0000-00-00 00:00:00  order: "), "{shape}");
 }

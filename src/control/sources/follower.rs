@@ -1,4 +1,5 @@
-//! Moves the shared list towards a source's answer: adds at once, drains within the floor, and removes after the drain.
+//! Moves the shared list towards a source's answer: adds at once, drains once another backend works, and removes after the
+//! drain.
 //!
 //! The entries name their source and the drains their author, so another node can go on at any point.
 
@@ -19,7 +20,7 @@ use crate::{
         journal::{OrderLine, drain_key},
         plan,
     },
-    lb::{BackendState, Drain, DrainState, Fleet, backends::EntryOwner},
+    lb::{BackendState, Drain, DrainState, Fleet, backends::EntryOwner, fleet::PoolChange},
     util::{clock, shown},
 };
 
@@ -102,7 +103,7 @@ impl SourceFollower {
         let (draining, in_use): (Vec<_>, Vec<_>) =
             gone.into_iter().partition(|name| fleet.drains().status(name).state != DrainState::Active);
         self.remove(fleet, &draining)?;
-        let has_drained = self.drain(fleet, in_use).await?;
+        let has_drained = self.drain(fleet, in_use, found.is_empty()).await?;
         Ok(has_drained || !draining.is_empty() || !self.lingering.is_empty())
     }
 
@@ -154,7 +155,7 @@ impl SourceFollower {
         for name in draining {
             let since = self.draining.entry(name.clone()).or_insert_with(clock::monotonic);
             if fleet.look(name).state == BackendState::Ready {
-                *since = clock::monotonic(); // the floor holds the drain, so it has not begun
+                *since = clock::monotonic(); // this node holds the drain, so it has not begun
                 continue;
             }
             let drain = fleet.drains().status(name);
@@ -174,20 +175,27 @@ impl SourceFollower {
         plan::commit(&self.service, fleet, &writes, &self.author)
     }
 
-    /// Drains as many of these backends as the floors allow. Returns whether there was one.
-    async fn drain(&mut self, fleet: &Fleet, names: Vec<String>) -> Result<bool, Error> {
+    /// Drains these backends, unless no working one would remain. Without a floor, an empty answer may empty the pool.
+    /// Returns whether there was one to drain.
+    async fn drain(&mut self, fleet: &Fleet, names: Vec<String>, is_empty: bool) -> Result<bool, Error> {
         let (mut ready, unused): (Vec<_>, Vec<_>) =
             names.into_iter().partition(|name| fleet.look(name).state == BackendState::Ready);
-        let taken: Vec<_> = ready.iter().map(|name| (name.clone(), None)).collect();
-        let margins = plan::margins_at_all_nodes(fleet, &taken).await;
-        let lacking =
-            margins.iter().filter(|it| it.crosses_floor).map(|it| it.floor.saturating_sub(it.remaining));
-        let kept = ready.split_off(ready.len().saturating_sub(lacking.max().unwrap_or(0)));
-        self.note("gone, but kept by the floor", &kept);
+        let taken = ready.iter().map(|name| (name.clone(), None)).collect();
+        let change = PoolChange { taken, ..PoolChange::default() };
+        let (margins, _) = fleet.margins_everywhere(self.service.cluster(), &change).await;
+        if margins.iter().any(|margin| margin.is_last && (margin.floor > 0 || !is_empty)) {
+            self.note("gone, but kept by the floor", &ready);
+            ready.clear();
+        }
         // A new order would replace the one that an operator has given while the nodes were asked.
         for name in unused.iter().chain(&ready).filter(|name| fleet.drains().status(name).orders.is_empty()) {
             let pool = fleet.backends().get(name).and_then(|entry| entry.pool).unwrap_or_default();
-            fleet.drains().start(name, Drain::new(pool, &self.author, "it has left its source"))?;
+            // The floor does not bound a removal. But a backend that fails here may be all that works elsewhere.
+            let drain = Drain {
+                below_floor: ready.binary_search(name).is_ok(),
+                ..Drain::new(pool, &self.author, "it has left its source")
+            };
+            fleet.drains().start(name, drain)?;
             self.draining.remove(name);
         }
         Ok(!(ready.is_empty() && unused.is_empty()))

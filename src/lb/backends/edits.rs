@@ -22,6 +22,16 @@ pub(crate) struct EntryWrite {
     pub(crate) fields: Vec<EntryField>,
 }
 
+impl EntryWrite {
+    pub(crate) fn switches_off(&self) -> bool {
+        self.new.is_off() && !self.old.is_off()
+    }
+
+    pub(crate) fn leaves_a_pool(&self) -> bool {
+        !self.old.served().is_subset(&self.new.served())
+    }
+}
+
 impl Backends {
     pub(crate) fn check_name(name: &str) -> Result<(), Error> {
         check::key_within(name, TARGET_LEN_MAX)

@@ -14,7 +14,7 @@ use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::listing::{EntryField, EntryOwner, Listing};
+use super::listing::{Author, EntryField, EntryOwner, Listing};
 use super::{Backend, or_default};
 use crate::lb::list::{ListEntry, ReadEntry};
 use crate::{Error, NodeId, Options, SyncableState, Value};
@@ -34,6 +34,10 @@ struct Bookkeeping {
     declared_weight: Option<u32>,
     #[serde(skip_serializing_if = "EntryOwner::is_hand", deserialize_with = "or_default")]
     owner: EntryOwner,
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "or_default")]
+    disabled_by: Option<Box<Author>>,
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "or_default")]
+    weight_by: Option<Box<Author>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -66,12 +70,14 @@ impl Serialize for Stamped {
         }
         let edited = EntryField::ALL.into_iter().filter(|field| self.is_edited(*field));
         let edits = edited.map(|field| (field.name().into(), self.version(field))).collect();
-        let Listing { entry, operator_weight, owner } = &self.listing;
+        let Listing { entry, operator_weight, owner, disabled_by, weight_by } = &self.listing;
         let books = Bookkeeping {
             versions: Some(Versions { base: self.base, edits }),
             overridden: operator_weight.is_some(),
             declared_weight: operator_weight.and(entry.weight),
             owner: owner.clone(),
+            disabled_by: entry.disabled.as_ref().and(disabled_by.clone()),
+            weight_by: operator_weight.and(weight_by.clone()),
         };
         Written { entry: self.listing.effective(), books }.serialize(serializer)
     }
@@ -142,8 +148,16 @@ impl EntryPast {
         let (known, mut new) = (&self.merged, Stamped::whole(record.value.decode()?, record.version));
         let mut needs_repair = false;
         match record.value.decode() {
-            Ok(Bookkeeping { versions: Some(versions), overridden, declared_weight, owner }) => {
-                (new.base, new.listing.owner) = (versions.base, owner);
+            Ok(Bookkeeping {
+                versions: Some(versions),
+                overridden,
+                declared_weight,
+                owner,
+                disabled_by,
+                weight_by,
+            }) => {
+                new.base = versions.base;
+                new.listing = Listing { owner, disabled_by, weight_by, ..new.listing };
                 new.edits =
                     EntryField::ALL.map(|field| versions.edits.get(field.name()).copied().unwrap_or(0));
                 if overridden {

@@ -2,6 +2,9 @@
 //!
 //! Balancers need none of this, so it is not part of [`Backend`], of which each table holds a copy.
 
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use serde::{Deserialize, Serialize};
 
 use super::Backend;
@@ -24,6 +27,20 @@ impl EntryOwner {
     }
 }
 
+/// The person or tool that has given an order, and the time in milliseconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Author {
+    pub(crate) who: String,
+    pub(crate) at_ms: u64,
+}
+
+impl Author {
+    /// A time that is out of range counts as 1970.
+    pub(crate) fn time(&self) -> SystemTime {
+        UNIX_EPOCH.checked_add(Duration::from_millis(self.at_ms)).unwrap_or(UNIX_EPOCH)
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Listing {
     /// The entry with its declared weight.
@@ -31,6 +48,9 @@ pub(crate) struct Listing {
     /// The weight of `phalanx weight`, which outranks the declared one.
     pub(crate) operator_weight: Option<u32>,
     pub(crate) owner: EntryOwner,
+    /// The authors of `disabled` and of `operator_weight`, if a command has set them. Each merges with its field.
+    pub(crate) disabled_by: Option<Box<Author>>,
+    pub(crate) weight_by: Option<Box<Author>>,
 }
 
 impl From<Backend> for Listing {
@@ -51,6 +71,14 @@ impl Listing {
 
     pub(crate) fn is_off(&self) -> bool {
         self.entry.disabled.is_some() || self.weight() == Some(0)
+    }
+
+    /// The pools in which the entry gives the balancers a backend that may take requests.
+    pub(crate) fn served(&self) -> BTreeSet<&str> {
+        if self.entry.address.is_none() || self.is_off() {
+            return BTreeSet::new();
+        }
+        self.entry.pools().chain(self.entry.pool.is_none().then_some("")).collect()
     }
 
     /// The fields in which `other` differs.
@@ -108,10 +136,16 @@ impl EntryField {
             Self::Weight => to.weight = from.weight,
             Self::Zone => to.zone.clone_from(&from.zone),
             Self::Pool => (to.pool, to.other_pools) = (from.pool.clone(), from.other_pools.clone()),
-            Self::Disabled => to.disabled.clone_from(&from.disabled),
+            Self::Disabled => {
+                to.disabled.clone_from(&from.disabled);
+                target.disabled_by.clone_from(&source.disabled_by);
+            }
             Self::BelowFloor => to.below_floor = from.below_floor,
             Self::Labels => to.labels.clone_from(&from.labels),
-            Self::OperatorWeight => target.operator_weight = source.operator_weight,
+            Self::OperatorWeight => {
+                target.operator_weight = source.operator_weight;
+                target.weight_by.clone_from(&source.weight_by);
+            }
             Self::Owner => target.owner.clone_from(&source.owner),
         }
     }

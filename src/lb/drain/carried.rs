@@ -40,6 +40,9 @@ pub(crate) struct Locals {
     pub(crate) decides_first: AtomicBool,
     /// The drains that this node does not obey, each with the reason.
     holds: Views<String>,
+    /// The ids of the orders that are on this node's disk, or the reason why none gets there. `None` if the node keeps no
+    /// records there.
+    saved: RwLock<Option<Result<BTreeSet<String>, String>>>,
 }
 
 impl Locals {
@@ -168,6 +171,20 @@ impl Locals {
         balancers.iter().find_map(|(name, view)| Some(format!("{name}: {}", notes(view).get(target)?)))
     }
 
+    #[cfg(feature = "control")]
+    pub(in crate::lb) fn set_saved(&self, saved: Option<Result<BTreeSet<String>, String>>) {
+        *write(&self.saved) = saved;
+    }
+
+    /// The answer on an order by the disk alone. After a power cut, an order that is not there would be gone.
+    fn answer_of_disk(&self, order: &str) -> DrainAnswer {
+        match &*read(&self.saved) {
+            Some(Ok(saved)) if !saved.contains(order) => DrainAnswer::Open { count: 0, why: None },
+            Some(Err(fault)) => DrainAnswer::Unknown { because: fault.clone() },
+            _ => DrainAnswer::Drained,
+        }
+    }
+
     /// The load on a target, as far as it bears on the order with this id.
     pub(super) fn stand(&self, target: &str, order: &str) -> LocalLoad {
         let program = self.program.counted(target);
@@ -184,6 +201,7 @@ impl Locals {
             });
         if let Some(answer) = answers.chain(of_program).reduce(DrainAnswer::and) {
             let counts = balancers.values().filter_map(|balancer| Some(balancer.carried.get(target)?.open));
+            let answer = answer.and(self.answer_of_disk(order));
             return LocalLoad::Has { open: counts.chain(program).sum(), answer };
         }
         if !balancers.is_empty() {

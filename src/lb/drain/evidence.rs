@@ -134,6 +134,9 @@ pub struct PoolServer {
     pub host: Option<String>,
     /// DNS decides which machine has this name, so only the address identifies it.
     pub is_dynamic: bool,
+    /// The weight that the balancer uses, if it says so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub weight: Option<u32>,
 }
 
 impl PoolServer {
@@ -161,6 +164,62 @@ impl PoolServer {
     }
 }
 
+/// The kind of reason for which a balancer sends a backend no requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum UnusedCause {
+    /// The backend fails its checks, awaits its first, or has no place at the balancer.
+    Failing,
+    /// The fleet wants the backend used, and the balancer is about to follow.
+    Pending,
+    /// The backend takes over only when no other is left.
+    Backup,
+    /// The balancer's configuration or its operator keeps the backend out.
+    #[serde(other)]
+    SetAside,
+}
+
+impl fmt::Display for UnusedCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Failing => "failing",
+            Self::Pending => "pending",
+            Self::Backup => "backup",
+            Self::SetAside => "set-aside",
+        })
+    }
+}
+
+/// The reason why a balancer sends a backend no requests in one pool, although no order says so.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Unused {
+    /// The pool; empty if the backend is in none.
+    pub pool: String,
+    /// The cause, for programs.
+    pub cause: UnusedCause,
+    /// The explanation, for people. It goes to all nodes whenever it changes, so it should have no counts or times.
+    pub why: String,
+    /// The balancer uses the backend in another pool, as with a replica that takes reads and no writes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_used_elsewhere: bool,
+}
+
+impl Unused {
+    /// Creates a reason for a backend that is used in no other pool.
+    #[must_use]
+    pub fn new(pool: impl Into<String>, cause: UnusedCause, why: impl Into<String>) -> Self {
+        Self { pool: pool.into(), cause, why: why.into(), is_used_elsewhere: false }
+    }
+
+    /// The reason at a balancer that obeys an order, which may have ended meanwhile.
+    #[must_use]
+    pub fn by_order() -> Self {
+        Self::new("", UnusedCause::Pending, "an order keeps it out")
+    }
+}
+
 /// The last known state of one of a node's balancers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -174,6 +233,9 @@ pub struct BalancerView {
     /// The backends that the balancer cannot use although the fleet has them ready, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unusable: BTreeMap<String, String>,
+    /// The pools in which each backend gets no requests. The [floor](crate::lb::FloorRules) does not count it there.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unused: BTreeMap<String, Vec<Unused>>,
     /// The draining backends of which the balancer cannot tell whether they get requests, each with the cause.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unknown: BTreeMap<String, String>,
@@ -196,10 +258,10 @@ pub struct BalancerView {
     /// The names of the backends in each pool of the balancer's own configuration.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<String, Vec<String>>,
-    /// The balancer's servers. Like `pools`, they are not sent to other nodes with the rest.
-    #[serde(skip)]
+    /// The balancer's servers. Other nodes get them only up to a few thousand.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<PoolServer>,
-    /// The pools from which the balancer can take backends; `None` if that is not known.
+    /// The pools from which the balancer can take backends; `None` if that is not known. They are not sent to other nodes.
     #[serde(skip)]
     pub pools: Option<BTreeSet<String>>,
     /// The [ids](super::Order::id) of the latest orders that were known before the balancer was read. The report confirms
@@ -256,6 +318,8 @@ impl BalancerView {
                 notes.extend(new.remove_entry(name));
             }
         }
+        self.unused.retain(|name, _| !part.carried.contains_key(name));
+        self.unused.extend(part.unused);
         self.carried.extend(part.carried);
     }
 

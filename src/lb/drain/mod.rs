@@ -17,7 +17,9 @@ use std::time::{Duration, SystemTime};
 use futures_core::Stream as _;
 use serde::{Deserialize, Serialize};
 
-pub use self::evidence::{BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer};
+pub use self::evidence::{
+    BalancerCondition, BalancerStatus, BalancerView, Carried, DrainAnswer, PoolServer, Unused, UnusedCause,
+};
 pub(crate) use self::orders::{Drained, Progress};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use self::orders::{key_of, name_of};
@@ -193,7 +195,7 @@ pub struct NodeProgress {
 pub struct DrainView {
     /// The overall state.
     pub state: DrainState,
-    /// The orders in force, the latest last. More than one only if they were given at the same time.
+    /// The orders in force, the latest last. The commands keep one for each author and reason.
     pub orders: Vec<Order>,
     /// The open connections left, of all nodes.
     pub open: u64,
@@ -292,6 +294,11 @@ impl Drains {
     /// is not between 1 ms and 366 days; [`Error::Forbidden`].
     pub fn start(&self, target: impl AsRef<str>, drain: Drain) -> Result<Order, Error> {
         let target = target.as_ref();
+        self.replace(target, drain, &self.0.table.look(|logic| logic.keys(target)))
+    }
+
+    /// Gives an order in place of those with these keys. The target's other orders stay.
+    pub(crate) fn replace(&self, target: &str, drain: Drain, old: &[String]) -> Result<Order, Error> {
         check::key_within(target, TARGET_LEN_MAX)?;
         drain.check()?;
         let value = Value::encode(&drain)?;
@@ -303,9 +310,9 @@ impl Drains {
         let options = Options { ttl: drain.deadline.map(rest), urgent: true };
         let driver = self.sharing_driver()?;
         let id = orders::name_of((clock::entropy(), clock::entropy()));
-        let (key, old) = (orders::key_of(target, &id), self.0.table.look(|logic| logic.keys(target)));
+        let key = orders::key_of(target, &id);
         let write =
-            |protocol: &mut Core, now| protocol.replace(&StateType::DRAIN, &old, (&key, value), options, now);
+            |protocol: &mut Core, now| protocol.replace(&StateType::DRAIN, old, (&key, value), options, now);
         // The feeder must not apply later changes before this write is noted. Readers stay unblocked, since the core
         // may wait for a signing key; the core never waits for a table.
         let pause_feeder = self.0.table.pause_feeder();
@@ -313,7 +320,7 @@ impl Drains {
         // Add before removing, so that the target is never active in between.
         self.0.table.act(|logic, now, changes| {
             logic.put_order(&written, now, changes);
-            for key in &old {
+            for key in old {
                 logic.take_back(key, changes);
             }
         });

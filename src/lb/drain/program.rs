@@ -111,7 +111,7 @@ impl ProgramLoad {
     }
 
     /// The number of open requests; `None` if the target has no counter.
-    pub(super) fn counted(&self, target: &str) -> Option<u64> {
+    pub(in crate::lb) fn counted(&self, target: &str) -> Option<u64> {
         self.counts.look(target, |count| count.map(|count| count.open.load(SeqCst)))
     }
 

@@ -49,6 +49,7 @@ impl Balancer {
     /// Replaces all that was reported of the balancer, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
         if self.fleet.drains.locals().replace(&self.name, view) {
+            self.fleet.note_unused();
             self.fleet.drains.note_locals(None);
         }
     }
@@ -56,6 +57,7 @@ impl Balancer {
     /// Replaces the load and the notes of the backends in `part.carried`. The rest of the last report stays.
     pub fn report_part(&self, part: BalancerView) {
         self.fleet.drains.locals().amend(&self.name, part);
+        self.fleet.note_unused();
         self.fleet.drains.note_locals(None);
     }
 
@@ -144,6 +146,7 @@ impl Drop for Balancer {
     fn drop(&mut self) {
         self.fleet.configure(&self.name, BTreeMap::new());
         self.fleet.drains.locals().remove(&self.name);
+        self.fleet.note_unused();
         self.fleet.drains.note_locals(None);
     }
 }

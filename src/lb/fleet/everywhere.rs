@@ -1,34 +1,44 @@
 //! Queries other nodes for what is not replicated: the load and the servers of their balancers, and the margins of their pools.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::task::JoinSet;
 
 use super::{Fleet, Inner, recount::COUNTS_WITHIN};
-use crate::lb::{BalancerView, PoolMargin, PoolServer, live_nodes::has_tables, steering::Taken};
+use crate::lb::{BalancerView, external::UnusedCause, live_nodes::has_tables, steering::Taken};
 use crate::{
-    Cluster, DirectFault, Error, NodeId, NodeStatus, Value, util::sync::lock, wire::limits::DIRECT_LEN_MAX,
+    Cluster, DirectFault, Error, NodeId, NodeStatus, Status, util::sync::lock, wire::limits::DIRECT_LEN_MAX,
 };
 
 const LOAD: &str = "phalanx.backends";
-const MARGINS: &str = "phalanx.margins";
-const SERVERS: &str = "phalanx.servers";
+/// The question for margins that 3d93a36e asks and answers. It cannot tell a removal from a drain.
+pub(super) const MARGINS: &str = "phalanx.margins";
+pub(super) const FLOOR: &str = "phalanx.floor";
+pub(super) const SERVERS: &str = "phalanx.servers";
 /// Extra time beyond the limit, for a loaded machine.
 const GRACE: Duration = Duration::from_secs(1);
+/// A balancer's servers are sent up to this number. They are for people, who see a few hundred at once.
+const SERVERS_MAX: usize = 2_000;
 /// The deepest nesting of an answer, which bounds the recursion of its decoder.
 const DEPTH_MAX: usize = 32;
 
-/// Encodes the reports as one message, without the pools' members if it is too long. A [`Value`] would hold only a few
+/// Encodes the reports as one message, without their details if it is too long. A [`Value`](crate::Value) would hold only a few
 /// thousand backends.
 fn encode_load(mut balancers: BTreeMap<String, BalancerView>) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+    for view in balancers.values_mut().filter(|view| view.servers.len() > SERVERS_MAX) {
+        view.servers.clear();
+    }
     let whole = rmp_serde::to_vec_named(&balancers)?;
     if whole.len() <= DIRECT_LEN_MAX {
         return Ok(whole);
     }
     for view in balancers.values_mut() {
         view.members.clear();
+        view.servers.clear();
+        view.unused.retain(|_, all| all.iter().any(|unused| unused.cause == UnusedCause::Pending));
     }
     rmp_serde::to_vec_named(&balancers)
 }
@@ -48,7 +58,10 @@ impl Inner {
     /// Registers the handlers for other nodes' queries.
     pub(super) fn answer_queries(self: &Arc<Self>, cluster: &Cluster) -> Result<(), Error> {
         self.answer_load(cluster)?;
-        self.answer(cluster, MARGINS, |fleet, taken: Vec<Taken>| fleet.margins_of(&taken, false))?;
+        self.answer(cluster, MARGINS, |fleet, taken: Vec<Taken>| fleet.margins_at_balancers(&taken, &[]))?;
+        self.answer(cluster, FLOOR, |fleet, (taken, removed): (Vec<Taken>, Vec<Taken>)| {
+            fleet.margins_at_balancers(&taken, &removed)
+        })?;
         self.answer(cluster, SERVERS, |fleet, words: Vec<String>| fleet.0.drains.locals().servers(&words))
     }
 
@@ -76,9 +89,10 @@ impl Inner {
         answer: fn(Fleet, Q) -> A,
     ) -> Result<(), Error> {
         let fleet = Arc::downgrade(self);
-        let subscription = cluster.on_value(channel, move |_, query| {
-            let answered = fleet.upgrade().map(|fleet| answer(Fleet(fleet), query));
-            async move { Ok(answered.unwrap_or_default()) }
+        let subscription = cluster.on_message(channel, move |_, query| {
+            let answered =
+                decode(&query).map(|query| fleet.upgrade().map(|fleet| answer(Fleet(fleet), query)));
+            async move { Ok(rmp_serde::to_vec_named(&answered?.unwrap_or_default())?) }
         })?;
         lock(&self.subscriptions).push(subscription);
         Ok(())
@@ -108,39 +122,32 @@ impl Fleet {
         &self,
         limit: Duration,
     ) -> Result<BTreeMap<NodeId, Result<BTreeMap<String, BalancerView>, Error>>, Error> {
-        self.ask_all(LOAD, &(), limit).await
+        let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
+        let mut nodes = driver.presences(has_tables).ok_or(Error::NotRunning)?;
+        nodes.retain(|(_, presence, _)| !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left));
+        let answers =
+            self.ask_each(LOAD, &(), nodes.into_iter().map(|(node, ..)| (node, limit)).collect()).await;
+        if answers.is_empty() && driver.status() != Status::Running {
+            Err(Error::NotRunning)
+        } else {
+            Ok(answers)
+        }
     }
 
-    /// Asks every node for the [margins](Self::margins) of backends.
-    #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket asks"))]
-    pub(crate) async fn margins_everywhere(&self, taken: &[Taken], limit: Duration) -> Vec<PoolMargin> {
-        let answers = self.ask_all::<Vec<PoolMargin>>(MARGINS, &taken, limit).await.unwrap_or_default();
-        answers.into_values().flatten().flatten().collect()
-    }
-
-    /// Asks every node for the servers that these words mean, with all others of the same names.
-    #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket asks"))]
-    pub(crate) async fn servers_everywhere(&self, words: &[String], limit: Duration) -> BTreeSet<PoolServer> {
-        let answers = self.ask_all::<Vec<PoolServer>>(SERVERS, &words, limit).await.unwrap_or_default();
-        answers.into_values().flatten().flatten().collect()
-    }
-
-    async fn ask_all<A: DeserializeOwned + Send + 'static>(
+    /// Asks some nodes, each with its time limit. Has no entries once the node has stopped.
+    pub(super) async fn ask_each<A: DeserializeOwned + Send + 'static>(
         &self,
         channel: &'static str,
         question: &impl Serialize,
-        limit: Duration,
-    ) -> Result<BTreeMap<NodeId, Result<A, Error>>, Error> {
-        let question = Value::encode(question)?.into_bytes();
-        let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
-        let nodes = driver.presences(has_tables).ok_or(Error::NotRunning)?.into_iter();
-        let nodes =
-            nodes.filter(|(_, presence, _)| !matches!(presence.status, NodeStatus::Dead | NodeStatus::Left));
-        let nodes: Vec<_> = nodes.map(|(node, ..)| node).collect();
+        nodes: Vec<(NodeId, Duration)>,
+    ) -> BTreeMap<NodeId, Result<A, Error>> {
+        let longest = nodes.iter().map(|(_, limit)| *limit).max();
+        let Some((driver, longest)) = self.0.steering.driver().zip(longest) else { return BTreeMap::new() };
+        let question = Bytes::from(rmp_serde::to_vec_named(question).expect("names can be encoded"));
         let asked = Arc::clone(&driver);
         let asking = async move {
             let mut asking = JoinSet::new();
-            for node in nodes {
+            for (node, limit) in nodes {
                 let (driver, question) = (Arc::clone(&asked), question.clone());
                 asking.spawn(async move {
                     // Every order would otherwise wait the whole limit for an answer that cannot come.
@@ -155,7 +162,7 @@ impl Fleet {
             asking.join_all().await.into_iter().collect()
         };
         // Each request has its own limit; this one is a backstop.
-        driver.within(limit + GRACE, asking).await?.ok_or(Error::NotRunning)
+        driver.within(longest + GRACE, asking).await.ok().flatten().unwrap_or_default()
     }
 }
 

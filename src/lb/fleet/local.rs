@@ -3,13 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, atomic::Ordering::SeqCst};
+use std::time::Duration;
 
 use super::{Fleet, Inner};
 use crate::driver::Core;
 use crate::lb::drain::PROGRAM;
-use crate::lb::steering::{self, Fact, Pools, SIZE_MEMORY, Steering, Taken, WAIVER};
+use crate::lb::network;
+use crate::lb::steering::{BackendCounts, Fact, Pools, Steering, Taken, WAIVER};
 use crate::lb::{Backend, BalancerCondition, BalancerStatus, BalancerView, Evidence, PoolMargin, PoolMember};
 use crate::{Error, Options, StateType, Value};
+
+/// A node that is cut off for longer misses the waiver, and keeps a pool's last backend until that fails its checks.
+const WAIVER_LASTS: Duration = Duration::from_secs(600);
 
 impl Fleet {
     /// The shared list as this node follows it, by name. Unlike [`Backends::all`](crate::lb::Backends::all), it keeps a
@@ -45,17 +50,52 @@ impl Fleet {
     /// backend is in no pool, or is out of use by an order already.
     #[must_use]
     pub fn margins(&self, name: impl AsRef<str>) -> Vec<PoolMargin> {
-        self.margins_of(&[(name.as_ref().into(), None)], false)
+        self.margins_of(&[(name.as_ref().into(), None)], &[])
     }
 
-    pub(crate) fn margins_of(&self, taken: &[Taken], is_removal: bool) -> Vec<PoolMargin> {
-        self.0.steering.look(|steering| steering.margins_of(taken, is_removal))
+    /// The margins after some backends are taken out and others are removed, each from one pool or from all.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn margins_of(
+        &self,
+        taken: &[(String, Option<String>)],
+        removed: &[(String, Option<String>)],
+    ) -> Vec<PoolMargin> {
+        self.0.steering.look(|steering| steering.margins_of(taken, removed))
+    }
+
+    /// The margins of those pools that a balancer of this node has.
+    pub(super) fn margins_at_balancers(&self, taken: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
+        if self.0.local.has_no_balancer {
+            return Vec::new();
+        }
+        let lacking = self.lacking_pools();
+        let mut margins = self.margins_of(taken, removed);
+        margins.retain(|margin| !lacking.contains(&margin.pool));
+        margins
+    }
+
+    /// The listed pools that no balancer of this node has. A program may use any.
+    pub(super) fn lacking_pools(&self) -> BTreeSet<String> {
+        if self.0.local.is_program {
+            return BTreeSet::new();
+        }
+        let mut lacking = BTreeSet::new();
+        self.0.steering.look(|steering| {
+            let listed = steering.pools.iter().filter(|(_, pool)| pool.unlisted == BackendCounts::default());
+            lacking.extend(listed.map(|(name, _)| name.clone()).filter(|name| !name.is_empty()));
+        });
+        let mut all = self.0.drains.locals().each(|view| view.pools.clone()).into_values();
+        all.try_fold(lacking, |lacking, pools| Some(&lacking - &pools?)).unwrap_or_default()
     }
 
     /// The last report of each balancer of this node, by name. The program's own requests are listed under `program`.
     #[must_use]
     pub fn balancers(&self) -> BTreeMap<String, BalancerView> {
         let mut all = self.0.drains.locals().all();
+        if let Some(program) = all.get_mut(PROGRAM) {
+            self.add_unused_of_program(program);
+        }
         for view in all.values_mut() {
             view.fault = view.fault.take().or_else(|| self.own_status());
         }
@@ -64,7 +104,7 @@ impl Fleet {
 
     /// The status of each external balancer of this node, and the pools that it can use.
     #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket asks"))]
-    pub(crate) fn balancer_statuses(&self) -> BTreeMap<String, (BalancerStatus, Option<BTreeSet<String>>)> {
+    pub(super) fn balancer_statuses(&self) -> BTreeMap<String, (BalancerStatus, Option<BTreeSet<String>>)> {
         let own = self.own_status();
         let status = |view: &BalancerView| {
             own.clone().filter(|_| view.fault.is_none()).unwrap_or_else(|| view.status())
@@ -83,13 +123,21 @@ impl Fleet {
     #[doc(hidden)]
     #[must_use]
     pub fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
-        self.0.steering.look(Steering::pool_sizes)
+        self.0.steering.look(|steering| {
+            steering
+                .pool_sizes()
+                .map(|(pool, size)| (pool.clone(), (size, steering.in_use(pool).count())))
+                .collect()
+        })
     }
 
     /// The pools that have backends, but none that takes requests at this node.
     #[must_use]
     pub fn empty_pools(&self) -> Vec<String> {
-        self.pool_sizes().into_iter().filter(|(_, (_, ready))| *ready == 0).map(|(pool, _)| pool).collect()
+        self.0.steering.look(|steering| {
+            let pools = steering.pool_sizes().map(|(pool, _)| pool);
+            pools.filter(|pool| steering.in_use(pool).next().is_none()).cloned().collect()
+        })
     }
 
     /// Removes a backend from the shared list, and tells all nodes to obey that even below their floor. Returns whether
@@ -105,8 +153,7 @@ impl Fleet {
     /// Lets a backend leave its pool at all nodes, even below their floor.
     pub(crate) fn waive_floor(&self, name: &str) -> Result<(), Error> {
         let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
-        // No removal is held for longer than its pool's size is remembered.
-        let (value, options) = (Value::encode(&true)?, Options { ttl: Some(SIZE_MEMORY), urgent: true });
+        let (value, options) = (Value::encode(&true)?, Options { ttl: Some(WAIVER_LASTS), urgent: true });
         let write =
             |core: &mut Core, now| core.broadcast(&StateType::shared(WAIVER), name, value, options, now);
         driver.command(write).ok_or(Error::NotRunning)??;
@@ -119,7 +166,7 @@ impl Fleet {
     pub fn allowed_addresses(&self, name: impl AsRef<str>, resolved: &[SocketAddr]) -> Vec<SocketAddr> {
         let networks = &self.0.local.networks;
         let allowed: Vec<_> =
-            resolved.iter().copied().filter(|at| steering::allows(networks, at.ip())).collect();
+            resolved.iter().copied().filter(|at| network::allows(networks, at.ip())).collect();
         if !networks.is_empty() {
             let (name, outside) =
                 (Arc::from(name.as_ref()), resolved.first().copied().filter(|_| allowed.is_empty()));
@@ -169,13 +216,6 @@ impl Fleet {
     #[must_use]
     pub fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
         self.0.steering.look(|steering| steering.excluded_by_health(pool, servers))
-    }
-
-    /// The backends that a balancer of this node cannot use although they are ready.
-    #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket asks"))]
-    pub(crate) fn unusable(&self) -> Vec<String> {
-        let names = |view: &BalancerView| view.unusable.keys().cloned().collect::<Vec<_>>();
-        self.0.drains.locals().each(names).into_values().flatten().collect()
     }
 }
 

@@ -3,21 +3,35 @@
 //! `views` combines the tables, and `readiness` says whether they can be trusted. `gate` and `requests` serve the request
 //! path. `pools` feeds the program's pools, for which `names` resolves host names. `balancer` reports an external balancer's
 //! load, `everywhere` queries it, and `recount` has balancers count for such a query. `local` has the floor, freezing and the
-//! allowed networks, and `memory_file` saves their state. `succession` keeps drains true through an upgrade.
+//! allowed networks, and `memory_file` saves their state. `unused` has the backends that get no requests here. `record` tells
+//! the other nodes of those and of the floors, `records` reads theirs, and `margins` tests an order against all of them.
+//! `shares` says what a weight comes to. `saving` keeps a drain unconfirmed until it is on the disk, and `succession` keeps
+//! drains true through an upgrade.
 
 mod balancer;
 mod everywhere;
 mod gate;
 mod local;
+#[cfg(feature = "control")]
+mod margins;
 mod memory_file;
 #[cfg_attr(not(feature = "agent"), allow(unreachable_pub, reason = "only the agent is outside the crate"))]
 mod names;
 mod pools;
 mod readiness;
+#[cfg(feature = "control")]
+mod record;
+#[cfg(feature = "control")]
+mod records;
 mod recount;
 mod requests;
+#[cfg(feature = "control")]
+mod saving;
+#[cfg(feature = "control")]
+mod shares;
 #[cfg(unix)]
 mod succession;
+mod unused;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +48,11 @@ pub use self::{
     recount::{LoadQueries, LoadQuery},
     requests::Open,
     views::{BackendState, BackendView},
+};
+#[cfg(feature = "control")]
+pub(crate) use self::{
+    margins::PoolChange,
+    records::{BalancerRecords, MemberRecord},
 };
 use self::{memory_file::MemoryFile, pools::HostResolver, recount::OnDemand, views::FleetViews};
 use super::live_nodes::has_tables;
@@ -91,6 +110,9 @@ pub struct FleetRules {
     /// and does not steer by saved state. Not stable API.
     #[doc(hidden)]
     pub is_agent: bool,
+    /// The agent has no balancer. It holds no order, and shows what the balancers report. Not stable API.
+    #[doc(hidden)]
+    pub has_no_balancer: bool,
 }
 
 impl Default for FleetRules {
@@ -106,6 +128,7 @@ impl Default for FleetRules {
             observe: false,
             memory_file: None,
             is_agent: false,
+            has_no_balancer: false,
         }
     }
 }
@@ -168,6 +191,7 @@ struct Inner {
     local: SteeringRules,
     memory: Option<Arc<MemoryFile>>,
     on_demand: OnDemand,
+    unused: Mutex<unused::UnusedSeats>,
     names: OnceLock<Names>,
     resolver: Mutex<HostResolver>,
     #[cfg(unix)]
@@ -212,6 +236,7 @@ impl Fleet {
             first_check: rules.first_check,
             observe: rules.observe,
             is_program: !rules.is_agent,
+            has_no_balancer: rules.has_no_balancer,
         };
         let health = HealthTable::attach_with(cluster, rules.health)?;
         let circuits = CircuitBreakers::attach_with(cluster, rules.circuits)?;
@@ -234,6 +259,7 @@ impl Fleet {
             local,
             memory,
             on_demand: OnDemand::default(),
+            unused: Mutex::default(),
             names: OnceLock::new(),
             resolver: Mutex::default(),
             #[cfg(unix)]

@@ -417,11 +417,12 @@ impl FleetViews {
         let is_drained = self.is_drained(&view.name, steered);
         match (&view.drain, &held) {
             (Some(drain), _) if is_drained => {
-                let order = drain.orders.last();
-                let why = order.map(|order| reason(&order.drain.why, &order.drain.who)).unwrap_or_default();
+                let reasons = drain.orders.iter().map(|order| reason(&order.drain.why, &order.drain.who));
+                let mut reasons: Vec<_> = reasons.filter(|reason| !reason.is_empty()).collect();
+                reasons.dedup();
                 let is_complete = drain.state == DrainState::Drained;
                 let state = if is_complete { BackendState::Drained } else { BackendState::Draining };
-                return (state, why, order.map(|order| order.given_at));
+                return (state, reasons.join("; "), drain.orders.iter().map(|order| order.given_at).min());
             }
             // A frozen node keeps a drain that has ended, and a replaced process has no order for a relayed one.
             (None, held) if is_drained && (held.is_some() || !steered.is_drained) => {

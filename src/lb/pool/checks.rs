@@ -1,7 +1,7 @@
 //! Runs a program's health check for each backend of a pool, with a time limit.
 
 use std::collections::BTreeMap;
-use std::{net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
+use std::{any::Any, fmt, io, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
 
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
@@ -87,7 +87,7 @@ impl PoolChecks {
         let mut first = None;
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
             let found = timeout(self.every, (self.probe)(address)).await;
-            let mut health = found.unwrap_or_else(|_| Health::timed_out(self.every));
+            let mut health = found.unwrap_or_else(|_| hung(self.every));
             health.address = Some(address);
             if health.status == HealthStatus::Healthy {
                 return health;
@@ -98,4 +98,24 @@ impl PoolChecks {
         let reason = "this node cannot check it: its name resolves to no address that may be used";
         first.unwrap_or_else(|| Health::new(HealthStatus::Unknown, reason))
     }
+}
+
+/// The report on a check that has ended.
+pub(super) fn judged<T, E: fmt::Display + 'static>(result: Result<T, E>) -> Health {
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
+
+    let error = result.as_ref().err().and_then(|error| (error as &dyn Any).downcast_ref::<io::Error>());
+    let is_unreachable = matches!(
+        error.map(io::Error::kind),
+        Some(ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut)
+    );
+    let mut health = Health::of(result);
+    health.is_unreachable = is_unreachable;
+    health
+}
+
+fn hung(limit: Duration) -> Health {
+    let mut health = Health::timed_out(limit);
+    health.is_unreachable = true;
+    health
 }

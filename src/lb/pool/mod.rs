@@ -29,7 +29,7 @@ use self::{
     roster::{PickScope, PoolRoster},
 };
 pub use self::{no_backend::NoBackend, slot::Picked};
-use super::{Backend, Fleet, Health};
+use super::{Backend, Fleet};
 use crate::{Error, util::shown};
 
 /// The interval at which `wait_ready` looks.
@@ -161,6 +161,9 @@ impl Pool {
     /// has not ended after `interval` has failed. Three failures mark a backend down, and two successes up. The first
     /// result for a backend counts at once. At most 256 checks run at a time.
     ///
+    /// Below the pool's floor, only the backends stay out whose check has hung, or has failed with an [`std::io::Error`]
+    /// that says that there was no connection.
+    ///
     /// # Panics
     /// If the future is polled outside a tokio runtime with timers.
     ///
@@ -178,11 +181,11 @@ impl Pool {
     where
         C: Fn(SocketAddr) -> F + Send + Sync + 'static,
         F: Future<Output = Result<T, E>> + Send + 'static,
-        E: fmt::Display,
+        E: fmt::Display + 'static,
     {
         let probe: Box<Probe> = Box::new(move |address| {
             let checking = check(address);
-            Box::pin(async move { Health::of(checking.await) })
+            Box::pin(async move { checks::judged(checking.await) })
         });
         PoolChecks::new(self.fleet.clone(), Arc::clone(&self.roster), interval, probe).run()
     }

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 
+use super::floor::{Evidence, SeatState};
 use crate::NodeId;
 use crate::lb::{Backend, CircuitState, CircuitView, DrainView, HealthStatus, HealthView};
 
@@ -15,6 +16,8 @@ pub(crate) enum Fact {
     Circuit(Results),
     /// An address outside the networks, if its host name resolves to no other.
     Resolved(Option<SocketAddr>),
+    /// The pools in which a balancer of this node does not use it, although no order says so.
+    Unused(Vec<(String, SeatState)>),
 }
 
 /// A result of health checks or circuit breakers, for the fleet and at this node.
@@ -22,11 +25,20 @@ pub(crate) enum Fact {
 pub(crate) struct Results {
     pub(super) fleet: HealthStatus,
     pub(super) own: HealthStatus,
+    /// This node cannot connect to the backend.
+    pub(super) is_unreachable: bool,
 }
 
 impl Results {
-    pub(super) fn failures(self) -> (bool, bool) {
-        (self.fleet == HealthStatus::Unhealthy, self.own == HealthStatus::Unhealthy)
+    /// The evidence of these results. A backend that `is_new` fails in every respect.
+    pub(super) fn evidence(self, is_new: bool) -> Evidence {
+        let fails_here = self.own == HealthStatus::Unhealthy;
+        Evidence {
+            is_ordered: false,
+            fails_for_fleet: is_new || self.fleet == HealthStatus::Unhealthy,
+            fails_here: is_new || fails_here,
+            is_unreachable: is_new || (fails_here && self.is_unreachable),
+        }
     }
 }
 
@@ -44,6 +56,7 @@ impl Fact {
         Self::Health(Results {
             fleet: view.verdict,
             own: own.map(|own| own.health.status).unwrap_or_default(),
+            is_unreachable: own.is_some_and(|own| own.health.is_unreachable),
         })
     }
 
@@ -54,7 +67,7 @@ impl Fact {
         let is_own =
             view.opinions.iter().any(|it| it.node == *me && it.breaker.state != CircuitState::Closed);
         let own = if is_own { HealthStatus::Unhealthy } else { HealthStatus::Unknown };
-        Self::Circuit(Results { fleet: HealthStatus::Unhealthy, own })
+        Self::Circuit(Results { fleet: HealthStatus::Unhealthy, own, is_unreachable: is_own })
     }
 
     pub(crate) fn of_drain(view: Option<&DrainView>) -> Self {

@@ -1,9 +1,10 @@
-//! The floor of a pool, and the rule that decides whose health results a node follows.
+//! The floor of a pool, its test of an order, and the rule that decides whose health results a node follows.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
-use serde::{Deserialize, Deserializer, de};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
+use super::PoolMargin;
 use crate::lb::check;
 use crate::{Error, util::shown};
 
@@ -44,7 +45,7 @@ impl MinReady {
         size.saturating_mul(self.percent.into()).div_ceil(100).max(self.count).min(size)
     }
 
-    fn is_on(self) -> bool {
+    pub(super) fn is_on(self) -> bool {
         self.of(1) > 0
     }
 }
@@ -60,6 +61,15 @@ impl FromStr for MinReady {
             None => text.trim().parse().ok().map(Self::count),
         };
         parsed.ok_or_else(|| check::refused("min-ready", shown::quoted(text), &format!("use {FORMS}")))
+    }
+}
+
+impl Serialize for MinReady {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.percent {
+            0 => self.count.serialize(serializer),
+            percent => serializer.collect_str(&format_args!("{}%", percent.min(100))),
+        }
     }
 }
 
@@ -104,21 +114,22 @@ impl<'de> Deserialize<'de> for MinReady {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FloorRules {
-    /// The floor against other nodes' checks and circuits. If they would leave less, this node checks the pool itself
-    /// and follows only its own results. If those leave nothing, it uses every backend that no order excludes.
+    /// The floor against checks and circuits. If the fleet's would leave less, this node checks the pool itself and
+    /// follows only its own results. If those leave less too, it uses every backend to which it can connect.
     ///
     /// Default: [`MinReady::NONE`]. A [`Pool`](crate::lb::Pool) then has a floor of half. In any other pool with a name,
     /// this node follows its own results once other nodes' would leave no backend.
     pub health: MinReady,
-    /// The floor against drains, disabled backends, weights of 0 and removals. An order that would leave less is held
-    /// until there is room, unless it was given below the floor. Default: off.
+    /// The floor against drains, disabled backends and weights of 0. An order that would leave fewer working backends is
+    /// held until there is room, unless it was given below the floor. A removal is held only if it would leave none.
+    /// Default: off.
     pub orders: MinReady,
     /// Both floors of single pools, by name. [`MinReady::NONE`] here switches every floor of that pool off.
     pub pools: BTreeMap<String, MinReady>,
 }
 
 impl FloorRules {
-    pub(super) fn for_orders(&self, pool: &str) -> MinReady {
+    pub(in crate::lb) fn for_orders(&self, pool: &str) -> MinReady {
         self.pools.get(pool).copied().unwrap_or(self.orders)
     }
 
@@ -132,7 +143,68 @@ impl FloorRules {
     }
 }
 
-/// The bound on other nodes' checks and circuits in a pool.
+/// The backends of a pool at one node, or those of them that an order takes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct BackendCounts {
+    /// The backends other than backups.
+    pub(crate) size: usize,
+    /// The backends that no order excludes.
+    pub(crate) allowed: usize,
+    pub(crate) working: usize,
+    pub(crate) backups: usize,
+}
+
+/// A backend's part in a pool's [`BackendCounts`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SeatState {
+    /// The node would send it a request now, and its last check there has not failed.
+    Working,
+    /// It takes over once no other works.
+    Backup,
+    /// It does not work, although no order excludes it.
+    Idle,
+    Ordered,
+}
+
+impl BackendCounts {
+    /// Adds a backend with a `step` of 1, and removes it with -1.
+    pub(crate) fn count(&mut self, state: SeatState, step: isize) {
+        count(&mut self.size, state != SeatState::Backup, step);
+        count(&mut self.allowed, state != SeatState::Ordered, step);
+        count(&mut self.working, state == SeatState::Working, step);
+        count(&mut self.backups, state == SeatState::Backup, step);
+    }
+
+    /// The backends that would work without those that are `taken`. HAProxy uses only one backup, unless told otherwise.
+    fn remaining(self, taken: Self) -> usize {
+        match self.working.saturating_sub(taken.working) {
+            0 => usize::from(self.backups > taken.backups),
+            working => working,
+        }
+    }
+
+    /// Tests an order against the floor. Commands and balancers both decide by this.
+    pub(crate) fn margin(self, pool: &str, floor: MinReady, taken: Self) -> PoolMargin {
+        let floor = floor.of(self.size);
+        let remaining = self.remaining(taken);
+        let is_loss = remaining < self.remaining(Self::default());
+        PoolMargin {
+            pool: pool.into(),
+            size: self.size,
+            floor,
+            remaining,
+            crosses_floor: is_loss && remaining < floor,
+            is_last: remaining == 0 && (is_loss || taken.allowed == self.allowed),
+        }
+    }
+}
+
+pub(super) fn count(total: &mut usize, applies: bool, step: isize) {
+    *total = total.saturating_add_signed(step * isize::from(applies));
+}
+
+/// The bound on checks and circuits in a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HealthFloor {
     Of(MinReady),
@@ -144,6 +216,7 @@ pub(super) enum HealthFloor {
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "independent findings")]
 pub struct Evidence {
     /// An order excludes the backend.
     pub is_ordered: bool,
@@ -151,6 +224,8 @@ pub struct Evidence {
     pub fails_for_fleet: bool,
     /// This node's own check or breaker excludes it.
     pub fails_here: bool,
+    /// It is of no use even below the floor: this node cannot connect to it, or it has never passed a check.
+    pub is_unreachable: bool,
 }
 
 /// The source of the health results that a node follows in a pool.
@@ -159,14 +234,17 @@ pub(super) enum Trusted {
     #[default]
     Fleet,
     Own,
+    /// Only this node's failures to connect count.
+    Connections,
     Nobody,
 }
 
 impl Trusted {
-    pub(super) const fn excludes(self, fails_for_fleet: bool, fails_here: bool) -> bool {
+    pub(super) const fn excludes(self, evidence: Evidence) -> bool {
         match self {
-            Self::Fleet => fails_for_fleet,
-            Self::Own => fails_here,
+            Self::Fleet => evidence.fails_for_fleet,
+            Self::Own => evidence.fails_here,
+            Self::Connections => evidence.is_unreachable,
             Self::Nobody => false,
         }
     }
@@ -179,32 +257,36 @@ pub(super) struct Tally {
     allowed: usize,
     ready_for_fleet: usize,
     ready_here: usize,
+    reachable: usize,
 }
 
 impl Tally {
     /// Adds a backend with a `step` of 1, and removes it with -1.
     pub(super) fn count(&mut self, evidence: Evidence, step: isize) {
         let is_allowed = !evidence.is_ordered;
-        for (count, applies) in [
-            (&mut self.size, true),
-            (&mut self.allowed, is_allowed),
-            (&mut self.ready_for_fleet, is_allowed && !evidence.fails_for_fleet),
-            (&mut self.ready_here, is_allowed && !evidence.fails_here),
-        ] {
-            *count = count.saturating_add_signed(step * isize::from(applies));
-        }
+        count(&mut self.size, true, step);
+        count(&mut self.allowed, is_allowed, step);
+        count(&mut self.ready_for_fleet, is_allowed && !evidence.fails_for_fleet, step);
+        count(&mut self.ready_here, is_allowed && !evidence.fails_here, step);
+        count(&mut self.reachable, is_allowed && !evidence.is_unreachable, step);
     }
 
-    pub(super) fn trusted(self, floor: HealthFloor, is_frozen: bool) -> Trusted {
-        let leaves_enough = match floor {
+    /// `new` backends have never passed a check. They do not raise the floor.
+    pub(super) fn trusted(self, floor: HealthFloor, new: usize, is_frozen: bool) -> Trusted {
+        let needed = match floor {
             // Orders may already have left less than the floor; a verdict then may take nothing more.
-            HealthFloor::Of(floor) => self.ready_for_fleet >= floor.of(self.size).min(self.allowed),
-            HealthFloor::NoWorseThanAlone => self.ready_for_fleet > 0 || self.ready_here == 0,
+            HealthFloor::Of(floor) if floor.is_on() => {
+                floor.of(self.size.saturating_sub(new)).max(1).min(self.allowed)
+            }
+            HealthFloor::Of(_) => 0,
+            HealthFloor::NoWorseThanAlone => self.ready_here.min(1),
         };
-        if !is_frozen && leaves_enough {
+        if !is_frozen && self.ready_for_fleet >= needed {
             Trusted::Fleet
-        } else if self.ready_here > 0 {
+        } else if self.ready_here >= needed.max(1) {
             Trusted::Own
+        } else if self.reachable > 0 {
+            Trusted::Connections
         } else {
             Trusted::Nobody
         }

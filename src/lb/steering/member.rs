@@ -6,8 +6,11 @@ use std::{net::SocketAddr, sync::Arc, time::SystemTime};
 use serde::{Deserialize, Serialize};
 
 use super::fact::{DrainOrder, Results};
-use super::network::{self, IpNetwork};
-use super::{floor::Evidence, pool::PoolEntry};
+use super::{
+    floor::{Evidence, SeatState},
+    pool::PoolEntry,
+};
+use crate::lb::network::{self, IpNetwork};
 use crate::lb::{Backend, HealthStatus, live_nodes::Moment, small_map::SmallMap};
 
 /// A backend in a balancer's own configuration: see [`Balancer::report_pools`](crate::lb::Balancer::report_pools).
@@ -35,7 +38,11 @@ pub(super) struct Orders {
 
 impl Orders {
     pub(super) fn excludes(&self) -> bool {
-        self.is_drained || self.entry.as_ref().is_some_and(|entry| entry.off().is_some())
+        self.is_drained || self.is_off()
+    }
+
+    pub(super) fn is_off(&self) -> bool {
+        self.entry.as_ref().is_some_and(|entry| entry.off().is_some())
     }
 
     fn pools(&self) -> impl Iterator<Item = &str> {
@@ -71,13 +78,14 @@ pub(super) struct PoolBackend {
     pub(super) resolved_outside: Option<SocketAddr>,
     /// The pools in which this node's balancers have the backend configured, by pool and balancer.
     pub(super) configured: SmallMap<(String, String), PoolMember>,
+    pub(super) unused: Vec<(String, SeatState)>,
     pub(super) health: Results,
     pub(super) circuit: Results,
     /// The backend is new and has passed no check. From this time on it is used if nobody has checked it.
     pub(super) awaits_check: Option<Moment>,
     pub(super) obeyed: Orders,
-    /// The floor holds an order.
-    pub(super) is_held: bool,
+    /// The pool whose floor holds an order.
+    pub(super) held_by: Option<Box<str>>,
     /// The backend's current part in the counts of the pools.
     pub(super) seats: Box<[PoolEntry]>,
 }
@@ -128,11 +136,9 @@ impl PoolBackend {
 
     /// Whether the floor lets the orders pass in any case.
     pub(super) fn may_cross_floor(&self, wanted: &Orders) -> bool {
-        let is_off_below_floor = |entry: &Backend| entry.below_floor && entry.off().is_some();
-        let fails = self.health.failures() != (false, false);
         self.drain.is_some_and(|drain| drain.below_floor)
-            || wanted.entry.as_deref().is_some_and(is_off_below_floor)
-            || (self.leaves(wanted) && (self.is_waived || fails))
+            || (wanted.is_off() && wanted.entry.as_ref().is_some_and(|entry| entry.below_floor))
+            || (self.leaves(wanted) && self.is_waived)
     }
 
     pub(super) fn ordered_at(&self) -> SystemTime {
@@ -168,27 +174,55 @@ impl PoolBackend {
     }
 
     pub(super) fn evidence(&self) -> Evidence {
-        let ((down, down_here), (broken, broken_here)) = (self.health.failures(), self.circuit.failures());
-        let is_new = self.awaits_check.is_some();
+        let checks = self.health.evidence(self.awaits_check.is_some());
+        let circuit = self.circuit.evidence(false);
         Evidence {
             is_ordered: self.obeyed.excludes(),
-            fails_for_fleet: down || broken || is_new,
-            fails_here: down_here || broken_here || is_new,
+            fails_for_fleet: checks.fails_for_fleet || circuit.fails_for_fleet,
+            fails_here: checks.fails_here || circuit.fails_here,
+            is_unreachable: checks.is_unreachable || circuit.is_unreachable,
+        }
+    }
+
+    /// The result of a balancer's own checks in a pool.
+    pub(super) fn passes_in(&self, pool: &str) -> Option<bool> {
+        let mut own = self.configured.iter().filter(|((of, _), _)| of == pool).map(|(_, state)| *state);
+        own.find(|state| *state != PoolMember::Unchecked).map(|state| state == PoolMember::Passing)
+    }
+
+    fn state_in(&self, pool: &str) -> SeatState {
+        if !self.served(&self.obeyed).contains(pool) || self.obeyed.excludes() || self.is_ordered_in(pool) {
+            return SeatState::Ordered;
+        }
+        if let Some((_, state)) = self.unused.iter().find(|(of, _)| of == pool) {
+            return *state;
+        }
+        // This node's own check is the last word. A verdict from another section's checks is about another service.
+        let Evidence { fails_for_fleet, fails_here, .. } = self.evidence();
+        let fails = if self.health.own == HealthStatus::Unknown { fails_for_fleet } else { fails_here };
+        let is_judged_elsewhere = self.obeyed.pools().next().is_none()
+            && self.configured.values().any(|member| matches!(member, PoolMember::Failing));
+        if self.passes_in(pool).unwrap_or(!fails || is_judged_elsewhere) {
+            SeatState::Working
+        } else {
+            SeatState::Idle
         }
     }
 
     pub(super) fn current_seats(&self, networks: &[IpNetwork]) -> Box<[PoolEntry]> {
         let wanted = self.wanted(networks);
-        let (served, wanted_in, health_pools) =
-            (self.served(&self.obeyed), self.served(&wanted), self.health_pools());
-        let waits_in = if self.is_held { self.taken_from(&wanted) } else { BTreeSet::new() };
-        let pools: BTreeSet<_> =
-            served.union(&wanted_in).copied().chain(health_pools.iter().copied()).collect();
+        let wanted_in = self.served(&wanted);
+        let health_pools = self.health_pools();
+        let mut pools = &self.served(&self.obeyed) | &wanted_in;
+        pools.extend(&health_pools);
+        let has_address = self.listed.as_ref().is_some_and(|entry| entry.address.is_some());
         let seat = |pool: &str| PoolEntry {
             pool: pool.into(),
             is_wanted: wanted_in.contains(pool),
-            is_allowed: served.contains(pool) && !self.obeyed.excludes() && !self.is_ordered_in(pool),
-            waits_since: waits_in.contains(pool).then(|| self.ordered_at()),
+            is_listed: has_address && wanted.pools().any(|own| own == pool),
+            is_new: self.awaits_check.is_some(),
+            state: self.state_in(pool),
+            waits_since: (self.held_by.as_deref() == Some(pool)).then(|| self.ordered_at()),
             evidence: health_pools.contains(&pool).then(|| self.evidence()),
             has_verdict: self.obeyed.pools().any(|own| own == pool)
                 && self.health.fleet != HealthStatus::Unknown,
@@ -196,11 +230,20 @@ impl PoolBackend {
         pools.into_iter().map(seat).collect()
     }
 
+    /// Whether another node cannot tell from the shared list what this backend counts for here.
+    pub(super) fn is_exception(&self) -> bool {
+        let is_odd = |seat: &PoolEntry| {
+            seat.is_wanted && !(seat.is_listed && seat.state == SeatState::Working) && !self.obeyed.excludes()
+        };
+        self.seats.iter().any(|seat| seat.is_listed) && self.seats.iter().any(is_odd)
+    }
+
     pub(super) fn is_forgotten(&self) -> bool {
         self.seats.is_empty()
             && self.listed.is_none()
             && self.drain.is_none()
             && !self.is_waived
+            && self.unused.is_empty()
             && self.obeyed == Orders::default()
     }
 }

@@ -1,4 +1,4 @@
-//! The decisions that must outlast a restart: the obeyed orders, the sizes of the pools, and being frozen.
+//! The decisions that must outlast a restart: the obeyed orders, and being frozen.
 //! Without them a restart would put back a drained backend, obey held removals, and thaw.
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -15,6 +15,7 @@ pub(crate) struct Memory {
     format: u32,
     frozen: Option<bool>,
     obeyed: BTreeMap<String, Orders>,
+    /// Always empty. 3d93a36e needs the field.
     sizes: BTreeMap<String, usize>,
 }
 
@@ -44,7 +45,7 @@ impl Steering {
             format: FORMAT,
             frozen: self.frozen,
             obeyed: obeyed.map(|(name, member)| (name.to_string(), member.obeyed.clone())).collect(),
-            sizes: self.pools.iter().map(|(name, pool)| (name.clone(), pool.size())).collect(),
+            sizes: BTreeMap::new(),
         })
     }
 
@@ -55,10 +56,6 @@ impl Steering {
             return;
         }
         self.is_restored = true;
-        for (name, size) in memory.sizes {
-            self.pools.entry(name.clone()).or_default().remember_size(size, now);
-            self.unsettled.insert(name);
-        }
         for (name, mut obeyed) in memory.obeyed {
             let member = self.members.entry(Arc::from(name)).or_default();
             // The networks may have been narrowed since.

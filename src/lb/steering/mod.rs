@@ -1,43 +1,42 @@
 //! Decides which of the fleet's orders and verdicts this node follows: the floor of each pool, the allowed networks,
 //! and freezing. It is a state machine without clock or I/O, and changes nothing that is replicated.
 //!
-//! `fact` is the input and `outcome` the result. `member` is one backend, `pool` has the counts, `floor` and `network` have
+//! `fact` is the input and `outcome` the result. `member` is one backend, `pool` has the counts, `floor` has
 //! the rules, and `memory` is the state that outlasts a restart.
 
 mod fact;
 mod floor;
 mod member;
 mod memory;
-mod network;
 mod outcome;
 mod pool;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::{ops::Bound, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
+pub(super) use self::member::pools_of;
 pub(crate) use self::{
     fact::Fact,
+    floor::{BackendCounts, SeatState},
     memory::Memory,
     outcome::{Steered, Taken},
 };
 use self::{
     fact::Results,
     floor::{HealthFloor, Tally},
-    member::PoolBackend,
-    pool::PoolCounts,
+    member::{Orders, PoolBackend},
+    pool::{PoolCounts, PoolEntry},
 };
 pub use self::{
     floor::{Evidence, FloorRules, MinReady},
     member::PoolMember,
-    network::IpNetwork,
     outcome::{Hold, HoldCause, PoolMargin},
 };
-pub(super) use self::{member::pools_of, network::allows, pool::SIZE_MEMORY};
 use super::live_nodes::{Live, Moment};
 use super::table::{Changes, TableLogic};
-use super::{Backend, HealthStatus, registers::TableWrite, views::Views};
+use super::{Backend, HealthStatus, IpNetwork, registers::TableWrite, views::Views};
 use crate::{StateChange, StateType};
 
 /// The type of the records that let a removal cross the floor. A tombstone has no room for that flag.
@@ -55,6 +54,8 @@ pub(crate) struct SteeringRules {
     pub(crate) observe: bool,
     /// The node is part of a program, and not the agent.
     pub(crate) is_program: bool,
+    /// The node is an agent without a balancer, and holds no order.
+    pub(crate) has_no_balancer: bool,
 }
 
 /// The floor for health of a pool that the program picks from, unless its rules set one. Envoy's panic threshold is the same.
@@ -64,7 +65,9 @@ const PICKED_FLOOR: MinReady = MinReady::percent(50);
 pub(crate) struct Steering {
     rules: SteeringRules,
     members: BTreeMap<Arc<str>, Box<PoolBackend>>,
-    pools: BTreeMap<String, PoolCounts>,
+    pub(in crate::lb) pools: BTreeMap<String, PoolCounts>,
+    /// The listed backends that do not work here, or that are also in a pool in which they are not listed.
+    exceptions: BTreeSet<Arc<str>>,
     /// The last report of each balancer.
     configured: BTreeMap<String, Pools>,
     /// The pools that the program picks from.
@@ -93,7 +96,8 @@ impl Steering {
 
     /// Whether this node may do something else than the fleet's orders say.
     pub(crate) fn may_deviate(&self) -> bool {
-        self.frozen.is_some() || self.rules.floors.holds_orders() || !self.rules.networks.is_empty()
+        let holds_orders = self.rules.floors.holds_orders() && !self.rules.has_no_balancer;
+        self.frozen.is_some() || holds_orders || !self.rules.networks.is_empty()
     }
 
     pub(crate) const fn is_frozen(&self) -> bool {
@@ -126,6 +130,7 @@ impl Steering {
             Fact::Health(health) => member.health = health,
             Fact::Circuit(circuit) => member.circuit = circuit,
             Fact::Resolved(outside) => member.resolved_outside = outside,
+            Fact::Unused(pools) => member.unused = pools,
         }
         self.revise(name, now, changes);
         self.settle(now, changes);
@@ -141,9 +146,16 @@ impl Steering {
         let is_new = self.has_synced
             && entry.address.is_some()
             && !self.members.get(name).is_some_and(|it| is_in_use(it));
-        let is_checked =
-            pools_of(entry).filter_map(|pool| self.pools.get(pool)).any(|pool| pool.verdicts > 0);
-        self.rules.first_check.filter(|_| is_new && is_checked).map(|wait| now + wait)
+        let wait = self.rules.first_check?;
+        (is_new && pools_of(entry).any(|pool| self.is_checked(pool))).then(|| now + wait)
+    }
+
+    pub(crate) fn is_checked(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| pool.verdicts > 0)
+    }
+
+    pub(in crate::lb) fn exceptions(&self) -> impl Iterator<Item = (&Arc<str>, &[PoolEntry])> {
+        self.exceptions.iter().filter_map(|name| Some((name, &*self.members.get(name)?.seats)))
     }
 
     /// Replaces the pools of a balancer's own configuration.
@@ -198,7 +210,7 @@ impl Steering {
     }
 
     pub(crate) fn members_of(&self, pool: &str) -> impl Iterator<Item = &Arc<str>> {
-        self.pools.get(pool).into_iter().flat_map(|pool| pool.members.keys())
+        self.pools.get(pool).into_iter().flat_map(|pool| &pool.members)
     }
 
     /// Whether the rules let health empty a pool.
@@ -270,9 +282,10 @@ impl Steering {
     /// Brings one backend up to date with its facts. Its pools are left to [`Self::settle`].
     fn revise(&mut self, name: &Arc<str>, now: Moment, changes: &mut Changes<Steered>) {
         let Some(member) = self.members.get_mut(name) else { return };
-        let Results { fleet, own } = member.health;
+        let Results { fleet, own, is_unreachable } = member.health;
         let has_passed = fleet == HealthStatus::Healthy || own == HealthStatus::Healthy;
-        member.awaits_check.take_if(|until| has_passed || (*until <= now && fleet == HealthStatus::Unknown));
+        let is_unchecked = fleet == HealthStatus::Unknown && !is_unreachable;
+        member.awaits_check.take_if(|until| has_passed || (*until <= now && is_unchecked));
         self.recount(name);
         if self.follows_orders() {
             self.obey(name);
@@ -290,28 +303,58 @@ impl Steering {
 
     /// Obeys a backend's orders as far as the floors allow. An obeyed order is never held again.
     fn obey(&mut self, name: &Arc<str>) {
-        let Some(member) = self.members.get_mut(name) else { return };
+        let Some(member) = self.members.get(name) else { return };
         let wanted = member.wanted(&self.rules.networks);
-        if wanted == member.obeyed && !member.is_held {
+        if wanted == member.obeyed && member.held_by.is_none() {
             return;
         }
-        let has_room = |pool: &&str| {
-            self.pools.get(*pool).is_none_or(|counts| counts.has_room(self.rules.floors.for_orders(pool)))
-        };
-        member.is_held = !member.may_cross_floor(&wanted) && !member.taken_from(&wanted).iter().all(has_room);
-        let obeyed = if member.is_held { member.harmless_part(wanted) } else { wanted };
+        let held_by = self.holding_pool(member, &wanted).map(Box::from);
+        let obeyed = if held_by.is_some() { member.harmless_part(wanted) } else { wanted };
         self.revision += u64::from(obeyed != member.obeyed);
-        member.obeyed = obeyed;
+        if let Some(member) = self.members.get_mut(name) {
+            member.held_by = held_by;
+            member.obeyed = obeyed;
+        }
         self.recount(name);
+    }
+
+    /// The first pool that has no room for a backend's orders.
+    fn holding_pool<'a>(&self, member: &'a PoolBackend, wanted: &Orders) -> Option<&'a str> {
+        if self.rules.has_no_balancer || member.may_cross_floor(wanted) {
+            return None;
+        }
+        let pools = member.taken_from(wanted);
+        let is_full = |seat: &&PoolEntry| {
+            let counts = &self.pools[&seat.pool];
+            let floor = self.rules.floors.for_orders(&seat.pool);
+            if !seat.is_wanted {
+                // Even without a floor, the last backend stays while its replacement awaits a check.
+                return seat.state == SeatState::Working
+                    && counts.all.working == 0
+                    && (floor.is_on() || counts.new > 0);
+            }
+            let mut taken = BackendCounts::default();
+            taken.count(seat.state, 1);
+            let margin = counts.all.margin("", floor, taken);
+            // One failed check of the last backend must not turn a held order into an outage.
+            margin.crosses_floor || (margin.is_last && member.held_by.as_deref() == Some(&seat.pool))
+        };
+        member.seats.iter().filter(|seat| pools.contains(&*seat.pool)).find(is_full).map(|seat| &*seat.pool)
     }
 
     fn recount(&mut self, name: &Arc<str>) {
         let Some(member) = self.members.get_mut(name) else { return };
         let seats = member.current_seats(&self.rules.networks);
-        if seats == member.seats {
+        let before = std::mem::replace(&mut member.seats, seats);
+        if member.is_exception() {
+            self.exceptions.insert(Arc::clone(name));
+        } else {
+            self.exceptions.remove(name);
+        }
+        if before == member.seats {
             return;
         }
-        for seat in &std::mem::replace(&mut member.seats, seats) {
+        for seat in &before {
             self.pools.entry(seat.pool.clone()).or_default().unseat(name, seat);
             self.unsettled.insert(seat.pool.clone());
         }
@@ -326,8 +369,8 @@ impl Steering {
         let floor = self.health_floor(name);
         let is_frozen = self.is_frozen();
         if self.pools.get_mut(name).is_some_and(|pool| pool.settle_trust(floor, is_frozen, now)) {
-            for member in self.pools[name].members.keys().cloned().collect::<Vec<_>>() {
-                self.show(&member, changes);
+            for member in &self.pools[name].members {
+                self.show(member, changes);
             }
         }
     }
@@ -336,35 +379,25 @@ impl Steering {
     fn settle(&mut self, now: Moment, changes: &mut Changes<Steered>) {
         while let Some(name) = self.unsettled.pop_first() {
             self.settle_trust(&name, now, changes);
-            let Some(pool) = self.pools.get_mut(&name) else { continue };
-            pool.settle_size(now);
-            let (floor, mut next) = (self.rules.floors.for_orders(&name), Bound::Unbounded);
-            while let Some(pool) = self.pools.get(&name).filter(|pool| pool.has_room(floor))
-                && let Some(order) = pool.waiting.range((next, Bound::Unbounded)).next().cloned()
+            let mut tried = None;
+            while let Some(order) = self.pools.get(&name).and_then(|pool| pool.waiting.first())
+                && tried.as_ref() != Some(order)
             {
-                self.revise(&order.1, now, changes); // another pool may still hold it
-                next = Bound::Excluded(order);
+                let (_, backend) = tried.insert(order.clone());
+                self.revise(backend, now, changes);
             }
-            if self.pools.get(&name).is_some_and(PoolCounts::is_forgotten) {
+            if self.pools.get(&name).is_some_and(|pool| pool.members.is_empty()) {
                 self.pools.remove(&name);
             }
-            match self.pools.get(&name).and_then(PoolCounts::next_timeout) {
+            match self.pools.get(&name).and_then(|pool| pool.checks_until) {
                 Some(_) => self.timed.insert(name),
                 None => self.timed.remove(&name),
             };
         }
     }
 
-    /// Publishes the decision on a backend, and counts it in the pools in which it takes requests.
-    fn show(&mut self, name: &Arc<str>, changes: &mut Changes<Steered>) {
-        if let Some(member) = self.members.get(name) {
-            for seat in &member.seats {
-                let is_ready = self.is_ready_in(member, seat);
-                if let Some(pool) = self.pools.get_mut(&seat.pool) {
-                    pool.set_ready(name, is_ready);
-                }
-            }
-        }
+    /// Publishes the decision on a backend.
+    fn show(&self, name: &Arc<str>, changes: &mut Changes<Steered>) {
         let new = self.members.get(name).map(|member| self.outcome(member));
         changes.show(&self.views, name, new.filter(|new| *new != Steered::default()));
     }
@@ -375,8 +408,8 @@ impl Steering {
         for server in servers {
             tally.count(*server, 1);
         }
-        let trusted = tally.trusted(self.health_floor(pool), self.is_frozen());
-        servers.iter().map(|server| trusted.excludes(server.fails_for_fleet, server.fails_here)).collect()
+        let trusted = tally.trusted(self.health_floor(pool), 0, self.is_frozen());
+        servers.iter().map(|server| trusted.excludes(*server)).collect()
     }
 
     pub(crate) fn waive(&mut self, name: &str, is_waived: bool, now: Moment, changes: &mut Changes<Steered>) {
@@ -414,7 +447,7 @@ impl TableLogic for Steering {
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        let pools = self.timed.iter().filter_map(|pool| self.pools.get(pool)?.next_timeout());
+        let pools = self.timed.iter().filter_map(|pool| self.pools.get(pool)?.checks_until);
         pools.chain(self.awaited.first().map(|(until, _)| *until)).min()
     }
 

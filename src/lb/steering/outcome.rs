@@ -1,15 +1,15 @@
 //! The result of steering: whether this node uses a backend, why it deviates from the fleet, and what an order would
 //! leave of a pool.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::{fmt, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::member::{Orders, PoolBackend, PoolMember};
+use super::member::{Orders, PoolBackend};
 use super::{
     Steering,
-    floor::Trusted,
+    floor::{BackendCounts, SeatState, Trusted},
     pool::{PoolCounts, PoolEntry},
 };
 use crate::lb::Backend;
@@ -21,9 +21,9 @@ use crate::lb::Backend;
 pub enum HoldCause {
     /// A drain, a disabled entry or a weight of 0 would take the pool below its floor.
     Order,
-    /// The entry's removal would take the pool below its floor.
+    /// The entry's removal would leave the pool without a working backend.
     Removal,
-    /// The fleet's verdicts and circuits would take the pool below its floor.
+    /// Checks and circuits would take the pool below its floor.
     Health,
     /// The listed address is outside the allowed networks.
     Address,
@@ -59,11 +59,11 @@ pub struct Hold {
 pub struct PoolMargin {
     /// The pool's name; empty for the backends that name none.
     pub pool: String,
-    /// The pool's largest size of the last ten minutes.
+    /// The number of backends in the pool, without backups.
     pub size: usize,
     /// The pool's floor for orders; 0 if it has none.
     pub floor: usize,
-    /// The number of other backends that take requests.
+    /// The number of other backends that work: they take requests, and their last check has not failed.
     pub remaining: usize,
     /// Taking the backend out would cross the floor.
     pub crosses_floor: bool,
@@ -126,18 +126,15 @@ impl Steering {
         // A program that knows no pools must use the backend if any of them needs it.
         let deciding = kept.first().or(failed.first()).copied().unwrap_or_default();
         let trusted = self.trusted_in(member, deciding);
-        let ((down, down_here), (broken, broken_here)) =
-            (member.health.failures(), member.circuit.failures());
         let awaits_check = member.awaits_check.is_some();
         // Until the pools are known, every order counts, and none is confirmed.
         let is_undecided = !self.is_frozen() && !self.follows_orders();
-        let in_force = |orders: &Orders| orders.entry.as_ref().is_some_and(|entry| entry.off().is_some());
         let mut steered = Steered {
             entry: member.obeyed.entry.clone(),
             is_drained: member.obeyed.is_drained || (is_undecided && wanted.is_drained),
-            is_disabled: in_force(&member.obeyed) || (is_undecided && in_force(&wanted)),
-            is_down: trusted.excludes(down || awaits_check, down_here || awaits_check),
-            is_broken: trusted.excludes(broken, broken_here),
+            is_disabled: member.obeyed.is_off() || (is_undecided && wanted.is_off()),
+            is_down: trusted.excludes(member.health.evidence(awaits_check)),
+            is_broken: trusted.excludes(member.circuit.evidence(false)),
             down_in: failed.into_iter().filter(|_| !kept.is_empty()).map(Into::into).collect(),
             awaits_check,
             is_checked_here: awaits_check
@@ -145,8 +142,8 @@ impl Steering {
             hold: None,
             drain_hold: None,
         };
-        let is_spared =
-            (down || broken) && !(steered.is_down || steered.is_broken || member.obeyed.excludes());
+        let fails = [member.health, member.circuit].iter().any(|it| it.evidence(false).fails_for_fleet);
+        let is_spared = fails && !(steered.is_down || steered.is_broken || member.obeyed.excludes());
         steered.hold = self.hold(member, &wanted, is_spared.then_some(deciding));
         steered.drain_hold = match &steered.hold {
             _ if !wanted.is_drained => None,
@@ -165,22 +162,14 @@ impl Steering {
 
     /// Whether the results that count in a pool exclude the backend.
     fn fails_in(&self, member: &PoolBackend, pool: &str) -> bool {
-        let evidence = member.evidence();
-        self.trusted_in(member, pool).excludes(evidence.fails_for_fleet, evidence.fails_here)
+        self.trusted_in(member, pool).excludes(member.evidence())
     }
 
     fn hold(&self, member: &PoolBackend, wanted: &Orders, spared_by: Option<&str>) -> Option<Hold> {
         let outside = member.listed_outside(&self.rules.networks).or(member.resolved_outside);
         let (cause, why) = if self.is_frozen() && (*wanted != member.obeyed || spared_by.is_some()) {
             (HoldCause::Frozen, FROZEN.into())
-        } else if member.is_held {
-            let pools = member.taken_from(wanted);
-            let is_full = |pool: &&&str| {
-                self.pools
-                    .get(**pool)
-                    .is_some_and(|counts| !counts.has_room(self.rules.floors.for_orders(pool)))
-            };
-            let pool = pool_named(pools.iter().find(is_full).or(pools.first()).unwrap_or(&""));
+        } else if let Some(pool) = member.held_by.as_deref().map(pool_named) {
             let cause = if member.leaves(wanted) { HoldCause::Removal } else { HoldCause::Order };
             (cause, format!("the {cause} is held, because {pool} is at its floor"))
         } else if let Some(address) = outside {
@@ -193,57 +182,54 @@ impl Steering {
         Some(Hold { cause, why })
     }
 
-    /// The margins of the pools that these backends would be taken out of, all at once. A backend that an obeyed order
-    /// excludes already is taken out of none.
-    pub(crate) fn margins_of(&self, taken: &[Taken], is_removal: bool) -> Vec<PoolMargin> {
-        let (mut by_pool, mut may_go) = (BTreeMap::<&str, BTreeSet<&str>>::new(), is_removal);
-        for (name, only) in taken {
-            let Some(member) = self.members.get(name.as_str()) else { continue };
-            let after = if is_removal {
-                Orders::default()
-            } else {
-                Orders { is_drained: true, ..member.obeyed.clone() }
-            };
-            may_go &= member.may_cross_floor(&after);
-            for pool in member
-                .taken_from(&after)
-                .into_iter()
-                .filter(|pool| only.as_ref().is_none_or(|only| only == pool))
-            {
-                if let Some((pool, _)) = self.pools.get_key_value(pool) {
-                    by_pool.entry(pool).or_default().insert(name);
-                }
+    /// The margins of the pools that these backends would be taken out of, or removed from, all at once. A backend that an
+    /// obeyed order excludes already is taken out of none.
+    pub(crate) fn margins_of(&self, taken: &[Taken], removed: &[Taken]) -> Vec<PoolMargin> {
+        let mut seats = BTreeMap::new();
+        for (names, is_removal) in [(taken, false), (removed, true)] {
+            for (name, only) in names {
+                let Some(member) = self.members.get(name.as_str()) else { continue };
+                let entry = if is_removal { None } else { member.obeyed.entry.clone() };
+                let after = Orders { entry, is_drained: !is_removal };
+                let pools = member.taken_from(&after);
+                let is_left = |seat: &&PoolEntry| {
+                    seat.is_wanted
+                        && pools.contains(&*seat.pool)
+                        && only.as_ref().is_none_or(|only| *only == seat.pool)
+                };
+                seats
+                    .extend(member.seats.iter().filter(is_left).map(|seat| ((&seat.pool, name), seat.state)));
             }
         }
-        let margin = |(pool, names): (&str, BTreeSet<&str>)| {
-            let counts = &self.pools[pool];
-            let floor = self.rules.floors.for_orders(pool).of(counts.size());
-            let ready = names.iter().filter(|name| counts.members.get(**name) == Some(&true)).count();
-            let (takes_ready, remaining) = (ready > 0, counts.ready - ready);
-            let crosses_floor =
-                !may_go && (counts.allowed < floor + names.len() || (takes_ready && remaining < floor));
-            let is_last = takes_ready && remaining == 0;
-            PoolMargin { pool: pool.into(), size: counts.size(), floor, remaining, crosses_floor, is_last }
+        let mut lost = BTreeMap::<&String, BackendCounts>::new();
+        for ((pool, _), state) in seats {
+            lost.entry(pool).or_default().count(state, 1);
+        }
+        let margin = |(pool, lost): (&String, _)| {
+            self.pools[pool].all.margin(pool, self.rules.floors.for_orders(pool), lost)
         };
-        by_pool.into_iter().map(margin).collect()
+        lost.into_iter().map(margin).collect()
     }
 
-    pub(super) fn is_ready_in(&self, member: &PoolBackend, seat: &PoolEntry) -> bool {
-        let mut own =
-            member.configured.iter().filter(|((of, _), _)| *of == seat.pool).map(|(_, state)| *state);
-        let passes = || match seat.evidence {
-            Some(_) => !self.fails_in(member, &seat.pool),
-            None => member.health_pools().iter().any(|pool| !self.fails_in(member, pool)),
-        };
-        seat.is_allowed
-            && own
-                .find(|state| *state != PoolMember::Unchecked)
-                .map_or_else(passes, |own| own == PoolMember::Passing)
+    /// The backends that get requests in a pool. One that the floor keeps does so without working.
+    pub(crate) fn in_use<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
+        self.members_of(pool).filter(move |name| {
+            let member = &self.members[*name];
+            let mut judging = member.health_pools();
+            if judging.contains(&pool) || judging.is_empty() {
+                judging = vec![pool];
+            }
+            member.seats.iter().any(|seat| seat.pool == pool && seat.state != SeatState::Ordered)
+                && member.unused.iter().all(|(of, _)| of != pool)
+                && member
+                    .passes_in(pool)
+                    .unwrap_or_else(|| judging.iter().any(|pool| !self.fails_in(member, pool)))
+        })
     }
 
-    /// The number of backends in each pool that has any, and how many of them take requests.
-    pub(crate) fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
-        let pools = self.pools.iter().filter(|(_, pool)| pool.wanted > 0);
-        pools.map(|(name, pool)| (name.clone(), (pool.wanted, pool.ready))).collect()
+    /// The number of backends in each pool that has any.
+    pub(crate) fn pool_sizes(&self) -> impl Iterator<Item = (&String, usize)> {
+        let sizes = self.pools.iter().map(|(name, pool)| (name, pool.all.size + pool.all.backups));
+        sizes.filter(|(_, size)| *size > 0)
     }
 }

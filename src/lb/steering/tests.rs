@@ -72,11 +72,29 @@ impl Node {
     }
 
     fn check(&mut self, name: char, fleet: HealthStatus, own: HealthStatus) {
-        self.learn(name, Fact::Health(Results { fleet, own }));
+        self.learn(name, Fact::Health(Results { fleet, own, is_unreachable: false }));
+    }
+
+    fn refuse(&mut self, name: char) {
+        self.learn(name, Fact::Health(Results { fleet: Unhealthy, own: Unhealthy, is_unreachable: true }));
+    }
+
+    fn leave_unused(&mut self, name: char, state: SeatState) {
+        self.learn(name, Fact::Unused(vec![("web".into(), state)]));
+    }
+
+    fn margin(&self, names: &str) -> PoolMargin {
+        let taken: Vec<_> = names.chars().map(|name| (name.to_string(), None)).collect();
+        self.steering.margins_of(&taken, &[]).remove(0)
     }
 
     fn of(&self, name: char) -> Arc<Steered> {
         self.steering.views.get(&name.to_string()).unwrap_or_default()
+    }
+
+    fn pool_sizes(&self) -> BTreeMap<String, (usize, usize)> {
+        let sizes = self.steering.pool_sizes();
+        sizes.map(|(pool, size)| (pool.clone(), (size, self.steering.in_use(pool).count()))).collect()
     }
 
     fn cause(&self, name: char) -> Option<HoldCause> {
@@ -110,11 +128,66 @@ fn beyond_the_floor_a_node_checks_the_pool_and_follows_only_its_own_results() {
 }
 
 #[test]
+fn below_the_floor_only_a_backend_without_a_connection_stays_out_while_another_is_left() {
+    let mut node = Node::with(rules(), "abc");
+    "ab".chars().for_each(|name| node.check(name, Unhealthy, Unhealthy));
+    assert_eq!((node.ready(), node.cause('a')), ("abc".into(), Some(HoldCause::Health)));
+    node.refuse('c');
+    assert_eq!(node.ready(), "ab");
+    node.refuse('a');
+    assert_eq!(node.ready(), "b");
+    node.refuse('b');
+    assert_eq!(node.ready(), "abc");
+}
+
+#[test]
+fn a_backend_that_does_not_work_gives_no_room_and_needs_none() {
+    let causes: [fn(&mut Node); 4] = [
+        |node| node.check('b', Unhealthy, Unknown),
+        |node| node.check('b', Healthy, Unhealthy),
+        |node| node.leave_unused('b', SeatState::Idle),
+        |node| node.learn('b', Fact::Circuit(Results { fleet: Unhealthy, ..Results::default() })),
+    ];
+    for cause in causes {
+        let mut node = Node::with(rules(), "ab");
+        cause(&mut node);
+        assert!(node.margin("a").crosses_floor && !node.margin("b").crosses_floor);
+        "ab".chars().for_each(|name| node.drain(name, false));
+        assert_eq!((node.ready(), node.cause('a')), ("a".into(), Some(HoldCause::Order)));
+    }
+}
+
+#[test]
+fn the_failing_backends_that_the_floor_keeps_give_an_order_no_room() {
+    let mut node = Node::with(rules(), "abc");
+    "ab".chars().for_each(|name| node.check(name, Unhealthy, Unknown));
+    assert_eq!(node.ready(), "abc");
+    let last = node.margin("c");
+    assert!(last.crosses_floor && last.is_last && last.remaining == 0);
+}
+
+#[test]
+fn a_backup_counts_once_no_other_backend_would_work() {
+    let mut node = Node::with(rules(), "ab");
+    node.leave_unused('b', SeatState::Backup);
+    assert_eq!(["a", "b", "ab"].map(|names| node.margin(names).crosses_floor), [false, false, true]);
+    "ab".chars().for_each(|name| node.drain(name, false));
+    assert_eq!(node.cause('b'), Some(HoldCause::Order), "before the balancer has said that it takes over");
+}
+
+#[test]
+fn an_agent_without_a_balancer_holds_no_order() {
+    let mut node = Node::with(SteeringRules { has_no_balancer: true, ..rules() }, "ab");
+    "ab".chars().for_each(|name| node.drain(name, false));
+    assert_eq!(node.ready(), "");
+}
+
+#[test]
 fn other_nodes_circuits_respect_the_floor() {
     let mut node = Node::with(rules(), "ab");
-    node.learn('a', Fact::Circuit(Results { fleet: Unhealthy, own: Unknown }));
+    node.learn('a', Fact::Circuit(Results { fleet: Unhealthy, own: Unknown, is_unreachable: false }));
     assert_eq!(node.ready(), "b");
-    node.learn('b', Fact::Circuit(Results { fleet: Unhealthy, own: Unhealthy }));
+    node.learn('b', Fact::Circuit(Results { fleet: Unhealthy, own: Unhealthy, is_unreachable: true }));
     assert_eq!(node.ready(), "a");
 }
 
@@ -162,7 +235,7 @@ fn an_order_on_a_backend_of_two_pools_is_held_by_the_floor_of_either() {
     );
     node.list('e', Some(Backend { pool: Some("api".into()), ..entry("10.0.0.1:80") }));
     assert_eq!(node.ready(), "bcde");
-    assert_eq!(node.steering.pool_sizes(), [("api".into(), (2, 1)), ("web".into(), (4, 3))].into());
+    assert_eq!(node.pool_sizes(), [("api".into(), (2, 1)), ("web".into(), (4, 3))].into());
 }
 
 #[test]
@@ -171,22 +244,47 @@ fn a_failing_backend_is_kept_only_in_the_pool_that_needs_it() {
     node.list('a', Some(Backend { other_pools: vec!["api".into()], ..entry("10.0.0.1:80") }));
     node.check('a', Unhealthy, Unhealthy);
     assert_eq!((node.ready(), node.of('a').down_in.clone()), ("abcd".into(), vec!["web".into()]));
-    assert_eq!(node.steering.pool_sizes(), [("api".into(), (1, 1)), ("web".into(), (4, 3))].into());
+    assert_eq!(node.pool_sizes(), [("api".into(), (1, 1)), ("web".into(), (4, 3))].into());
 }
 
 #[test]
-fn removals_are_held_until_the_entry_fails_or_is_replaced_or_ten_minutes_pass() {
-    let mut node = Node::with(rules(), "abcdefgh");
-    "abcdefgh".chars().for_each(|name| node.list(name, None));
-    assert_eq!((node.ready(), node.cause('e')), ("efgh".into(), Some(HoldCause::Removal)));
-    assert_eq!(node.restarted("", "").ready(), "efgh");
+fn a_removal_takes_effect_at_once_unless_no_working_backend_would_remain() {
+    let mut node = Node::with(rules(), "abcdef");
+    node.check('a', Healthy, Healthy);
+    "bcdef".chars().for_each(|name| node.list(name, None));
+    assert_eq!(node.ready(), "a");
     node.list('x', Some(entry("10.0.0.2:80")));
-    assert_eq!(node.ready(), "fghx");
-    node.check('h', Unhealthy, Unknown);
-    node.act(|steering, now, changes| steering.waive("g", true, now, changes));
-    assert_eq!(node.ready(), "fx");
-    node.wait(SIZE_MEMORY);
+    node.list('a', None);
+    node.check('x', Unhealthy, Unhealthy);
+    node.wait(Duration::from_secs(3_600));
+    assert_eq!((node.ready(), node.cause('a')), ("a".into(), Some(HoldCause::Removal)));
+    node.check('x', Healthy, Healthy);
     assert_eq!(node.ready(), "x");
+    node.list('x', None);
+    assert_eq!(node.restarted("", "").ready(), "x");
+    node.act(|steering, now, changes| steering.waive("x", true, now, changes));
+    assert_eq!(node.ready(), "");
+}
+
+#[test]
+fn without_a_floor_the_last_backend_stays_only_for_a_replacement_that_awaits_its_check() {
+    let mut node = Node::with(SteeringRules { floors: FloorRules::default(), ..rules() }, "a");
+    node.check('a', Healthy, Healthy);
+    node.list('x', Some(entry("10.0.0.2:80")));
+    node.list('a', None);
+    assert_eq!(node.ready(), "a");
+    node.list('x', None);
+    assert_eq!(node.ready(), "");
+}
+
+#[test]
+fn a_new_backend_without_a_route_from_this_node_keeps_waiting() {
+    let mut node = Node::with(rules(), "a");
+    node.check('a', Healthy, Healthy);
+    node.list('b', Some(entry("10.0.0.2:80")));
+    node.learn('b', Fact::Health(Results { is_unreachable: true, ..Results::default() }));
+    node.wait(Duration::from_secs(10));
+    assert_eq!(node.ready(), "a");
 }
 
 #[test]
@@ -196,16 +294,16 @@ fn an_order_is_held_by_any_pool_of_a_balancer() {
     node.act(|steering, now, changes| steering.configure("haproxy", pools, now, changes));
     let margins: Vec<_> = node
         .steering
-        .margins_of(&[("a".into(), None)], false)
+        .margins_of(&[("a".into(), None)], &[])
         .iter()
         .map(|it| (it.to_string(), it.crosses_floor))
         .collect();
     assert_eq!(margins[0], ("pool api would have 0 of 1 backends ready, and its floor is 1".into(), true));
     assert_eq!(margins[1], ("pool web would have 3 of 4 backends ready, and its floor is 2".into(), false));
     node.drain('a', false);
-    assert_eq!((node.ready(), node.steering.pool_sizes()["api"]), ("abcd".into(), (1, 1)));
+    assert_eq!((node.ready(), node.pool_sizes()["api"]), ("abcd".into(), (1, 1)));
     node.drain('a', true);
-    assert_eq!(node.steering.pool_sizes()["api"], (1, 0));
+    assert_eq!(node.pool_sizes()["api"], (1, 0));
 }
 
 #[test]
@@ -286,9 +384,15 @@ proptest! {
                     node.check(name, if fails[index] { Unhealthy } else { Healthy }, Unknown);
                 }
             }
-            let (ready, ordered) = (node.ready(), |index: usize| drained[index] || off[index]);
-            prop_assert!(ready.len() >= 3, "{ready}");
-            prop_assert_eq!(node.steering.pool_sizes()["web"], (5, ready.len()));
+            let ready = node.ready();
+            let ordered = |index: usize| drained[index] || off[index];
+            let is_out = NAMES.map(|name| node.of(name).is_drained || node.of(name).is_disabled);
+            let working = (0..5).filter(|index| !is_out[*index] && !fails[*index]).count();
+            let has_lost_working = (0..5).any(|index| is_out[index] && !was_out[index] && !fails[index]);
+            prop_assert!(!has_lost_working || working >= 3, "an order has crossed the floor: {ready}");
+            let allowed = is_out.iter().filter(|is_out| !**is_out).count();
+            prop_assert!(ready.len() >= allowed.min(3), "health has crossed the floor: {ready}");
+            prop_assert_eq!(node.pool_sizes()["web"], (5, ready.len()));
             prop_assert!((0..5).all(|index| !(was_out[index] && ordered(index) && ready.contains(NAMES[index]))));
             // Above the floor, the node agrees with the fleet.
             let wanted: String = (0..5).filter(|index| !ordered(*index) && !fails[*index]).map(|index| NAMES[index]).collect();

@@ -258,8 +258,12 @@ async fn health_never_empties_a_pool() -> Result<(), Error> {
     nodes.until("half is left", |_| used(&pools[1]) == [3, 4]).await;
     fail(&names[2])?;
     nodes.until("the other follows its own results", |_| used(&pools[1]) == [1, 2, 3, 4]).await;
+    assert_eq!(used(&pools[0]), [1, 2, 3, 4], "its own results leave too little");
+    let mut refused = Health::unhealthy("connection refused");
+    refused.is_unreachable = true;
+    names[..3].iter().try_for_each(|name| fleets[0].health().report(name, refused.clone()))?;
     assert_eq!(used(&pools[0]), [4]);
-    fail(&names[3])?;
+    fleets[0].health().report(&names[3], refused)?;
     fleets[0].drains().start("web-1", order())?;
     assert_eq!(used(&pools[0]), [2, 3, 4]);
     set(&fleets[0], 5, |entry| entry.address = None);

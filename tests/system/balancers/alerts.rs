@@ -31,6 +31,7 @@ fn expected() -> Vec<(&'static str, Value)> {
         ("PhalanxPoolDegraded", json!({"node_id": "lb-1", "pool": ODD_POOL})),
         ("PhalanxBackendsDown", json!({"state": "down"})),
         ("PhalanxNodeFrozen", json!({"node_id": "lb-2"})),
+        ("PhalanxStateUnsaved", json!({"node_id": "lb-2"})),
         ("PhalanxDrainOld", json!({"backend": "web-1"})),
         ("PhalanxDrainUnknown", json!({})),
         ("PhalanxBalancerUnreachable", at_lb_1("misplaced")),
@@ -90,7 +91,9 @@ async fn start_troubled(desk: &Desk, ports: &Ports, haproxies: &[&str]) -> [Agen
     desk.configure("lb-1", "bind-port = 0", &settings);
     let one = desk.start_configured("lb-1").await;
     let joining = format!("bind-port = 0\nseeds = ['{}']", one.address);
-    desk.configure("lb-2", &joining, &format!("metrics = '{}'", ports.troubled[1]));
+    fs::create_dir_all(desk.path("state/lb-2.new")).unwrap(); // in the place of the file's draft
+    let unsaved = format!("{joining}\nstate-dir = 'state'\npersist-state = true");
+    desk.configure("lb-2", &unsaved, &format!("metrics = '{}'", ports.troubled[1]));
     desk.configure("lb-3", &joining, &template("orphan", "true"));
     let (two, mut three) = (desk.start_configured("lb-2").await, desk.start_configured("lb-3").await);
     until("lb-3 has shared its balancer", || {

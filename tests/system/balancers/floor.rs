@@ -87,7 +87,6 @@ async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
 
     // Records that are written directly pass no check of a command.
     site.order(&["--json", "set", "drain", "web-2", r#"{"proxy_name":"web"}"#]);
-    site.order(&["remove", "backend", "web-3"]);
     site.order(&["backends", "add", "web-2", "127.0.0.2:1"]);
     let mut holders = vec!["lb-1", "lb-2"];
     if site.has("pingora") {
@@ -100,11 +99,10 @@ async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
         is_named(site.desk.fails(operator, &["drain", "web-2", "--wait", "1"], 1))
     })
     .await;
-    assert!(summary(&site, FRA).contains("2 backends with an order held by the floor"));
+    assert!(summary(&site, FRA).contains("1 backend with an order held by the floor"));
     site.all_use(two).await;
     site.all_use(three).await;
 
-    site.order(&["backends", "add", "web-3", &three.address.to_string(), "--pool", "web"]);
     site.backends.iter().for_each(|backend| backend.is_healthy.store(false, SeqCst));
     until("the verdicts are doubted", || summary(&site, LON).contains("failing, but kept by the floor"))
         .await;

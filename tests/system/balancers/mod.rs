@@ -13,4 +13,5 @@ mod slots;
 mod stick_tables;
 mod story;
 mod twin;
+mod unused;
 mod verdicts;

@@ -21,6 +21,7 @@ pub(super) struct FleetPolicy {
     pub(super) min_ready: Option<MinReady>,
     pub(super) networks: Vec<IpNetwork>,
     pub(super) observe: bool,
+    pub(super) has_balancer: bool,
     pub(super) pools: BTreeMap<String, PoolSettings>,
     pub(super) health: HealthSettings,
 }
@@ -100,6 +101,7 @@ impl FleetPolicy {
         rules.first_check = Some(FIRST_CHECK);
         rules.observe = self.observe;
         rules.is_agent = true;
+        rules.has_no_balancer = !self.has_balancer;
         rules.drains.doubts_leavers = true;
         // An observer writes no file, and has obeyed nothing that it could remember.
         rules.memory_file = (!self.observe).then_some(memory_file);

@@ -94,7 +94,7 @@ pub(super) fn applied(answer: &ApplyReport) -> Report {
             (*undeclared > 0).then(|| format!("  {undeclared} not in the file, which --prune would remove")),
         );
     }
-    lines.extend(answer.notes.iter().cloned().chain(orders::emptied(&answer.emptied)));
+    lines.extend(answer.notes.iter().cloned().chain(orders::consequences(&answer.emptied, &answer.silent)));
     report_of(lines).fields(answer)
 }
 

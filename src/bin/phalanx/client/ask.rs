@@ -16,7 +16,7 @@ use crate::{
         options::{Ask, BackendsCommand, Floor, Which},
         orders,
         protocol::{FORGETS, LIMIT, REQUEST_LEN_MAX, Request},
-        roles,
+        returning, roles,
         show::{
             MEMBER, ago, array, clean, counted, counters, happening, has_colours, member, painted, plural,
             report_of, shortened, table, value,
@@ -37,6 +37,11 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
         if known["explanation"].is_null() {
             return Ok(unknown(node));
         }
+        // An agent of an earlier release refuses `who`. Any other refusal shows again.
+        if agent.ask(&request).await.is_err() {
+            agent.ask(&Request::Forget { node: node.clone(), who: String::new() }).await?;
+        }
+        return report(ask, Vec::new(), Value::Null, None, json);
     }
     if !json && !confirm::ask_for_consent(&mut agent, &request).await? {
         return Ok(Report::new("nothing was changed").no());
@@ -46,6 +51,11 @@ pub(super) async fn once(ask: &Ask, socket: Option<PathBuf>, json: bool) -> Resu
         return report(ask, Vec::new(), answer, None, json);
     }
     let (items, answer) = agent.ask(&request).await?;
+    if let Ask::Undrain { wait, .. } = ask
+        && let Some(limit) = waited(*wait, None)
+    {
+        return returning::wait(&mut agent, &typed(answer)?, limit).await;
+    }
     let report = report(ask, items, answer, None, json)?;
     let Ask::Top { filter } = ask else { return Ok(report) };
     let mut snapshot = top::poll(&mut agent, Some(LIMIT)).await?;
@@ -75,7 +85,7 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         Ask::Keys { state_type, prefix, limit } => Request::Keys { state_type, prefix, limit },
         Ask::Stats { .. } => Request::Stats {},
         Ask::Explain { node } => Request::Explain { node },
-        Ask::Forget { node } => Request::Forget { node },
+        Ask::Forget { node } => Request::Forget { node, who },
         Ask::Join { addresses } => Request::Join { addresses },
         Ask::Leave => Request::Leave {},
         Ask::Reload => Request::Reload {},
@@ -103,7 +113,7 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
                 below_floor,
             }
         }
-        Ask::Undrain { which } => {
+        Ask::Undrain { which, .. } => {
             let (backend, also, zone) = which.into_fields();
             Request::Undrain { backend, also, zone, who }
         }
@@ -261,7 +271,11 @@ fn unknown(node: &str) -> Report {
 fn events(events: Value) -> Report {
     let all = array(&events);
     let report = Report::new(format!("{} remembered", plural(all.len(), "event")));
-    report.lines(all.iter().map(happening)).field("events", events)
+    let dated = |event: &Value| {
+        let date = event["timestamp"].as_str().and_then(|moment| moment.get(..10));
+        format!("{} {}", date.unwrap_or_default(), happening(event))
+    };
+    report.lines(all.iter().map(dated)).field("events", events)
 }
 
 fn explained(node: &str, mut answer: Value) -> Report {

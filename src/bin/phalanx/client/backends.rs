@@ -1,6 +1,6 @@
 //! Formats the list of backends, and one backend in detail.
 
-use phalanx::lb::{Backend, BackendState};
+use phalanx::lb::{Backend, BackendState, external::UnusedCause};
 use serde_json::json;
 
 use crate::{
@@ -24,8 +24,13 @@ pub(super) fn list(answer: &BackendList) -> Report {
     let counts = STATES.map(|state| (count(state), state)).into_iter().filter(|(count, _)| *count > 0);
     let is_kept = |one: &&BackendRow| one.rest.get("held").is_some_and(|held| held["cause"] == "health");
     let kept = all.iter().filter(is_kept).count();
+    let partly = all.iter().filter(|one| one.state == BackendState::Ready && one.used_at.is_some()).count();
+    let remarks = [(kept, "down, but kept by the floor"), (partly, "not in use at every balancer")];
+    let remarks =
+        remarks.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+    let remarks = remarks.collect::<Vec<_>>().join("; ");
     let said = |(count, state)| match state {
-        BackendState::Ready if kept > 0 => format!("{count} {state} ({kept} down, but kept by the floor)"),
+        BackendState::Ready if !remarks.is_empty() => format!("{count} {state} ({remarks})"),
         _ => format!("{count} {state}"),
     };
     let counts: Vec<_> = counts.map(said).collect();
@@ -115,7 +120,7 @@ fn detail(one: &BackendRow) -> String {
 }
 
 fn place(at: &AtBalancer) -> String {
-    clean(&format!("{}/{}", at.node_id, at.balancer))
+    clean(&at.place())
 }
 
 /// One line for each way in which a balancer does not follow the fleet on a backend.
@@ -132,9 +137,20 @@ pub(super) fn standing(at: &AtBalancer) -> String {
         None if at.silent => "it does not answer".into(),
         None => format!("{} open", at.open),
     };
-    let notes = at.differs.iter().chain(&at.unusable);
-    let notes = notes.filter(|note| !answer.contains(note.trim_start_matches("it is out of date: ")));
-    clean(&notes.fold(format!("  {}: {answer}", place(at)), |text, note| format!("{text}; {note}")))
+    let mut text = format!("  {}: {answer}", place(at));
+    let unused = at.unused.iter().filter(|unused| unused.cause != UnusedCause::Pending).map(|unused| {
+        if unused.is_used_elsewhere {
+            format!("in pool {}, {}", unused.pool, unused.why)
+        } else {
+            unused.why.clone()
+        }
+    });
+    for note in at.differs.iter().chain(&at.unusable).cloned().chain(unused) {
+        if !text.contains(note.trim_start_matches("it is out of date: ").trim_start_matches("it ")) {
+            text = format!("{text}; {note}");
+        }
+    }
+    clean(&text)
 }
 
 /// Adds warnings if the answer may be incomplete or stale.
@@ -184,6 +200,11 @@ pub(super) fn one(mut answer: BackendList) -> Report {
     lines.extend(since);
     lines.extend(entry_fields(&shown.entry).map(|(name, value)| format!("  {name:<9} {value}")));
     lines.extend(shown.source.iter().map(|source| format!("  source    {source}")));
+    for (field, author) in &shown.authors {
+        let by = if author.who.is_empty() { String::new() } else { format!(" by {}", author.who) };
+        let what = if field == "weight" { "given its weight" } else { field };
+        lines.push(format!("  {what}{by} at {}", author.given_at));
+    }
     for opinion in shown.health.opinions.iter().flatten() {
         let (node, health) = (&opinion.node, &opinion.health);
         lines.push(format!(
@@ -200,7 +221,12 @@ pub(super) fn one(mut answer: BackendList) -> Report {
             .deadline
             .map(|limit| format!(" for {}", ago(&json!(limit.as_secs_f64() * 1_000.0))))
             .unwrap_or_default();
-        lines.push(format!("  drained{by} through {}{limit}{}", order.given_through, said(&drain.why)));
+        let node = &order.given_through;
+        lines.push(format!(
+            "  drained{by} through {node}{limit}{} (at {})",
+            said(&drain.why),
+            order.given_at
+        ));
     }
     lines.extend(shown.balancers.iter().map(standing));
     let report = noted(report_of(lines), &answer);

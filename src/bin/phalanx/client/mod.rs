@@ -10,6 +10,7 @@ mod limits;
 pub(crate) mod list_file;
 pub(crate) mod options;
 mod orders;
+mod returning;
 mod roles;
 mod screen;
 mod show;

@@ -176,10 +176,14 @@ Examples:
         floor: Floor,
     },
     /// Cancel a backend's drain, even one ordered by another user or a program
-    #[command(after_help = "Example:\n  phalanx undrain web-1")]
+    #[command(after_help = "Example:\n  phalanx undrain web-1 --wait 60")]
     Undrain {
         #[command(flatten)]
         which: Which,
+        /// Wait up to this long, or 10 minutes, until every balancer uses the backend; exit code 1 otherwise
+        #[arg(long, value_name = "SECONDS", value_parser = seconds, num_args = 0..=1)]
+        #[expect(clippy::option_option, reason = "clap's type of an option whose value may be left out")]
+        wait: Option<Option<std::time::Duration>>,
     },
     /// Switch a backend on again
     #[command(after_help = "Example:\n  phalanx enable web-1")]

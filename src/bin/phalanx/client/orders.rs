@@ -1,6 +1,7 @@
 //! Formats the answers to orders, and decides on their exit codes.
 
 use std::{
+    collections::BTreeSet,
     io::{IsTerminal, stderr},
     path::Path,
     time::Duration,
@@ -15,7 +16,9 @@ use serde_json::Value;
 use crate::{
     client::{
         backends::{entry_fields, standing},
-        protocol::{DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, Undrained},
+        protocol::{
+            DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, OrderPart, Undrained,
+        },
         show::{clean, plural, report_of},
     },
     report::{Report, shell},
@@ -36,8 +39,25 @@ pub(super) fn unless_stale(report: Report, is_current: bool) -> Report {
     }
 }
 
-pub(super) fn emptied(margins: &[PoolMargin]) -> impl Iterator<Item = String> {
-    margins.iter().map(|margin| format!("  {} has no ready backend left: its requests fail", pool(margin)))
+/// The lines on the pools that an order has emptied, and on the nodes that could not be asked.
+pub(super) fn consequences(emptied: &[PoolMargin], silent: &BTreeSet<NodeId>) -> Vec<String> {
+    let emptied =
+        emptied.iter().map(|it| format!("  {} has no ready backend left: its requests fail", pool(it)));
+    let silent =
+        silent.iter().map(|node| format!("  no answer from {node}: its servers and floor were not checked"));
+    emptied.chain(silent).collect()
+}
+
+/// An order with its author, time and reason: `alice's order of 2026-01-02T03:04:05Z: disk swap`.
+fn order_text(order: &OrderPart) -> String {
+    let whose =
+        if order.drain.who.is_empty() { "an order".into() } else { format!("{}'s order", order.drain.who) };
+    let why = if order.drain.why.is_empty() { String::new() } else { format!(": {}", order.drain.why) };
+    format!("{whose} of {}{why}", order.given_at)
+}
+
+pub(super) fn ended(answer: &Undrained) -> impl Iterator<Item = String> {
+    answer.orders.iter().map(|order| format!("  this ends {}", order_text(order)))
 }
 
 /// Names the pool of a margin.
@@ -49,13 +69,13 @@ pub(super) fn pool(margin: &PoolMargin) -> String {
     }
 }
 
-fn words<'a>(backends: impl Iterator<Item = &'a String>) -> String {
+pub(super) fn words<'a>(backends: impl Iterator<Item = &'a String>) -> String {
     backends.map(|backend| shell(Path::new(&clean(backend)))).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn removed(answer: &EntryRemoval) -> Report {
     let done = format!("{} was removed from the shared list", answer.backend);
-    report_of(std::iter::once(done).chain(emptied(&answer.emptied))).fields(answer)
+    report_of(std::iter::once(done).chain(consequences(&answer.emptied, &answer.silent))).fields(answer)
 }
 
 /// The report of `freeze` and `thaw`.
@@ -90,7 +110,8 @@ pub(super) fn changed(answer: &ForEach<EntryChange>) -> Report {
         lines.extend(held.as_ref().map(|held| format!("  at this node, {}", held.why)));
         lines.extend(notes.iter().map(|note| format!("  {note}")));
     }
-    report_of(lines.into_iter().chain(emptied(&answer.emptied))).fields(answer)
+    lines.extend(consequences(&answer.emptied, &answer.silent));
+    report_of(lines).fields(answer)
 }
 
 /// Prints a drain's progress to standard error, if that is a terminal.
@@ -125,7 +146,8 @@ pub(super) fn drained(waited: Option<Duration>, answer: &ForEach<DrainReport>) -
     if !pending.is_empty() && !answer.current {
         lines.push("  this node is not in sync with its cluster: others may not have the order yet".into());
     }
-    let mut report = report_of(lines.into_iter().chain(emptied(&answer.emptied))).fields(answer);
+    lines.extend(consequences(&answer.emptied, &answer.silent));
+    let mut report = report_of(lines).fields(answer);
     if answer.first.balancers.is_none() {
         report = report.field("balancers", Value::Null);
     }
@@ -165,6 +187,7 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
     if answer != DrainAnswer::Drained {
         lines.push(format!("  {}", still_open(progress)));
     }
+    lines.extend(one.other_orders.iter().map(|order| format!("  it also has {}", order_text(order))));
     let notes = progress.old_workers.iter().chain(&progress.caveats);
     lines.extend(notes.map(|(node, note)| clean(&format!("  {node}/{note}"))));
     let balancers = || one.balancers.iter().flatten();
@@ -185,7 +208,8 @@ pub(super) fn undrained(answer: &ForEach<Undrained>) -> Report {
         BackendState::Ready => format!("{backend} takes requests again"),
         state => format!("{backend} is undrained, but still {state}"),
     };
-    let mut report = report_of(answer.all().map(line)).fields(answer);
+    let lines = answer.all().flat_map(|one| std::iter::once(line(one)).chain(ended(one)));
+    let mut report = report_of(lines).fields(answer);
     if let Some(one) = answer.all().find(|one| one.undrained && one.state != BackendState::Ready) {
         report = report.next(format!("phalanx backends show {}", words(std::iter::once(&one.backend))));
     }

@@ -70,6 +70,19 @@ impl CachedViews {
     }
 }
 
+/// A balancer's knowledge of one backend at a look of the checkers, read from its tables and not from its steering.
+#[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "independent findings")]
+pub(super) struct BackendLook {
+    /// It has obeyed a drain.
+    pub(super) is_out: bool,
+    /// No report and no circuit speaks against the backend.
+    pub(super) is_sound: bool,
+    /// The backend's last check has failed: the balancer's own, or else the fleet's.
+    pub(super) fails: bool,
+    pub(super) is_unreachable: bool,
+}
+
 pub(crate) struct SimBalancer {
     pub(super) tables: Tables,
     pub(super) steering: SimSteering,
@@ -92,6 +105,7 @@ pub(crate) struct SimBalancer {
     /// Connections to each backend, by when they end.
     pub(super) open: [Vec<u64>; BACKENDS.len()],
     pub(super) defect: Option<Defect>,
+    pub(super) looks: [Option<BackendLook>; BACKENDS.len()],
 }
 
 impl SimBalancer {
@@ -121,6 +135,7 @@ impl SimBalancer {
             found: BTreeMap::new(),
             open: Default::default(),
             defect: None,
+            looks: [None; BACKENDS.len()],
         }
     }
 
@@ -183,6 +198,23 @@ impl SimBalancer {
         with(HealthStatus::Healthy).any(|opinion| opinion.is_past && is_later(opinion.version))
     }
 
+    pub(super) fn look_at(&self, backend: usize) -> BackendLook {
+        let Tables { health, circuits, live, .. } = &self.tables;
+        let view = health.status(BACKENDS[backend]);
+        let circuit = circuits.view(BACKENDS[backend]);
+        let against = || view.opinions.iter().filter(|it| it.health.status == HealthStatus::Unhealthy);
+        // A report outlasts the check that it came from, as when the node was paused.
+        let own = view.opinions.iter().find(|it| it.node == live.me && !it.is_past).map(|it| &it.health);
+        let has_opened = circuit.as_ref().is_some_and(|it| it.opinions.iter().any(|it| it.node == live.me));
+        BackendLook {
+            is_out: self.steering.is_drained(backend) && !self.steering.holds_drain(backend),
+            is_sound: against().next().is_none() && circuit.is_none(),
+            fails: !self.has_own_checks
+                && own.map_or(view.verdict, |own| own.status) == HealthStatus::Unhealthy,
+            is_unreachable: has_opened || own.is_some_and(|own| own.is_unreachable),
+        }
+    }
+
     /// Whether its own last check of the backend failed.
     pub(super) fn fails_here(&self, backend: usize) -> bool {
         self.found.get(&backend).is_some_and(|(status, _)| *status == HealthStatus::Unhealthy)
@@ -236,7 +268,10 @@ impl SimBalancer {
             }
             let is_news = self.tables.health.reported(name).is_none_or(|said| said.status != status);
             if is_news || !self.is_terse || self.has_own_checks {
-                self.tables.health.report(name, Health::new(status, "checked"), 1, quiet);
+                let mut health = Health::new(status, "checked");
+                health.is_unreachable =
+                    status == HealthStatus::Unhealthy && backends[backend] == Condition::Refuses;
+                self.tables.health.report(name, health, 1, quiet);
             }
         }
         for (backend, next) in &mut self.has {

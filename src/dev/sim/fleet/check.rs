@@ -44,14 +44,27 @@ pub(crate) struct PoolUse {
     /// The backends that no obeyed order excludes.
     pub(crate) allowed: usize,
     pub(crate) used: usize,
-    /// The allowed backends that are unused, although the balancer's own checks and breakers have nothing against them.
-    pub(crate) unused_for_others: usize,
+    /// The allowed backends that are unused, although the balancer has not failed to connect to them. If it has checks of
+    /// its own, those that pass them.
+    pub(crate) unused_without_ground: usize,
+    /// Since the last look, the balancer has obeyed an order on a backend against which nothing spoke.
+    pub(crate) has_lost_working: bool,
+    /// The allowed backends that have not failed at both looks.
+    pub(crate) may_work: usize,
 }
 
-/// Neither orders nor other nodes' results may take a pool below its floor, and nothing may empty it.
+/// No order may leave fewer working backends than the floor.
+pub(crate) fn room(pool: PoolUse) -> Result<(), String> {
+    if pool.has_lost_working && pool.may_work < pool.floor {
+        return Err(format!("an order has taken it below its floor: {pool:?}"));
+    }
+    Ok(())
+}
+
+/// Health may take a pool below its floor only by the backends to which the balancer cannot connect, and never empty it.
 pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
-    let PoolUse { floor, allowed, used, unused_for_others } = pool;
-    if allowed < floor || used == 0 || (used < floor && unused_for_others > 0) {
+    let PoolUse { floor, allowed, used, unused_without_ground, .. } = pool;
+    if (used == 0 && allowed > 0) || (used < floor && unused_without_ground > 0) {
         return Err(format!("it is below its floor: {pool:?}"));
     }
     Ok(())
@@ -59,7 +72,7 @@ pub(crate) fn floor(pool: PoolUse) -> Result<(), String> {
 
 /// A balancer with checks of its own must use every backend that it would use alone, except for orders.
 pub(crate) fn judges(pool: PoolUse) -> Result<(), String> {
-    if pool.allowed < pool.floor || pool.unused_for_others > 0 {
+    if pool.allowed < pool.floor || pool.unused_without_ground > 0 {
         return Err(format!("it is worse off than with the balancer alone: {pool:?}"));
     }
     Ok(())

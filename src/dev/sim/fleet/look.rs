@@ -202,35 +202,29 @@ impl SimFleet {
     }
 
     fn check_pool(&mut self, host: usize, pool: &str) -> Result<(), String> {
-        let Host { list, balancer: Some(balancer), .. } = &self.hosts[host] else { return Ok(()) };
+        let Host { list, balancer: Some(balancer), .. } = &mut self.hosts[host] else { return Ok(()) };
         let members = || list.iter().copied().filter(|backend| POOLS[*backend] == pool);
-        let allowed = || members().filter(|backend| !balancer.steering.is_drained(*backend));
-        // A report outlasts the check that it came from, as when the node was paused.
-        let has_own_ground = |backend: usize| {
-            let (tables, name) = (&balancer.tables, BACKENDS[backend]);
-            let view = tables.health.status(name);
-            let own = view.opinions.iter().find(|opinion| opinion.node == tables.live.me);
-            let is_reported = own.is_some_and(|own| own.health.status == HealthStatus::Unhealthy);
-            let opened = tables
-                .circuits
-                .view(name)
-                .is_some_and(|it| it.opinions.iter().any(|it| it.node == tables.live.me));
-            balancer.fails_here(backend) || (!balancer.has_own_checks && (is_reported || opened))
-        };
-        let found = PoolUse {
-            floor: FLOOR.of(members().count()),
-            allowed: allowed().count(),
-            used: members().filter(|backend| balancer.uses(*backend)).count(),
-            unused_for_others: allowed()
-                .filter(|backend| !balancer.uses(*backend) && !has_own_ground(*backend))
-                .count(),
-        };
+        let mut found = PoolUse { floor: FLOOR.of(members().count()), ..PoolUse::default() };
+        for backend in members() {
+            let now = balancer.look_at(backend);
+            let before = balancer.looks[backend].replace(now).unwrap_or(now);
+            found.has_lost_working |= now.is_out && !before.is_out && now.is_sound && before.is_sound;
+            found.may_work += usize::from(!(now.is_out || (now.fails && before.fails)));
+            if balancer.steering.is_drained(backend) {
+                continue;
+            }
+            let has_ground =
+                if balancer.has_own_checks { balancer.fails_here(backend) } else { now.is_unreachable };
+            found.allowed += 1;
+            found.used += usize::from(balancer.uses(backend));
+            found.unused_without_ground += usize::from(!balancer.uses(backend) && !has_ground);
+        }
         let is_kept = |backend: usize| {
             balancer.uses(backend) && (!balancer.sends_to(backend) || balancer.drain(backend).is_some())
         };
         self.seen.floors += u64::from(!balancer.has_own_checks && members().any(is_kept));
         let said = if balancer.has_own_checks { check::judges(found) } else { check::floor(found) };
-        said.map_err(|fault| format!("pool {pool}: {fault}"))
+        check::room(found).and(said).map_err(|fault| format!("pool {pool}: {fault}"))
     }
 
     fn check_drain(&mut self, world: &World, host: usize, backend: usize) -> Result<(), String> {

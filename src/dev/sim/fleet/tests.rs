@@ -5,7 +5,11 @@ use std::{
     time::Duration,
 };
 
-use super::{BACKENDS, Condition, Defect, SimFleet, steered::FLOOR};
+use super::{
+    BACKENDS, Condition, Defect, SimFleet,
+    check::{self, PoolUse},
+    steered::FLOOR,
+};
 use crate::{
     dev::sim::{World, seeds},
     lb::{MinReady, table::Changes},
@@ -66,6 +70,16 @@ fn the_checker_of_the_floor_fires_when_the_floor_is_switched_off() {
     assert!(complaint_of_survivor(MinReady::NONE, None).unwrap().contains("below its floor"));
     let doubts = complaint_of_survivor(MinReady::NONE, Some(Defect::DoubtsOwnChecks));
     assert!(doubts.unwrap().contains("than with the balancer alone"));
+}
+
+#[test]
+fn the_checkers_of_the_floor_count_only_working_backends_and_failures_to_connect() {
+    let pool = PoolUse { floor: 2, allowed: 3, used: 3, may_work: 1, ..PoolUse::default() };
+    assert!(check::room(pool).is_ok() && check::room(PoolUse { has_lost_working: true, ..pool }).is_err());
+    let pool = PoolUse { used: 1, ..pool };
+    assert!(
+        check::floor(pool).is_ok() && check::floor(PoolUse { unused_without_ground: 1, ..pool }).is_err()
+    );
 }
 
 #[test]

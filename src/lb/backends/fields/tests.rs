@@ -64,7 +64,7 @@ fn declared() -> EntryPast {
     let mut entry = entry("a:1", Some(5), None);
     entry.set_pools(["web", "api"]);
     entry.labels.insert("rack".into(), "7".into());
-    let listing = Listing { entry, operator_weight: Some(3), owner: EntryOwner::File };
+    let listing = Listing { entry, operator_weight: Some(3), owner: EntryOwner::File, ..Listing::default() };
     let mut past = EntryPast::default();
     past.merge(&record(&past.merged.edited(&EntryField::ALL, &listing, 10), 10), false).unwrap();
     assert_eq!(past.merged.listing, listing);
@@ -127,4 +127,16 @@ proptest! {
         }
         prop_assert_eq!(past.merged.listing, latest);
     }
+}
+
+#[test]
+fn the_author_of_an_order_merges_with_its_field_and_is_not_blamed_for_an_earlier_releases() {
+    let bob = Some(Box::new(Author { who: "bob".into(), at_ms: 7 }));
+    let by_bob = Listing { disabled_by: bob.clone(), ..entry("a:1", None, Some("disk")).into() };
+    let mut past = EntryPast::default();
+    past.merge(&record(&past.merged.edited(&[Address, Disabled], &by_bob, 10), 10), false).unwrap();
+    past.merge(&record(&entry("a:1", Some(5), Some("disk")), 20), false).unwrap();
+    assert_eq!(past.merged.listing.disabled_by, bob);
+    past.merge(&record(&entry("a:1", Some(5), Some("fan")), 30), false).unwrap();
+    assert_eq!(past.merged.listing.disabled_by, None);
 }

@@ -24,7 +24,7 @@ pub(super) const PLAIN: &str = "backend web\n server web-1 @0\n server web-2 @1"
 const SLOTS: &str = "backend web\n server web-1 @0\n server-template slot 1-2 unused.invalid:80 init-addr last,127.0.0.1 disabled";
 
 /// Configures an HAProxy whose frontend sends requests to section web. `sections` continues that frontend.
-pub(super) async fn configured(sections: &str) -> Option<Host> {
+pub(in crate::balancers) async fn configured(sections: &str) -> Option<Host> {
     let host = Host::new(|desk, backends| Program::haproxy(desk, "haproxy", backends)).await?;
     let (head, _) = HAPROXY_CFG.split_once("frontend").unwrap();
     let head = head.replace("@NAME", "haproxy") + " balance roundrobin\n";
@@ -41,7 +41,7 @@ pub(super) async fn started(sections: &str) -> Option<Host> {
     Some(host)
 }
 
-pub(super) async fn start(host: &mut Host) {
+pub(in crate::balancers) async fn start(host: &mut Host) {
     host.start(0).await;
     host.settle().await;
 }

@@ -4,7 +4,7 @@
 //! answer must be *open* or *unknown*, the command fails and names the balancer and the cause, until that is removed.
 
 mod envoy;
-mod haproxy;
+pub(super) mod haproxy;
 mod harmless;
 mod large;
 mod machines;

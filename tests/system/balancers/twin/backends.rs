@@ -17,8 +17,8 @@ use crate::support::balancers::http::message;
 /// Each pool has three backends.
 const POOLS: [&str; 12] =
     ["db", "shop", "mail", "tcp", "sticky", "chat", "dns", "slots", "unchecked", "checked", "plain", "web"];
-/// The index of the backend that has the role `primary`. It never dies.
-const PRIMARY: usize = 2;
+/// The index of the backend that has the role `primary`.
+pub(super) const PRIMARY: usize = 2;
 
 #[derive(Default)]
 pub(super) struct Faults {
@@ -26,6 +26,8 @@ pub(super) struct Faults {
     pub(super) dead: Option<usize>,
     /// The nodes whose checks fail although the backends serve.
     pub(super) blind: Vec<&'static str>,
+    /// All backends but the primary fail their checks, and serve.
+    pub(super) are_most_sick: bool,
     /// The number of checks of one reference backend, by the path that they ask for.
     checks: BTreeMap<String, u64>,
 }
@@ -86,7 +88,10 @@ async fn serve(mut stream: BufReader<TcpStream>, index: usize, faults: Arc<Mutex
             let passes = check.is_none_or(|check| {
                 *faults.checks.entry(check.into()).or_default() += u64::from(index == PRIMARY);
                 let (node, role) = check.split_once('/').unwrap_or((check, ""));
-                !faults.blind.contains(&node) && role != if index == PRIMARY { "replica" } else { "primary" }
+                let is_sick = faults.are_most_sick && index != PRIMARY;
+                !is_sick
+                    && !faults.blind.contains(&node)
+                    && role != if index == PRIMARY { "replica" } else { "primary" }
             });
             passes && faults.dead != Some(index)
         };

@@ -1,4 +1,4 @@
-//! The balancers of one host in the twin test: an HAProxy, and on the two twins also an Envoy and an nginx.
+//! The balancers of one host in the twin test: an HAProxy, and on the two twins also an Envoy, an nginx, a Traefik and a Caddy.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, net::SocketAddr};
 
@@ -17,7 +17,7 @@ const HAPROXY_FRONTS: [&str; 10] =
     ["writes", "reads", "services", "mail", "backup", "sticky", "tracking", "dns", "slots", "unchecked"];
 
 pub(super) struct Host {
-    /// HAProxy first, and nginx last.
+    /// HAProxy first, and nginx third.
     pub(super) programs: Vec<Program>,
     pub(super) fronts: BTreeMap<&'static str, SocketAddr>,
     /// The tables of its agent's configuration.
@@ -38,6 +38,8 @@ impl Host {
         if let [_, envoy, nginx] = names {
             host.add_envoy(desk, backends, node, envoy)?;
             host.add_nginx(desk, backends, node, nginx)?;
+            host.add_recipe(desk, backends, node, Program::traefik(desk)?);
+            host.add_recipe(desk, backends, node, Program::caddy(desk)?);
         }
         Some(host)
     }
@@ -135,6 +137,30 @@ impl Host {
         self.tables += &program.table;
         self.programs.push(program);
         Some(())
+    }
+
+    /// Alone, the program has its recipe's file with all backends of the pool `web`, under another name.
+    fn add_recipe(&mut self, desk: &Desk, backends: &Backends, node: &str, mut program: Program) {
+        if node == ALONE {
+            let file = program.generated.take().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
+            let (text, own) = if program.name == "caddy" {
+                let site = format!(":{} {{\nbind 127.0.0.1", program.front.port());
+                let proxy = "reverse_proxy @AT(web,0) @AT(web,1) @AT(web,2) {\nlb_policy round_robin\n}";
+                (format!("{{\nadmin off\n}}\n{site}\n{proxy}\n}}\n"), "alone.caddyfile")
+            } else {
+                let servers = [0, 1, 2].map(|index| json!({ "url": format!("http://@AT(web,{index})") }));
+                let http = json!({
+                    "routers": { "web": { "rule": "PathPrefix(`/`)", "service": "web" } },
+                    "services": { "web": { "loadBalancer": { "servers": servers } } },
+                });
+                (json!({ "http": http }).to_string(), "alone.yml")
+            };
+            desk.write(own, backends.fill(&text));
+            program.arguments = program.arguments.replace(&file, own);
+        }
+        self.fronts.insert(program.name, program.front);
+        self.tables += &program.table;
+        self.programs.push(program);
     }
 }
 

@@ -10,7 +10,7 @@ mod hosts;
 use std::time::{Duration, Instant};
 
 use self::{
-    backends::Backends,
+    backends::{Backends, PRIMARY},
     hosts::{ALONE, Host},
 };
 use crate::support::{
@@ -29,7 +29,7 @@ enum Judge {
 }
 
 /// The front, the description and the judge of each configuration.
-const CONFIGURATIONS: [(&str, &str, Judge); 13] = [
+const CONFIGURATIONS: [(&str, &str, Judge); 15] = [
     ("writes", "HAProxy, role checks: writes", Judge::Balancer),
     ("reads", "HAProxy, role checks: reads", Judge::Balancer),
     ("mail", "HAProxy, many services on a machine: checked", Judge::Balancer),
@@ -43,6 +43,8 @@ const CONFIGURATIONS: [(&str, &str, Judge); 13] = [
     ("unchecked", "HAProxy with `[[check]]`", Judge::Agents),
     ("plain", "Envoy with `[[check]]`", Judge::Agents),
     ("web", "nginx with `[[check]]`", Judge::Agents),
+    ("traefik", "Traefik with `[[check]]`", Judge::Agents),
+    ("caddy", "Caddy with `[[check]]`", Judge::Agents),
 ];
 const NODES: [&str; 3] = ["lb-1", "lb-2", "lb-3"];
 /// The rounds of one step, and the pause after each.
@@ -255,6 +257,11 @@ async fn balancers_with_agents_fail_no_more_requests_than_alone() {
 
     twins.change(None, &[ALONE, "lb-1", "lb-2", "lb-3"]).await;
     twins.measure("all checks fail").await;
+    twins.backends.faults().are_most_sick = true;
+    twins.change(None, &[]).await;
+    twins.backends.faults().dead = Some(PRIMARY);
+    twins.measure("two of three backends fail their checks but serve, and the third dies").await;
+    twins.backends.faults().are_most_sick = false;
     twins.change(Some(0), &[]).await;
 
     twins.agents.truncate(1);

@@ -10,7 +10,7 @@ use std::{
 
 use phalanx::lb::{
     Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery, PoolMember,
-    PoolServer,
+    PoolServer, external::Unused,
 };
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use super::{
     inbox::{ChangeInbox, times},
     ledger::AddressLedger,
     node::LocalNode,
-    report::{BalancerReport, note},
+    report::{BalancerReport, mark_partly_used, note},
     scopes::{InPool, Scopes},
     target::{DesiredBackend, DesiredBackends},
     witness::{Census, DrainFacts, Gate, Testimony, Witness, decide},
@@ -259,6 +259,7 @@ impl Bridge {
                 note(&mut view.lingering, name, "this balancer cannot be told to close them");
             }
         }
+        mark_partly_used(&mut view);
         self.reported_orders = self.desired.draining.values().cloned().collect();
         view.read_after = Some(self.reported_orders.clone());
         view.knows_scopes = true;
@@ -279,6 +280,9 @@ impl Bridge {
         let is_ordered = self.desired.is_ordered(&name);
         view.carried
             .insert(name.clone(), Carried { open: facts.open, obeys: is_ordered && facts.gate.is_closed() });
+        if is_ordered && !facts.gate.is_closed() {
+            view.unused.insert(name.clone(), vec![Unused::by_order()]);
+        }
         if !is_ordered || !self.desired.draining.contains_key(&name) {
             return false;
         }

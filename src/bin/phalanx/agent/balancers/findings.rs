@@ -20,6 +20,8 @@ const REASON_MAX: usize = 1_024;
 pub(super) struct Finding {
     pub(super) is_up: bool,
     pub(super) reason: String,
+    /// The check got no connection.
+    pub(super) is_unreachable: bool,
     /// The pool of a service that the shared list does not have.
     pub(super) pool: Option<String>,
     pub(super) address: Option<SocketAddr>,
@@ -57,6 +59,7 @@ fn opinion(findings: &[(&str, &Finding)]) -> Option<Health> {
     reason.truncate(end.unwrap_or_default());
     let mut health = Health::new(status, reason);
     (health.pool, health.address) = (finding.pool.clone(), finding.address);
+    health.is_unreachable = finding.is_unreachable;
     Some(health)
 }
 
@@ -67,7 +70,8 @@ fn report(fleet: &Fleet, name: &str, opinion: Option<Health>) {
         return;
     }
     let is_same = |old: &Health, new: &Health| {
-        (old.status, &old.pool, old.address) == (new.status, &new.pool, new.address)
+        (old.status, &old.pool, old.address, old.is_unreachable)
+            == (new.status, &new.pool, new.address, new.is_unreachable)
     };
     match opinion {
         // A repeated report is written only if it must answer another node's. HAProxy's wording alone is no news.

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use phalanx::lb::{BalancerCondition, BalancerStatus, BalancerView};
+use phalanx::lb::{
+    BackendState, BalancerCondition, BalancerStatus, BalancerView,
+    external::{Unused, UnusedCause},
+};
 
 use super::{
     findings::Finding,
+    target::DesiredBackend,
     witness::{DrainFacts, Gate},
 };
 
@@ -32,6 +36,25 @@ impl BalancerReport {
         }
     }
 
+    /// Notes that a backend gets no requests in a pool, although no order says so.
+    pub(super) fn add_unused(&mut self, name: &str, unused: Unused) {
+        self.view.unused.entry(name.into()).or_default().push(unused);
+    }
+
+    /// Notes why a listed backend is missing from what the balancer has loaded, unless an order says so.
+    pub(super) fn add_left_out(&mut self, target: &DesiredBackend, pool: &str) {
+        let (cause, why) = match target.state {
+            BackendState::Ready => (UnusedCause::Pending, "it is not loaded yet"),
+            BackendState::Broken => (UnusedCause::Failing, "its circuit is open"),
+            BackendState::Down if target.awaits_check => {
+                (UnusedCause::Failing, "it has not passed a check yet")
+            }
+            BackendState::Down => (UnusedCause::Failing, "its checks fail"),
+            _ => return,
+        };
+        self.add_unused(&target.name, Unused::new(pool, cause, why));
+    }
+
     /// Takes `why` as the balancer's fault, unless the report has one already.
     pub(super) fn add_fault(&mut self, condition: BalancerCondition, why: Option<String>) {
         self.view.fault = self.view.fault.take().or(why.map(|why| BalancerStatus::new(condition, why)));
@@ -48,4 +71,17 @@ pub(super) fn tally<K: Ord>(keys: impl Iterator<Item = K>) -> BTreeMap<K, u64> {
 /// Appends a text to a backend's notes.
 pub(super) fn note(notes: &mut BTreeMap<String, String>, backend: &str, text: &str) {
     notes.entry(backend.into()).and_modify(|all| all.extend(["; ", text])).or_insert_with(|| text.into());
+}
+
+/// Marks the unused backends that have a further server, which gets requests.
+pub(super) fn mark_partly_used(view: &mut BalancerView) {
+    for server in &view.servers {
+        if let Some(all) = view.unused.get_mut(&server.name)
+            && all.iter().all(|unused| unused.pool != server.pool && unused.cause != UnusedCause::Pending)
+        {
+            for unused in all {
+                unused.is_used_elsewhere = true;
+            }
+        }
+    }
 }

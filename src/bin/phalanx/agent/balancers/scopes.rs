@@ -40,7 +40,8 @@ impl Scopes {
             .filter(has_order)
             .map(|target| (&target.name, target))
             .collect();
-        let (before, mut taken) = (std::mem::take(self), BTreeMap::<&str, usize>::new());
+        let before = std::mem::take(self);
+        let mut taken = Vec::new();
         self.has_begun = true;
         for server in servers.iter().filter(|_| !scopes.is_empty()) {
             let own = server.scopes().filter(|scope| *scope != server.name);
@@ -49,19 +50,17 @@ impl Scopes {
             let ordered = || orders.iter().filter(|order| order.is_ordered());
             if ordered().next().is_some() {
                 let is_new = before.has_begun && !before.obeyed.contains(&place);
-                let taken = taken.entry(&server.pool).or_default();
+                let own = (server.name.clone(), Some(server.pool.clone()));
                 let is_full = || {
-                    let mut margins =
-                        fleet.margins(&server.name).into_iter().filter(|margin| margin.pool == server.pool);
-                    margins.any(|margin| {
-                        margin.crosses_floor || (margin.floor > 0 && margin.remaining < margin.floor + *taken)
-                    })
+                    let all = [taken.as_slice(), std::slice::from_ref(&own)].concat();
+                    let margins = fleet.margins_of(&all, &[]);
+                    margins.iter().any(|margin| margin.pool == server.pool && margin.crosses_floor)
                 };
                 if is_new && !ordered().any(|order| order.below_floor) && is_full() {
                     let why = format!("the order is held, because pool {} is at its floor", server.pool);
                     self.held.extend(ordered().map(|order| (order.name.clone(), why.clone())));
                 } else {
-                    *taken += usize::from(is_new);
+                    taken.extend(is_new.then_some(own));
                     self.obeyed.insert(place.clone());
                 }
             }

@@ -43,14 +43,18 @@ pub(super) struct DesiredBackend {
     /// The drain's time for open connections is over.
     pub(super) is_closing: bool,
     pub(super) below_floor: bool,
+    pub(super) awaits_check: bool,
     pub(super) verdict: Verdict,
 }
 
 /// The fleet's health results on a backend, before any floor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent findings")]
 pub(super) struct Verdict {
     pub(super) fails_for_fleet: bool,
     pub(super) fails_here: bool,
+    /// This node cannot connect to the backend, or that has never passed a check.
+    pub(super) is_unreachable: bool,
     /// A `[[check]]` of this agent selects the backend.
     pub(super) is_selected: bool,
     /// The pool and the address that the failing reports name.
@@ -63,9 +67,11 @@ impl Verdict {
         let against = || view.health.opinions.iter().filter(|it| it.health.status == HealthStatus::Unhealthy);
         let is_broken = view.circuit.state != CircuitState::Closed && !view.circuit.probers.contains(me);
         let first: Option<&Health> = against().map(|opinion| &opinion.health).next();
+        let own = against().find(|opinion| opinion.node == *me && !opinion.is_past);
         Self {
             fails_for_fleet: view.health.status == HealthStatus::Unhealthy || is_broken || view.awaits_check,
-            fails_here: against().any(|opinion| opinion.node == *me && !opinion.is_past) || view.awaits_check,
+            fails_here: own.is_some() || view.awaits_check,
+            is_unreachable: own.is_some_and(|own| own.health.is_unreachable) || view.awaits_check,
             is_selected: checks.iter().any(|check| check.selects(&view.name, &view.entry)),
             pool: first.and_then(|health| health.pool.clone()),
             address: first.and_then(|health| health.address),
@@ -94,6 +100,7 @@ impl DesiredBackend {
             is_closing: false,
             below_floor: entry.below_floor
                 || view.drain.iter().flat_map(|it| &it.orders).any(|order| order.drain.below_floor),
+            awaits_check: view.awaits_check,
             zone: entry.zone.clone(),
             pool: entry.pool.clone(),
             other_pools: entry.other_pools.clone(),
@@ -139,6 +146,7 @@ impl DesiredBackend {
         let mut server = PoolServer::default();
         (server.pool, server.name) = self.in_pool();
         (server.address, server.host) = (self.address, self.host.clone());
+        server.weight = self.weight;
         server
     }
 

@@ -97,7 +97,7 @@ impl Reach {
         let mut answers: JoinSet<_> =
             controls.iter().map(|at| probe::connect(*at, settings.timeout)).collect();
         while let Some(answer) = answers.join_next().await {
-            if matches!(answer, Ok(Ok(_) | Err(CheckFailure::Backend(_)))) {
+            if matches!(answer, Ok(Ok(_) | Err(CheckFailure::Refused(_)))) {
                 lock(&self.0).at = Some(clock::now());
                 return false;
             }
@@ -167,7 +167,7 @@ impl BackendChecker {
         {
             let mut reached = lock(&self.reach.0);
             reached.addresses.entry(self.name.clone()).and_modify(|known| *known = Some(address));
-            if matches!(found, Ok(()) | Err(CheckFailure::Backend(_))) {
+            if matches!(found, Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))) {
                 reached.at = Some(clock::now());
             }
         }
@@ -176,7 +176,11 @@ impl BackendChecker {
             Err(CheckFailure::Silent(_)) if self.reach.probe_for_lost_route(address, settings).await => {
                 no_result("it reaches no backend")
             }
-            Err(CheckFailure::Backend(reason) | CheckFailure::Silent(reason)) => Health::unhealthy(reason),
+            Err(CheckFailure::Backend(reason)) => Health::unhealthy(reason),
+            Err(CheckFailure::Refused(reason) | CheckFailure::Silent(reason)) => {
+                unreachable(Health::unhealthy(reason))
+            }
+            Err(CheckFailure::NoRoute(reason)) => unreachable(no_result(&reason)),
             Err(CheckFailure::Own(reason)) => no_result(&reason),
         }
     }
@@ -185,6 +189,11 @@ impl BackendChecker {
 /// A report that counts for nothing, and lets another node check in this one's place.
 fn no_result(reason: &str) -> Health {
     Health::new(HealthStatus::Unknown, format!("this node cannot check it: {reason}"))
+}
+
+fn unreachable(mut health: Health) -> Health {
+    health.is_unreachable = true;
+    health
 }
 
 /// An offset within the interval, which spreads the checks over time.

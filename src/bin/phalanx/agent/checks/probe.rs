@@ -31,10 +31,14 @@ use crate::agent::{
 pub(super) enum CheckFailure {
     /// The backend's host answered, and the answer is bad.
     Backend(String),
+    /// The backend's host has refused the connection.
+    Refused(String),
     /// Nothing came back: the backend's host is down, or this one is cut off.
     Silent(String),
-    /// This host could not try: it lacks a file descriptor, a port, memory, a route or a valid certificate.
+    /// This host could not try: it lacks a file descriptor, a port, memory or a valid certificate.
     Own(String),
+    /// This host has no route to the backend.
+    NoRoute(String),
 }
 
 /// Runs a check. `host` is the default of the `Host` header.
@@ -97,7 +101,8 @@ pub(super) async fn connect(address: SocketAddr, limit: Duration) -> Result<TcpS
 
 fn failure(error: &io::Error) -> CheckFailure {
     match Errno::from_io_error(error) {
-        Some(Errno::CONNREFUSED | Errno::CONNRESET) => CheckFailure::Backend(describe(error)),
+        Some(Errno::CONNREFUSED | Errno::CONNRESET) => CheckFailure::Refused(describe(error)),
+        Some(Errno::NETUNREACH) => CheckFailure::NoRoute(error.to_string()),
         Some(Errno::HOSTUNREACH | Errno::HOSTDOWN | Errno::TIMEDOUT) => CheckFailure::Silent(describe(error)),
         _ => CheckFailure::Own(error.to_string()),
     }
@@ -253,16 +258,15 @@ mod tests {
         let closed = tokio::net::TcpSocket::new_v4().unwrap(); // keeps the port from other tests
         closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let refused = connect(closed.local_addr().unwrap(), Duration::from_secs(60)).await;
-        assert_eq!(refused.err(), Some(CheckFailure::Backend("connection refused".into())));
+        assert_eq!(refused.err(), Some(CheckFailure::Refused("connection refused".into())));
     }
 
     #[test]
     fn trouble_of_this_host_is_not_the_backends() {
-        for errno in
-            [Errno::MFILE, Errno::NFILE, Errno::ADDRNOTAVAIL, Errno::NETUNREACH, Errno::NOBUFS, Errno::PERM]
-        {
+        for errno in [Errno::MFILE, Errno::NFILE, Errno::ADDRNOTAVAIL, Errno::NOBUFS, Errno::PERM] {
             assert!(matches!(failure(&errno.into()), CheckFailure::Own(_)), "{errno}");
         }
+        assert!(matches!(failure(&Errno::NETUNREACH.into()), CheckFailure::NoRoute(_)));
         assert!(matches!(failure(&Errno::HOSTUNREACH.into()), CheckFailure::Silent(_)));
     }
 }

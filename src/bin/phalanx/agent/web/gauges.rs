@@ -26,6 +26,13 @@ pub(super) fn render(service: &Service, backends: &BTreeMap<String, BackendView>
     page.gauge("phalanx_build_info", "Always 1; the label has the agent's version", [(version, 1)]);
     write_backends(&mut page, backends);
     write_pools(&mut page, service.fleet.pool_sizes());
+    write_unused(&mut page, service);
+    let cannot_save = [([], u8::from(service.fleet.cannot_save()))];
+    page.gauge(
+        "phalanx_state_unsaved",
+        "1 while a node with persist-state cannot write its file",
+        cannot_save,
+    );
     write_drains(&mut page, &service.fleet.drains().all());
     write_balancers(&mut page, service);
     page.gauge("phalanx_limit_rules", "Rules of rate limits", [([], service.control.limits().rules.len())]);
@@ -48,6 +55,20 @@ fn write_pools(page: &mut GaugePage, sizes: BTreeMap<String, (usize, usize)>) {
     page.gauge("phalanx_pool_backends", "Backends in a pool", sizes);
     let ready = pools.iter().map(|(pool, (_, ready))| ([("pool", pool.as_str())], ready));
     page.gauge("phalanx_pool_backends_ready", "Backends of a pool that take requests at this node", ready);
+}
+
+fn write_unused(page: &mut GaugePage, service: &Service) {
+    let mut all = service.fleet.unused_backends(&service.cluster);
+    all.sort_by_key(|(.., unused)| unused.cause); // the bound drops the failing ones last
+    let causes: Vec<_> = all.iter().map(|(.., unused)| unused.cause.to_string()).collect();
+    let samples = all.iter().zip(&causes).map(|((node, name, _), cause)| {
+        ([("agent", node.as_str()), ("backend", name.as_str()), ("cause", cause.as_str())], 1)
+    });
+    page.gauge(
+        "phalanx_backend_unused",
+        "1 for each backend that gets no requests at an agent's balancer",
+        samples,
+    );
 }
 
 fn write_drains(page: &mut GaugePage, drains: &BTreeMap<String, DrainView>) {

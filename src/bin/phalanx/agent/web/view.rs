@@ -135,7 +135,10 @@ fn backends(mut list: BackendList) -> Value {
     let is_ready = |backend: &BackendRow| backend.state == BackendState::Ready;
     let has_remark = |backend: &BackendRow| {
         !backend.why.is_empty()
-            || backend.balancers.iter().any(|at| at.differs.is_some() || at.unusable.is_some())
+            || backend
+                .balancers
+                .iter()
+                .any(|at| at.differs.is_some() || at.unusable.is_some() || !at.unused.is_empty())
     };
     list.backends.sort_by_key(|backend| (is_ready(backend), !has_remark(backend)));
     let pools = pools(&list.backends);
@@ -258,7 +261,7 @@ async fn send(pieces: &mpsc::Sender<Bytes>, name: &str, data: &Value) -> Option<
 fn message(event: &Value) -> Value {
     let mut message =
         json!({ "detail": event["data"]["member"]["cause"], "zone": event["data"]["zone"]["zone"] });
-    for field in ["kind", "timestamp", "text", "node_id", "state"] {
+    for field in ["kind", "timestamp", "text", "node_id", "state", "what", "who", "why", "signer"] {
         message[field] = event[field].clone();
     }
     message

@@ -2,7 +2,10 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use phalanx::lb::BalancerCondition;
+use phalanx::lb::{
+    BalancerCondition,
+    external::{Unused, UnusedCause},
+};
 
 use super::{Envoy, endpoints_file::PoolFile, processes::EnvoyProcesses};
 use crate::agent::{
@@ -90,6 +93,7 @@ impl Envoy {
         let open = target.address.map_or(0, |address| file.pool.open(address));
         self.bridge.count(report, &target.in_pool(), open, &self.gate(file, Some(target), trouble));
         report.view.servers.push(target.server());
+        add_unused(report, file, target);
         let Some(address) = target.address else {
             report
                 .view
@@ -106,7 +110,9 @@ impl Envoy {
         // The result is shared for all pools of the backend, so it fails only if it does in each.
         if is_up || !report.findings.contains_key(&target.name) {
             let reason = if is_up { "its health checks pass" } else { "its health checks fail" }.into();
-            report.findings.insert(backend(), Finding { is_up, reason, pool: None, address: Some(address) });
+            report
+                .findings
+                .insert(backend(), Finding { is_up, reason, address: Some(address), ..Finding::default() });
         }
         if !is_up && target.is_ready() {
             report.view.unusable.insert(backend(), format!("Envoy's own checks fail in {}", file.name));
@@ -129,4 +135,18 @@ impl Envoy {
             Gate::Unproven(BY_COUNTERS.into())
         }
     }
+}
+
+fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBackend) {
+    let pool = target.pool.as_deref().unwrap_or_default();
+    let endpoint = target.address.and_then(|address| file.pool.loaded.endpoints.get(&address));
+    let why = match endpoint.filter(|endpoint| !endpoint.is_draining) {
+        _ if target.is_ordered() => return,
+        Some(endpoint) if endpoint.is_up == Some(false) => "its checks fail".into(),
+        Some(_) => return,
+        None if target.address.is_none() => "its address is not known".into(),
+        None if !file.pool.loaded.is_read => unread(&file.name),
+        None => return report.add_left_out(target, pool),
+    };
+    report.add_unused(&target.name, Unused::new(pool, UnusedCause::Failing, why));
 }

@@ -31,6 +31,7 @@ impl HaProxy {
         report.view.unusable.clone_from(&self.plan.unusable);
         report.view.pools = Some(self.last.sections(&self.settings).into_keys().map(Into::into).collect());
         self.count_current(&mut report);
+        self.add_unused(&mut report);
         if let Some(why) = self.refusal() {
             report.view.differs.values_mut().for_each(|text| text.clone_from(&why));
             report.view.is_silent = true;
@@ -41,7 +42,7 @@ impl HaProxy {
     }
 
     /// The managed servers that have a backend.
-    fn backends(&self) -> impl Iterator<Item = (&Row, InPool)> {
+    pub(super) fn backends(&self) -> impl Iterator<Item = (&Row, InPool)> {
         let managed = self.last.rows.iter().filter(|row| self.settings.has_pool(row.pool()));
         managed.filter_map(|row| {
             Some((row, (row.pool().into(), self.reconciler.slots.backend_at(&row.place())?.into())))

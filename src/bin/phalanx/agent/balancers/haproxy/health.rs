@@ -60,6 +60,7 @@ pub(super) fn excluded(fleet: &Fleet, is_shared: bool, services: &[SectionServer
         evidence.fails_for_fleet =
             traffic.is_down || fails_by_address || verdict.is_some_and(|it| it.fails_for_fleet);
         evidence.fails_here = traffic.is_down || verdict.is_some_and(|verdict| verdict.fails_here);
+        evidence.is_unreachable = traffic.is_down || verdict.is_some_and(|verdict| verdict.is_unreachable);
         evidence
     };
     let evidence: Vec<_> = services.iter().map(evidence).collect();

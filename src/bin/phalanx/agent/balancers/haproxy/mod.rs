@@ -15,6 +15,7 @@ mod slot_tables;
 mod slots;
 mod socket;
 mod sticky;
+mod unused;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},

@@ -11,10 +11,10 @@ const ROWS_TITLE: &str = "# be_id ";
 const STATISTICS_TITLE: &str = "# pxname";
 /// The columns of `show stat` that a [`Traffic`] is made of.
 const TEXTS: [&str; 7] = ["svname", "status", "check_status", "last_chk", "addr", "cookie", "tracked"];
-const NUMBERS: [&str; 3] = ["scur", "qcur", "stot"];
+const NUMBERS: [&str; 4] = ["scur", "qcur", "stot", "bck"];
 
 /// The positions of [`TEXTS`] and of [`NUMBERS`].
-type Columns = ([Option<usize>; 7], [Option<usize>; 3]);
+type Columns = ([Option<usize>; 7], [Option<usize>; 4]);
 
 impl RuntimeState {
     /// Reads the whole answer to a query.
@@ -110,7 +110,8 @@ fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffi
     let text =
         |column: Option<usize>| column.and_then(|column| line.get(column).copied()).unwrap_or_default();
     let [name, status, checked, last_check, address, cookie, tracked] = texts.map(text);
-    let [active, queued, total] = numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
+    let [active, queued, total, backup] =
+        numbers.map(|column| text(column).parse::<u64>().unwrap_or_default());
     let checked = checked.trim_start_matches("* "); // a check is under way
     // A server that has left maintenance shows its previous result until the next check ends `NOLB`.
     let is_checked =
@@ -127,6 +128,7 @@ fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffi
         total,
         address: address.parse().ok(),
         has_cookie: !cookie.is_empty(),
+        is_backup: backup > 0,
         is_open,
         is_down,
         tracks: tracked.split_once('/').map(|(pool, name)| (pool.into(), name.into())),

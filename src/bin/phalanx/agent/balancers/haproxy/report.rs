@@ -248,6 +248,7 @@ pub(super) struct Traffic {
     pub(super) total: u64,
     pub(super) address: Option<SocketAddr>,
     pub(super) has_cookie: bool,
+    pub(super) is_backup: bool,
     /// Whether the server accepts new requests.
     pub(super) is_open: bool,
     /// HAProxy's own checks have taken the server out.
@@ -262,7 +263,10 @@ pub(super) struct Traffic {
 
 impl Traffic {
     pub(super) fn finding(&self) -> Option<Finding> {
-        Some(Finding { is_up: !self.is_down, reason: self.checked.clone()?, ..Finding::default() })
+        let reason = self.checked.clone()?;
+        // HAProxy's codes for a connection that has failed or timed out.
+        let is_unreachable = self.is_down && ["L4CON", "L4TOUT"].iter().any(|code| reason.starts_with(code));
+        Some(Finding { is_up: !self.is_down, reason, is_unreachable, ..Finding::default() })
     }
 
     /// Whether maintenance could end a connection, here or at a server to which HAProxy passes it on.

@@ -74,7 +74,17 @@ impl Program {
         if !(self.is_written && self.load.is_loaded()) {
             report.former = lag.clone().map_or(Gate::Open(None), Gate::Unknown);
         }
+        let pools = self.source.pools();
         for target in targets {
+            let pool = target.pool.as_deref().unwrap_or_default();
+            let is_selected = pool.is_empty() || pools.as_ref().is_none_or(|pools| pools.contains(pool));
+            let is_left_out = target.is_unhealthy() && !self.trials.ignores(&target.name);
+            if is_selected
+                && (is_left_out || !self.load.has_loaded(&target.name))
+                && !self.bridge.is_observing()
+            {
+                report.add_left_out(target, pool);
+            }
             if let Some(difference) = &self.difference {
                 self.bridge.differ(&mut report, target, difference);
             } else if let Some(why) = &lag
@@ -85,7 +95,7 @@ impl Program {
         }
         report.add_fault(BalancerCondition::Outdated, lag);
         report.view.servers = targets.iter().map(DesiredBackend::server).collect();
-        report.view.pools = self.source.pools();
+        report.view.pools = pools;
         self.bridge.report(report);
     }
 

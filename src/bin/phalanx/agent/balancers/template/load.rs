@@ -17,6 +17,8 @@ pub(super) struct FileLoad {
     failure: Option<Failure>,
     /// The backends of every file that the serving processes may have. `None`, which means all, until one is loaded.
     live: Option<BTreeSet<String>>,
+    /// The live backends that the last loaded file lacks.
+    arriving: BTreeSet<String>,
 }
 
 #[derive(Default)]
@@ -63,6 +65,7 @@ impl FileLoad {
     /// Takes note of the backends of contents that may be written from now on.
     pub(super) fn may_use(&mut self, backends: BTreeSet<String>) {
         if let Some(live) = &mut self.live {
+            self.arriving.extend(backends.difference(live).cloned());
             live.extend(backends);
         }
     }
@@ -107,6 +110,7 @@ impl FileLoad {
     pub(super) fn set_file(&mut self, backends: Option<BTreeSet<String>>) {
         if backends.is_none() || self.is_loaded() {
             self.live = backends;
+            self.arriving.clear();
         }
     }
 
@@ -133,6 +137,11 @@ impl FileLoad {
 
     pub(super) fn fault(&self) -> Option<&String> {
         self.failure.as_ref().map(|failure| &failure.why)
+    }
+
+    /// Whether the serving processes are known to have loaded a file with the backend.
+    pub(super) fn has_loaded(&self, name: &str) -> bool {
+        self.live.as_ref().is_some_and(|live| live.contains(name)) && !self.arriving.contains(name)
     }
 
     /// Whether a serving process may have a file that uses the backend.

@@ -132,8 +132,9 @@ function showView(view) {
   setText(byId("seen-by"), `as ${view.node_id} sees it, ${view.status}`);
   const alive = nodes.filter((node) => node.status === "alive").length;
   const all = nodes.filter((node) => node.status !== "left").length;
-  document.title = `${alive} of ${all} alive · ${view.cluster ?? "phalanx"}`;
   const { level = "waiting", text = "" } = view.summary ?? {};
+  const trouble = level === "bad" || level === "warn" ? `${level === "bad" ? "✖" : "▲"} ${clean(text.split(/[:;]/)[0])} · ` : "";
+  document.title = `${trouble}${alive} of ${all} alive · ${view.cluster ?? "phalanx"}`;
   byId("verdict").dataset.level = level;
   setText(byId("verdict"), text);
   setText(byId("node-count"), summary());
@@ -214,7 +215,7 @@ byId("ring").addEventListener("click", ({ target }) => {
 
 const LEVELS = ["bad", "warn", "ok"];
 const byLevel = (a, b) => LEVELS.indexOf(a.level) - LEVELS.indexOf(b.level);
-const placeOf = (at) => `${at.node_id}/${at.balancer}`;
+const placeOf = (at) => (at.balancer ? `${at.node_id}/${at.balancer}` : at.node_id);
 let lastBalancers = {};
 
 function showBalancers(report) {
@@ -263,7 +264,8 @@ byId("backend-rows").addEventListener("click", ({ target }) => {
 
 const isUnfolded = (pool) => unfolded.get(pool) ?? lastBackends.count <= UNFOLDED_MAX;
 const isUnknown = (at) => at.answer?.is === "unknown";
-const isFailing = ({ state, balancers }) => state === "down" || state === "broken" || balancers.some(isUnknown);
+const failsAt = (at) => at.unused?.some(({ cause, is_used_elsewhere: isPartly }) => cause === "failing" && !isPartly);
+const isFailing = ({ state, balancers }) => state === "down" || state === "broken" || balancers.some((at) => isUnknown(at) || failsAt(at));
 const reasonOf = ({ why, health }) => why || (["healthy", "unknown"].includes(health.verdict) ? "" : health.reason);
 const needsLook = (backend) =>
   backend.state !== "ready" || Boolean(reasonOf(backend)) || backend.balancers.some((at) => at.differs || at.unusable);
@@ -291,8 +293,10 @@ function showBackends(report) {
 function group(pool, members) {
   const isEmpty = pool.ready === 0 && pool.name !== null;
   const level = isEmpty || members.some(isFailing) ? "bad" : pool.ready < pool.count || members.some(needsLook) ? "warn" : "ok";
-  const matching = members.filter(({ name, state, entry, balancers }) =>
-    matches(name, pool.name, entry.address, entry.zone, state, balancers.some(isUnknown) ? "unknown" : null));
+  const matching = members.filter((backend) => {
+    const { name, state, entry, balancers } = backend;
+    return matches(name, pool.name, fieldIn(pool.name, backend, "address"), entry.zone, state, balancers.some(isUnknown) ? "unknown" : null);
+  });
   return { ...pool, level, matching };
 }
 
@@ -308,17 +312,25 @@ function poolRows({ name, level, ready, count, matching }) {
   return [heading, ...(isUnfolded(name) ? matching : matching.filter(needsLook)).flatMap((one) => backendRows(name, one))];
 }
 
+/** A field of the shared list, or else the values that the balancers' own configurations give it in a pool. */
+function fieldIn(pool, { entry, balancers }, field) {
+  const servers = balancers.flatMap((at) => at.servers ?? []).filter((server) => pool === null || server.pool === pool);
+  const values = new Set(servers.map((server) => server[field]).filter((value) => value != null));
+  return String(entry[field] ?? (listed([...values]) || "–"));
+}
+
 function backendRows(pool, backend) {
   const { name, state, entry, since_ago: since } = backend;
   const key = ["backend", pool, name];
   const isOpened = openedBackends.has(JSON.stringify(key));
+  const partly = backend.used_at == null ? "" : `at ${backend.used_at} of ${backend.balancers.length}`;
   const cells = [
     [name, "name member", "", String(isOpened)],
-    [state, `status ${state}`, since == null ? "" : `for ${span(since)}`],
+    [state, `status ${state}`, since == null ? partly : `for ${span(since)}`],
     [reasonOf(backend) || "–", "wide name"],
     [entry.zone ?? "–", "wide zone"],
-    [entry.address ?? "–", "wide address"],
-    [String(entry.weight ?? "–"), "wide number"],
+    [fieldIn(pool, backend, "address"), "wide address"],
+    [fieldIn(pool, backend, "weight"), "wide number"],
     [String(backend.open ?? "–"), "number"],
   ];
   const narrow = [reasonOf(backend)].filter(Boolean); // a phone has no room for that column
@@ -337,7 +349,9 @@ function atBalancers({ state, balancers }, isOpened) {
     return [...places].map(([text, all]) => line(text, isOpened ? all.join(", ") : listed(all)));
   };
   const unknown = lines((at) => [at.answer?.because], (cause, places) => `Unknown at ${places}: ${cause}`);
-  const remarks = (at) => [at.differs, at.unusable].filter((text) => text !== at.answer?.because);
+  // The reason beside the state has the balancers that use the backend in no pool.
+  const inPools = (at) => (at.unused ?? []).filter((one) => one.is_used_elsewhere).map((one) => `in pool ${one.pool}, ${one.why}`);
+  const remarks = (at) => [at.differs, at.unusable, ...inPools(at)].filter((text) => text !== at.answer?.because);
   const known = lines(remarks, (text, places) => `At ${places}: ${text}`);
   if (state === "draining" || isOpened) {
     const answers = lines((at) => [answerOf(at)], (text, places) => `${places}: ${text}`);
@@ -493,6 +507,13 @@ let saying;
 
 const WEIGHTS = { down: "severe", broken: "severe", draining: "warning" };
 
+/** An order with its author first. The certificate has a place of its own, which the author's text cannot take. */
+function orderEvent({ what, who, why, signer, node_id: node, ...event }) {
+  const text = `${who || node || "Order"}: ${what}${why ? ` (${why})` : ""}`;
+  const detail = signer ? `signed by ${signer.node_id}, certificate ${signer.serial}` : node && `at ${node}`;
+  return { ...event, text, detail };
+}
+
 function note({ kind, timestamp, text, node_id: node, zone, detail, state }, isNews = true) {
   const isChange = kind === "state-changed" || kind === "left-out";
   const subject = zone ? `Zone ${zone}` : node;
@@ -510,7 +531,7 @@ function noteAll(events) {
     if (noted.has(name)) continue;
     noted.add(name);
     if (noted.size > EVENTS_MAX) noted.delete(noted.values().next().value);
-    note(event, isNews);
+    note(event.kind === "order" ? orderEvent(event) : event, isNews);
   }
 }
 const noted = new Set();
@@ -574,8 +595,7 @@ function showLatencies(latencies) {
 }
 
 /** Whether a type is internal, or has a section of its own. The table does not open on such a type. */
-const isBuiltIn = (name) => ["backend", "health", "circuit-breaker", "drain"].includes(name) || INTERNAL.test(name);
-const INTERNAL = /^lb-(agent$|balancers$|below-floor$|drain-progress$|limit|order$|slots$)/;
+const isBuiltIn = (name) => ["backend", "health", "circuit-breaker", "drain", "conntrack", "haproxy-stick-table"].includes(name) || name.startsWith("lb-");
 
 // State. The table is reloaded when its type changes, at most every 1.5 s.
 
@@ -593,7 +613,7 @@ function showTypes(types) {
   const before = choice.value;
   if (names.join("\n") !== [...choice.options].map((option) => option.value).join("\n")) {
     choice.replaceChildren(...names.map((name) => new Option(name, name)));
-    const kept = [wanted, isBuiltIn(before) ? "" : before, names.find((name) => !isBuiltIn(name)), names.find((name) => !INTERNAL.test(name))];
+    const kept = [wanted, isBuiltIn(before) ? "" : before, names.find((name) => !isBuiltIn(name))];
     choice.value = kept.find((name) => names.includes(name)) ?? "";
   }
   for (const [index, type] of types.entries()) setText(choice.options[index], `${type.name} (${type.records})`);

@@ -83,6 +83,11 @@ impl Reconciler {
         gave.order.filter(|order| *order != AdminState::Ready && !gave.is_verdict)
     }
 
+    /// Whether the fleet's checks have taken a server out.
+    pub(super) fn has_verdict(&self, place: &ServerId) -> bool {
+        self.servers.get(place).is_some_and(|server| server.gave.is_verdict)
+    }
+
     /// The state that an order asks of a server, and whether its connections are to be ended.
     pub(super) fn wanted(&self, place: &ServerId) -> Option<(AdminState, bool)> {
         let wish = self.servers.get(place)?.wish.as_ref().filter(|wish| !wish.is_verdict)?;
@@ -96,6 +101,7 @@ impl Reconciler {
             let (place, mut server) = (row.place(), PoolServer::default());
             (server.pool, server.name) = (row.pool().into(), self.slots.backend_at(&place)?.into());
             server.address = row.address().filter(|_| !row.is_unresolved());
+            server.weight = Some(row.weight);
             if !self.slots.has(&place) {
                 server.is_dynamic = row.is_dynamic(&hosts);
                 server.host = row.host_name().filter(|_| !server.is_dynamic).map(Into::into);

@@ -1,4 +1,4 @@
-//! The IP networks in which listed backends may lie.
+//! IP networks, such as those in which listed backends may lie.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
@@ -75,7 +75,7 @@ impl fmt::Display for IpNetwork {
 }
 
 /// Whether `networks` allow an address. An empty list allows all.
-pub(in crate::lb) fn allows(networks: &[IpNetwork], address: IpAddr) -> bool {
+pub(super) fn allows(networks: &[IpNetwork], address: IpAddr) -> bool {
     networks.is_empty() || networks.iter().any(|network| network.contains(address))
 }
 

@@ -1,0 +1,73 @@
+//! Says why HAProxy sends a server no requests, where no order is the reason.
+
+use std::collections::BTreeSet;
+
+use phalanx::lb::external::{Unused, UnusedCause};
+
+use super::{
+    HaProxy,
+    report::{AdminState, Row, Traffic},
+};
+use crate::agent::balancers::report::BalancerReport;
+
+impl HaProxy {
+    pub(super) fn add_unused(&self, report: &mut BalancerReport) {
+        let is_active = |row: &&Row| {
+            let traffic = self.last.traffic_of(row);
+            traffic.is_open && !traffic.is_backup && row.weight > 0
+        };
+        let served: BTreeSet<_> = self.last.rows.iter().filter(is_active).map(Row::pool).collect();
+        let mut used = BTreeSet::new();
+        for (row, (pool, name)) in self.backends() {
+            if self.reconciler.wanted(&row.id).is_some() {
+                continue;
+            }
+            let traffic = self.last.traffic_of(row);
+            let found = if self.reconciler.has_verdict(&row.id) {
+                Some((UnusedCause::Failing, "the fleet's checks fail".into()))
+            } else if self.reconciler.ordered(&row.id).is_some() {
+                Some((UnusedCause::Pending, "an order keeps it out".into()))
+            } else {
+                own_reason(row, traffic, served.contains(row.pool()))
+            };
+            if let Some((cause, why)) = found {
+                report.add_unused(&name, Unused::new(pool, cause, why));
+            } else if let Some((name, _)) = self.plan.unusable.get_key_value(&name) {
+                used.insert((row.pool(), name.as_str()));
+            }
+        }
+        for (name, why) in &self.plan.unusable {
+            let Some(target) = self.bridge.targets().get(name).filter(|target| !target.is_ordered()) else {
+                continue;
+            };
+            report.view.unused.remove(name);
+            for pool in target.pools().filter(|pool| !used.contains(&(pool, name.as_str()))) {
+                report.add_unused(name, Unused::new(pool, UnusedCause::Failing, why));
+            }
+        }
+    }
+}
+
+/// The reason that lies in HAProxy's own state. `is_served` if a server of the section that is no backup takes requests.
+fn own_reason(row: &Row, traffic: &Traffic, is_served: bool) -> Option<(UnusedCause, String)> {
+    let aside = |why: &str| Some((UnusedCause::SetAside, why.into()));
+    match row.order() {
+        _ if row.is_unresolved() => aside("DNS has no address for it"),
+        AdminState::Maint if row.is_disabled() => aside("its line says `disabled`"),
+        AdminState::Maint => aside("it is in maintenance by hand"),
+        AdminState::Drain => aside("it is drained by hand"),
+        AdminState::Ready if row.weight == 0 => aside("its weight is 0"),
+        AdminState::Ready if traffic.is_down => Some((UnusedCause::Failing, "its checks fail".into())),
+        AdminState::Ready if !traffic.is_open => match &traffic.tracks {
+            Some((pool, name)) => aside(&format!("it tracks {pool}/{name}, which takes no requests")),
+            None if row.has_checks() && traffic.checked.is_none() => {
+                Some((UnusedCause::Failing, "it has not passed a check yet".into()))
+            }
+            None => aside("its `agent-check` or `disable-on-404` keeps it out"),
+        },
+        AdminState::Ready if traffic.is_backup && is_served => {
+            Some((UnusedCause::Backup, "it is a backup".into()))
+        }
+        AdminState::Ready => None,
+    }
+}

@@ -1,0 +1,253 @@
+//! Tests an order against the floors of all balancers. Their records suffice for listed backends. A node is asked only if
+//! its record cannot tell, or speaks against the order: it may be half a second old.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::Fleet;
+use super::everywhere::{FLOOR, MARGINS, SERVERS};
+use super::record::BalancerRecord;
+use super::records::{BalancerRecords, MemberRecord};
+use crate::lb::steering::{BackendCounts, SeatState, Taken, pools_of};
+use crate::lb::{BackendState, HealthStatus, PoolMargin, PoolServer, backends::EntryWrite};
+use crate::{Cluster, DirectFault, Error, NodeId, NodeStatus};
+
+/// The wait for a live node, besides the round trips. A loaded machine must not cause a refusal.
+const ALIVE_WITHIN: Duration = Duration::from_secs(2);
+/// The wait for a suspected node, which is unlikely to answer.
+const SUSPECT_WITHIN: Duration = Duration::from_millis(250);
+/// A question to a node without a connection takes a handshake and a greeting first.
+const ROUND_TRIPS: u32 = 4;
+
+/// The effect of an order on the pools.
+#[derive(Default)]
+pub(crate) struct PoolChange {
+    /// The backends that are to take no requests.
+    pub(crate) taken: Vec<Taken>,
+    /// The backends that leave a pool of the shared list. A balancer's own configuration may keep them there.
+    pub(crate) removed: Vec<Taken>,
+    /// The backends that join a pool of the shared list.
+    pub(crate) added: Vec<(String, String)>,
+}
+
+impl PoolChange {
+    /// The effect of writes to the list. A backend that gets another address `is_replaced`, or else stays.
+    pub(crate) fn of(writes: &[EntryWrite], is_replaced: bool) -> Self {
+        let mut change = Self::default();
+        for write @ EntryWrite { name, old, new, .. } in writes {
+            if write.switches_off() {
+                change.taken.push((name.clone(), None));
+                continue;
+            }
+            let mut kept = &old.served() & &new.served();
+            if is_replaced && old.entry.address != new.entry.address {
+                kept.clear();
+            }
+            change
+                .removed
+                .extend(old.served().difference(&kept).map(|pool| (name.clone(), Some((*pool).into()))));
+            change.added.extend(new.served().difference(&kept).map(|pool| (name.clone(), (*pool).into())));
+        }
+        change
+    }
+
+    pub(crate) fn losses(&self) -> impl Iterator<Item = &Taken> {
+        self.taken.iter().chain(&self.removed)
+    }
+}
+
+/// The listed backends of each pool that an order affects, and whether it takes each of them.
+type ListedPools = BTreeMap<String, BTreeMap<String, (SeatState, bool)>>;
+
+impl Fleet {
+    /// The tightest margin of each pool after an order, and the live nodes whose answer is missing.
+    pub(crate) async fn margins_everywhere(
+        &self,
+        cluster: &Cluster,
+        change: &PoolChange,
+    ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
+        if change.losses().next().is_none() {
+            return Default::default();
+        }
+        let records = BalancerRecords::of(cluster, self);
+        let listed = self.listed_pools(change);
+        let gained = self.gained(change);
+        let mut by_node = BTreeMap::new();
+        for (node, record) in records.current().filter(|(node, _)| **node != cluster.node_id()) {
+            if !record.has_balancer {
+                by_node.insert(node.clone(), Vec::new());
+            } else if change.losses().all(|(name, _)| self.is_listed(name) && record.covers(name)) {
+                by_node.insert(node.clone(), record.margins(&listed));
+            }
+        }
+        let crosses = |margin: &PoolMargin| with_gains(margin.clone(), &gained).crosses_floor;
+        let is_asked = |peer: &MemberRecord| {
+            let node = &peer.info.node_id;
+            *node != cluster.node_id() && by_node.get(node).is_none_or(|all| all.iter().any(crosses))
+        };
+        let current = records.waits(|peer| is_asked(peer) && peer.current().is_some());
+        let earlier = records.waits(|peer| is_asked(peer) && peer.current().is_none());
+        let question = (&change.taken, &change.removed);
+        let losses: Vec<_> = change.losses().collect();
+        let answers =
+            tokio::join!(self.ask_each(FLOOR, &question, current), self.ask_each(MARGINS, &losses, earlier));
+        let (answers, mut silent) = answered(answers.0.into_iter().chain(answers.1));
+        silent.retain(|node| !by_node.contains_key(node));
+        by_node.extend(answers);
+
+        let mut all: Vec<PoolMargin> = by_node.into_values().flatten().collect();
+        let mut own = self.margins_at_balancers(&change.taken, &change.removed);
+        if self.has_no_balancer() {
+            // The floor of its settings stands in only for a pool that no balancer has.
+            own = self.margins_of(&change.taken, &change.removed);
+            own.retain(|own| all.iter().all(|margin| margin.pool != own.pool));
+        }
+        all.append(&mut own);
+        (tightest(all.into_iter().map(|margin| with_gains(margin, &gained))), silent)
+    }
+
+    /// The servers that these words mean at any balancer, with all others of the same names. Also returns the nodes that
+    /// may have further ones, and have not answered although they are alive and can be asked.
+    pub(crate) async fn servers_everywhere(
+        &self,
+        cluster: &Cluster,
+        words: &[String],
+    ) -> (BTreeSet<PoolServer>, BTreeSet<NodeId>) {
+        let records = BalancerRecords::of(cluster, self);
+        let are_listed = words.iter().all(|word| self.is_listed(word));
+        let is_needless = |record: &BalancerRecord| {
+            !record.has_balancer || (are_listed && words.iter().all(|word| record.covers(word)))
+        };
+        let asked = records
+            .waits(|peer| peer.info.node_id != cluster.node_id() && !peer.current().is_some_and(is_needless));
+        let (answers, mut silent) = answered::<Vec<PoolServer>>(self.ask_each(SERVERS, &words, asked).await);
+        silent.retain(|node| {
+            let member = &records.0[node];
+            let may_differ = member.current().is_none_or(|record| record.has_own_servers);
+            !are_listed && may_differ && member.info.reached_through.is_none() && cluster.is_alive(node)
+        });
+        let own = self.0.drains.locals().servers(words);
+        // Servers that differ only in their weight are one machine.
+        let servers = answers.into_values().flatten().chain(own).map(|it| PoolServer { weight: None, ..it });
+        (servers.collect(), silent)
+    }
+
+    fn is_listed(&self, name: &str) -> bool {
+        self.0.backends.get(name).is_some_and(|entry| entry.address.is_some())
+    }
+
+    /// Reads the list and the orders at this node, which has those that were just given.
+    fn listed_pools(&self, change: &PoolChange) -> ListedPools {
+        let mut losses = BTreeSet::new();
+        for (name, only) in change.losses() {
+            let entry = self.0.backends.get(name).unwrap_or_default();
+            let pools = pools_of(&entry).filter(|pool| only.as_ref().is_none_or(|only| only == pool));
+            losses.extend(pools.map(|pool| (pool.to_owned(), name.clone())));
+        }
+        let mut listed: ListedPools =
+            losses.iter().map(|(pool, _)| (pool.clone(), BTreeMap::new())).collect();
+        let drains = self.0.drains.all();
+        self.0.backends.select(|name, listing| {
+            for pool in pools_of(&listing.entry).filter(|_| listing.entry.address.is_some()) {
+                let Some(members) = listed.get_mut(pool) else { continue };
+                let state = if listing.is_off() || drains.contains_key(name) {
+                    SeatState::Ordered
+                } else if self.0.shown.steered.get(name).is_some_and(|steered| steered.awaits_check) {
+                    SeatState::Idle
+                } else {
+                    SeatState::Working
+                };
+                let is_taken = state != SeatState::Ordered && losses.contains(&(pool.into(), name.into()));
+                members.insert(name.into(), (state, is_taken));
+            }
+            None::<()>
+        });
+        listed
+    }
+
+    /// The number of backends that each pool gains and that work at once. Where somebody checks, a new one must pass first.
+    fn gained<'a>(&self, change: &'a PoolChange) -> BTreeMap<&'a str, usize> {
+        let removed: BTreeSet<_> = change.removed.iter().map(|(name, pool)| (name, pool.as_ref())).collect();
+        let mut gained = BTreeMap::new();
+        for (name, pool) in &change.added {
+            let view = self.look(name);
+            let is_moved = removed.contains(&(name, Some(pool)));
+            let has_passed = view.health.verdict == HealthStatus::Healthy && !is_moved;
+            let works = has_passed || !self.0.steering.look(|steering| steering.is_checked(pool));
+            if works
+                && view.drain.is_none()
+                && matches!(view.state, BackendState::Ready | BackendState::Disabled)
+            {
+                *gained.entry(pool.as_str()).or_default() += 1;
+            }
+        }
+        gained
+    }
+}
+
+impl BalancerRecord {
+    fn margins(&self, listed: &ListedPools) -> Vec<PoolMargin> {
+        let Some(exceptions) = &self.exceptions else { return Vec::new() };
+        let mut margins = Vec::new();
+        for (pool, members) in listed.iter().filter(|(pool, _)| !self.lacks.contains(*pool)) {
+            let idle = exceptions.idle.get(pool);
+            let mut all = exceptions.unlisted.get(pool).copied().unwrap_or_default();
+            let mut taken = BackendCounts::default();
+            for (name, (state, is_taken)) in members {
+                let is_idle = *state == SeatState::Working && idle.is_some_and(|idle| idle.contains(name));
+                let state = if is_idle { SeatState::Idle } else { *state };
+                all.count(state, 1);
+                taken.count(state, isize::from(*is_taken));
+            }
+            if taken != BackendCounts::default() {
+                margins.push(all.margin(pool, self.floor_of(pool), taken));
+            }
+        }
+        margins
+    }
+}
+
+impl BalancerRecords {
+    /// The time that each of some nodes gets for its answer.
+    fn waits(&self, is_asked: impl Fn(&MemberRecord) -> bool) -> Vec<(NodeId, Duration)> {
+        let longest = self.live().filter_map(|peer| peer.info.rtt).max().unwrap_or_default();
+        let wait = |MemberRecord { info, .. }: &MemberRecord| {
+            let base = if info.status == NodeStatus::Alive { ALIVE_WITHIN } else { SUSPECT_WITHIN };
+            (info.node_id.clone(), base + longest * ROUND_TRIPS)
+        };
+        self.live().filter(|peer| is_asked(peer)).map(wait).collect()
+    }
+}
+
+/// Separates the answers from the nodes that gave none.
+fn answered<A>(
+    results: impl IntoIterator<Item = (NodeId, Result<A, Error>)>,
+) -> (BTreeMap<NodeId, A>, BTreeSet<NodeId>) {
+    let mut answers = BTreeMap::new();
+    let mut silent = BTreeSet::new();
+    for (node, result) in results {
+        match result {
+            Ok(answer) => _ = answers.insert(node, answer),
+            // The node has no fleet, or is of a release without floors.
+            Err(Error::Direct { fault: DirectFault::NoHandler, .. }) => {}
+            Err(_) => _ = silent.insert(node),
+        }
+    }
+    (answers, silent)
+}
+
+fn with_gains(mut margin: PoolMargin, gained: &BTreeMap<&str, usize>) -> PoolMargin {
+    if let Some(gained) = gained.get(margin.pool.as_str()) {
+        margin.remaining = margin.remaining.saturating_add(*gained);
+        margin.crosses_floor &= margin.remaining < margin.floor;
+        margin.is_last = false;
+    }
+    margin
+}
+
+fn tightest(margins: impl Iterator<Item = PoolMargin>) -> Vec<PoolMargin> {
+    let mut all: Vec<_> = margins.collect();
+    all.sort_by_key(|it| (it.crosses_floor, it.is_last, it.floor, std::cmp::Reverse(it.remaining)));
+    let by_pool: BTreeMap<_, _> = all.into_iter().map(|margin| (margin.pool.clone(), margin)).collect();
+    by_pool.into_values().collect()
+}

@@ -1,0 +1,194 @@
+//! A node's record: the condition of its balancers, its floors, and its exceptions to the shared list. Backends that are
+//! well take no room in it.
+//!
+//! These are a record, and not the answer to a query. So a command tests an order without a question, every summary line
+//! has them without waiting, and they outlast an agent whose balancer goes on serving.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Fleet, gate::Exclusion};
+use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
+use crate::lb::steering::{BackendCounts, SeatState, Steering};
+use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::has_tables};
+use crate::{Cluster, NodeInfo, StateType, Value};
+
+pub(super) const TYPE: &str = "lb-balancers";
+const KEY: &str = "all";
+/// With more exceptions, a command asks the node. Each change sends the whole record to all nodes.
+const EXCEPTIONS_MAX: usize = 1_000;
+/// The unused backends that a record names, the failing ones first.
+const UNUSED_MAX: usize = 100;
+
+/// 3d93a36e writes and reads only the first three fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct BalancerRecord {
+    pub(crate) balancers: BTreeMap<String, BalancerStatus>,
+    /// The pools from which the balancers can take backends; `None` if that is not known.
+    pub(super) pools: Option<BTreeSet<String>>,
+    /// The pools in which no backend takes requests.
+    pub(crate) empty: Vec<String>,
+    /// The node's epoch. A later process may be of an earlier release, and leave the fields below as they are.
+    pub(super) epoch: u64,
+    /// The node has balancers, or is a program that may send requests.
+    pub(super) has_balancer: bool,
+    /// A balancer has servers that the shared list lacks.
+    pub(super) has_own_servers: bool,
+    floor: MinReady,
+    pool_floors: BTreeMap<String, MinReady>,
+    /// The listed pools that no balancer of the node has.
+    pub(super) lacks: BTreeSet<String>,
+    /// `None` if there are too many.
+    pub(super) exceptions: Option<Exceptions>,
+    /// The backends that get no requests from a balancer, and whether further ones fail.
+    pub(super) unused: BTreeMap<String, Unused>,
+    pub(crate) omits_failing: bool,
+    /// Some of the failing backends that the floor keeps in use.
+    pub(crate) kept: BTreeSet<String>,
+    /// The reason why the node's records do not reach its disk.
+    pub(crate) save_fault: Option<String>,
+}
+
+/// The differences between a node's pools and those of the shared list.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Exceptions {
+    /// The listed backends that do not work, by pool.
+    pub(super) idle: BTreeMap<String, BTreeSet<String>>,
+    /// The servers that a balancer's configuration adds to each listed pool.
+    pub(super) unlisted: BTreeMap<String, BackendCounts>,
+    /// The listed backends that are backups, or that a balancer also has in another pool. An order on one needs a question.
+    pub(super) special: BTreeSet<String>,
+}
+
+impl Exceptions {
+    fn of(steering: &Steering) -> Option<Self> {
+        if steering.exceptions().nth(EXCEPTIONS_MAX).is_some() {
+            return None;
+        }
+        let mut found = Self::default();
+        for (name, seats) in steering.exceptions() {
+            for seat in seats {
+                if !seat.is_listed || seat.state == SeatState::Backup {
+                    found.special.insert(name.to_string());
+                }
+                if seat.is_listed && seat.state != SeatState::Working {
+                    found.idle.entry(seat.pool.clone()).or_default().insert(name.to_string());
+                }
+            }
+        }
+        for (name, pool) in &steering.pools {
+            if pool.unlisted != pool.all && pool.unlisted != BackendCounts::default() {
+                found.unlisted.insert(name.clone(), pool.unlisted);
+            }
+        }
+        Some(found)
+    }
+}
+
+impl BalancerRecord {
+    pub(super) fn floor_of(&self, pool: &str) -> MinReady {
+        self.pool_floors.get(pool).copied().unwrap_or(self.floor)
+    }
+
+    /// Whether the record says all that the node knows of a listed backend.
+    pub(super) fn covers(&self, name: &str) -> bool {
+        !self.has_balancer || self.exceptions.as_ref().is_some_and(|it| !it.special.contains(name))
+    }
+}
+
+impl Fleet {
+    /// Writes this node's record, unless it is up to date. A failed write is repeated with the next call.
+    pub(crate) fn share_record(&self, cluster: &Cluster) {
+        let of = StateType::per_node(TYPE);
+        let mut own = self.record(cluster);
+        let stored = cluster.get(&of, KEY).map(|record| record.value.decode::<BalancerRecord>().ok());
+        if !has_tables(&cluster.local_node().tags) && own.balancers.is_empty() && own.save_fault.is_none() {
+            if stored.is_some() {
+                let _ = cluster.remove(&of, KEY);
+            }
+            return;
+        }
+        if Value::encode(&own).is_err() {
+            own.exceptions = None;
+            own.lacks.clear();
+        }
+        if stored.flatten().as_ref() != Some(&own) {
+            let _ = cluster.broadcast(&of, KEY, &own);
+        }
+    }
+
+    pub(super) fn record(&self, cluster: &Cluster) -> BalancerRecord {
+        let NodeInfo { epoch, tags, .. } = cluster.local_node();
+        let mut own =
+            BalancerRecord { epoch, save_fault: cluster.driver().save_fault(), ..BalancerRecord::default() };
+        own.has_balancer = !self.has_no_balancer() && has_tables(&tags);
+        if !own.has_balancer {
+            return own;
+        }
+        own.floor = self.0.local.floors.orders;
+        own.pool_floors.clone_from(&self.0.local.floors.pools);
+        own.lacks = self.lacking_pools();
+        self.add_balancers(&mut own);
+        self.0.steering.look(|steering| {
+            own.exceptions = Exceptions::of(steering);
+            own.has_own_servers =
+                steering.pools.values().any(|pool| pool.unlisted != BackendCounts::default());
+        });
+        let mut unused = Vec::from_iter(self.unused());
+        unused.sort_by_key(|(_, unused)| unused.cause);
+        own.omits_failing = unused.get(UNUSED_MAX).is_some_and(|(_, it)| it.cause == UnusedCause::Failing);
+        own.unused = unused.into_iter().take(UNUSED_MAX).collect();
+        own.kept = self.kept(&own);
+        own
+    }
+
+    fn add_balancers(&self, own: &mut BalancerRecord) {
+        let mut pools = Some(BTreeSet::new());
+        for (name, (status, of_balancer)) in self.balancer_statuses() {
+            own.balancers.insert(name, status);
+            pools = pools.zip(of_balancer).map(|(all, more)| &all | &more);
+        }
+        if own.balancers.is_empty() {
+            return;
+        }
+        own.pools = pools.filter(|pools| pools.len() <= POOLS_MAX);
+        let empty = self.empty_pools().into_iter().filter(|pool| !own.lacks.contains(pool));
+        own.empty = empty.take(POOLS_MAX).collect();
+    }
+
+    /// The backends that a balancer of this node uses in none of its pools, although no order says so.
+    pub(super) fn unused(&self) -> BTreeMap<String, Unused> {
+        let locals = self.0.drains.locals();
+        let mut all = Vec::new();
+        for (name, reasons) in locals.each(|view| view.unused.clone()).into_values().flatten() {
+            all.extend(reasons.into_iter().min_by_key(|unused| unused.cause).map(|unused| (name, unused)));
+        }
+        if locals.program.is_counting() {
+            for name in [Exclusion::Health, Exclusion::Circuit].map(|it| self.0.shown.gate.all(it)).concat() {
+                if locals.program.counted(&name).is_some() {
+                    all.extend(self.unused_by_program(&name).map(|unused| (name.to_string(), unused)));
+                }
+            }
+        }
+        all.retain(|(_, unused)| !unused.is_used_elsewhere && unused.cause != UnusedCause::Pending);
+        all.into_iter().collect()
+    }
+
+    fn kept(&self, own: &BalancerRecord) -> BTreeSet<String> {
+        let idle = own.exceptions.iter().flat_map(|exceptions| &exceptions.idle);
+        let names = idle.filter(|(pool, _)| !own.lacks.contains(*pool)).flat_map(|(_, names)| names);
+        let is_kept = |name: &&String| {
+            let steered = self.0.shown.steered.get(name).unwrap_or_default();
+            steered.hold.as_ref().is_some_and(|hold| hold.cause == HoldCause::Health)
+        };
+        names
+            .filter(|name| !own.unused.contains_key(*name))
+            .filter(is_kept)
+            .take(UNUSED_MAX)
+            .cloned()
+            .collect()
+    }
+}

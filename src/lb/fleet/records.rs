@@ -1,0 +1,146 @@
+//! Reads the records of all nodes: which balancers there are, and where a backend gets no requests.
+
+use std::collections::BTreeMap;
+
+use super::Fleet;
+use super::record::{BalancerRecord, TYPE};
+use crate::lb::external::{BalancerCondition, Unused};
+use crate::lb::{BackendState, BackendView, Hold, HoldCause, live_nodes::has_tables};
+use crate::{Cluster, NodeId, NodeInfo, NodeStatus, StateType};
+
+/// A member that has a record, or may have a balancer.
+pub(crate) struct MemberRecord {
+    pub(crate) info: NodeInfo,
+    /// The record of the member's last process that has written one.
+    pub(crate) last: Option<BalancerRecord>,
+}
+
+impl MemberRecord {
+    pub(crate) const fn is_gone(&self) -> bool {
+        matches!(self.info.status, NodeStatus::Dead | NodeStatus::Left)
+    }
+
+    /// The whole record of a running process. An earlier release has none, nor has a program without a control socket.
+    pub(super) fn current(&self) -> Option<&BalancerRecord> {
+        self.last.as_ref().filter(|record| record.epoch == self.info.epoch && !self.is_gone())
+    }
+}
+
+/// The members' records. This node's is computed afresh.
+pub(crate) struct BalancerRecords(pub(crate) BTreeMap<NodeId, MemberRecord>);
+
+impl BalancerRecords {
+    pub(crate) fn of(cluster: &Cluster, fleet: &Fleet) -> Self {
+        let mut records = BTreeMap::new();
+        for record in cluster.states(&StateType::per_node(TYPE)) {
+            records.extend(record.value.decode::<BalancerRecord>().ok().map(|it| (record.source_node, it)));
+        }
+        records.insert(cluster.node_id(), fleet.record(cluster));
+        let mut all = BTreeMap::new();
+        for (node, info) in cluster.all_nodes() {
+            let member = MemberRecord { info, last: records.remove(&node) };
+            if member.current().is_some() || has_tables(&member.info.tags) {
+                all.insert(node, member);
+            }
+        }
+        Self(all)
+    }
+
+    pub(crate) fn live(&self) -> impl Iterator<Item = &MemberRecord> {
+        self.0.values().filter(|member| !member.is_gone())
+    }
+
+    pub(crate) fn current(&self) -> impl Iterator<Item = (&NodeId, &BalancerRecord)> {
+        self.0.iter().filter_map(|(node, member)| Some((node, member.current()?)))
+    }
+
+    /// Whether the fleet has balancers, and all are known to lack the pool.
+    pub(crate) fn lack(&self, pool: &str) -> bool {
+        let may_serve = |member: &&MemberRecord| match &member.last {
+            Some(record) if !record.balancers.is_empty() => true,
+            _ => !member.is_gone() && member.current().is_none_or(|record| record.has_balancer),
+        };
+        let lacks = |member: &MemberRecord| {
+            let pools = member.last.as_ref().and_then(|record| record.pools.as_ref());
+            pools.is_some_and(|pools| !pools.contains(pool))
+        };
+        let mut serving = self.0.values().filter(may_serve).peekable();
+        serving.peek().is_some() && serving.all(lacks)
+    }
+
+    /// Says why a node's balancers obey no order, if the node observes or is frozen.
+    pub(crate) fn why_ignoring(&self, node: &NodeId) -> Option<String> {
+        let mut statuses = self.0.get(node)?.last.as_ref()?.balancers.values();
+        let ignoring = [BalancerCondition::Observing, BalancerCondition::Frozen];
+        statuses.find(|status| ignoring.contains(&status.condition)).map(|status| status.why.clone())
+    }
+
+    /// The pools in which no backend takes requests at some live node.
+    pub(crate) fn empty_pools(&self) -> impl Iterator<Item = &String> {
+        self.live().filter_map(|member| member.last.as_ref()).flat_map(|record| &record.empty)
+    }
+
+    /// The backends that get no requests at some node, each with those nodes and their reasons.
+    pub(crate) fn unused(&self) -> BTreeMap<&String, Vec<(&NodeId, &Unused)>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for (node, record) in self.current() {
+            for (name, unused) in &record.unused {
+                all.entry(name).or_default().push((node, unused));
+            }
+        }
+        all
+    }
+
+    /// Takes this node's own verdict out of a view, and says instead where a floor keeps the backend although it fails.
+    pub(crate) fn replace_verdict(&self, view: &mut BackendView) {
+        view.held.take_if(|held| held.cause == HoldCause::Health);
+        if !matches!(view.state, BackendState::Ready | BackendState::Down | BackendState::Broken) {
+            return;
+        }
+        if let Some((node, _)) = self.current().find(|(_, record)| record.kept.contains(&view.name)) {
+            let why = format!("it fails, but is kept at {node} because too little of its pool would remain");
+            view.held = Some(Hold { cause: HoldCause::Health, why });
+        }
+        view.state = BackendState::Ready;
+        view.why = view.held.as_ref().map(|held| held.why.clone()).unwrap_or_default();
+        view.since = None;
+    }
+
+    /// Whether the balancers' reports take the place of this node's own verdicts.
+    pub(crate) fn speak_for(&self, fleet: &Fleet) -> bool {
+        fleet.has_no_balancer()
+            && self.live().all(|member| member.current().is_some())
+            && self.current().any(|(_, record)| record.has_balancer)
+    }
+}
+
+impl Fleet {
+    /// For the agent's metrics: the nodes at which each backend gets no requests. A node with balancers has only its own.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unused_backends(&self, cluster: &Cluster) -> Vec<(NodeId, String, Unused)> {
+        if !self.has_no_balancer() {
+            return self
+                .unused()
+                .into_iter()
+                .map(|(name, unused)| (cluster.node_id(), name, unused))
+                .collect();
+        }
+        let mut all = Vec::new();
+        for (name, places) in BalancerRecords::of(cluster, self).unused() {
+            all.extend(places.into_iter().map(|(node, unused)| (node.clone(), name.clone(), unused.clone())));
+        }
+        all
+    }
+
+    /// For the agent's metrics: whether a restart would lose records in spite of `persist-state`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cannot_save(&self) -> bool {
+        self.0.steering.driver().is_some_and(|driver| driver.save_fault().is_some())
+    }
+
+    pub(crate) fn has_no_balancer(&self) -> bool {
+        self.0.local.has_no_balancer
+    }
+}

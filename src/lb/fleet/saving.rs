@@ -1,0 +1,68 @@
+//! Keeps a drain unconfirmed at a node with `persist-state` until it is on that node's disk.
+
+use std::collections::BTreeSet;
+use std::{sync::Arc, time::Duration};
+
+use tokio::{sync::Notify, time::sleep};
+
+use super::Fleet;
+use crate::lb::{Change, DrainView};
+use crate::{Cluster, Subscription};
+
+/// A write that has failed is repeated after this long.
+const RETRY: Duration = Duration::from_secs(2);
+
+/// Lets the node confirm drains again without a look at the disk.
+struct SavingEnd<'a>(&'a Fleet, Option<Subscription>);
+
+impl Drop for SavingEnd<'_> {
+    fn drop(&mut self) {
+        if let Some(subscription) = self.1.take() {
+            subscription.unsubscribe();
+        }
+        self.0.note_saved(None);
+    }
+}
+
+impl Fleet {
+    /// Saves the node's records whenever a drain is new, for as long as this is polled.
+    pub(crate) async fn save_drains(&self, cluster: &Cluster) {
+        if !cluster.config().persist_state {
+            return;
+        }
+        let news = Arc::new(Notify::new());
+        let notifier = Arc::clone(&news);
+        let subscription = self.0.drains.on_change(move |change| {
+            if has_new_order(change) {
+                notifier.notify_one();
+            }
+        });
+        let _end = SavingEnd(self, Some(subscription));
+        self.note_saved(Some(Ok(BTreeSet::new())));
+        loop {
+            let orders = self.0.drains.all().into_values().flat_map(|view| view.orders);
+            let ids: BTreeSet<_> = orders.map(|order| order.id).collect();
+            let saved = if ids.is_empty() { Ok(()) } else { cluster.driver().save().await };
+            let has_failed = saved.is_err();
+            self.note_saved(Some(saved.map(|()| ids)));
+            if has_failed {
+                sleep(RETRY).await;
+            } else {
+                news.notified().await;
+            }
+        }
+    }
+
+    fn note_saved(&self, saved: Option<Result<BTreeSet<String>, String>>) {
+        self.0.drains.locals().set_saved(saved);
+        self.0.drains.note_locals(None);
+    }
+}
+
+fn has_new_order(change: &Change<DrainView>) -> bool {
+    match change {
+        Change::Changed { new: None, .. } => false,
+        Change::Changed { old: Some(old), new: Some(new), .. } => old.orders != new.orders,
+        _ => true,
+    }
+}
