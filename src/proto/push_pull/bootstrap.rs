@@ -84,15 +84,11 @@ impl Bootstrap {
     }
 
     /// The number of synced peers that completed an exchange, if enough: two, or one if no other is within reach.
-    fn peers_that_cover(
-        &self,
-        members: &Members,
-        is_in_reach: impl Fn(&NodeId, &Member) -> bool,
-    ) -> Option<usize> {
+    fn peers_that_cover(&self, members: &Members, will_meet: impl Fn(&NodeId) -> bool) -> Option<usize> {
         let peers = self.exchanged.values().filter(|was_synced| **was_synced).count();
-        let may_cover = |m: &Member| m.is_live() && !m.unsynced && !m.indirect;
+        let may_cover = |m: &Member| m.status == NodeStatus::Alive && !m.unsynced && !m.indirect;
         let others = members.others().filter(|(id, _)| !self.refused.contains_key(*id));
-        let others = others.filter(|(id, member)| may_cover(member) && is_in_reach(id, member)).count();
+        let others = others.filter(|(id, member)| may_cover(member) && will_meet(id)).count();
         // After a mass start there is one founder, and asking everybody for a second would take long.
         let needed = if self.exchanged.len() > FOUNDERS + 1 { 1 } else { PEERS.min(others).max(1) };
         // One malicious peer must neither keep this node from being synced, nor outvote those that hold orders.
@@ -170,10 +166,7 @@ impl Protocol {
             }
         }
         let will_meet = |id: &NodeId| self.swim.overlay.may_keep(&self.members, &self.config, id);
-        // The members of a lost zone stay suspect for up to a day.
-        let is_in_reach =
-            |id: &NodeId, member: &Member| !self.swim.lost.contains(&member.body.zone) && will_meet(id);
-        let peers = if let Some(peers) = self.bootstrap.peers_that_cover(&self.members, is_in_reach) {
+        let peers = if let Some(peers) = self.bootstrap.peers_that_cover(&self.members, will_meet) {
             let covered_at = *self.bootstrap.covered_at.get_or_insert(now.time);
             if !remaining.is_empty() && now.time.since(covered_at) < REST_MAX {
                 return;

@@ -60,7 +60,7 @@ fn helper(world: &World, observer: &NodeId, member: &NodeId) -> Option<NodeId> {
 }
 
 /// Writes a record, and returns the time until all nodes have it.
-fn time_to_all(world: &mut World, writer: &NodeId, options: Options) -> Duration {
+pub(super) fn time_to_all(world: &mut World, writer: &NodeId, options: Options) -> Duration {
     let (of, key) = (StateType::shared("routes"), world.now.to_string());
     world.broadcast_with(writer, &of, &key, Value::encode("on").unwrap(), options);
     // In fixed steps: `run_until` may look only at the next event, which on a quiet network comes much later.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{ms, secs};
+use super::{hubs::time_to_all, ms, secs};
 use crate::{
-    ClusterView, EventData, EventKind, NodeId, NodeStatus, StateType,
+    ClusterView, EventData, EventKind, NodeId, NodeStatus, Options, StateType,
     dev::sim::{LinkSettings, World, Zones, seeds},
 };
 
@@ -53,6 +53,48 @@ fn the_only_node_of_a_zone_is_dead_when_it_is_silent() {
         let [zone, ..] = three_zones(world, 1, 0.0);
         world.crash(&zone[0]);
         world.run_until(secs(60), |world| world.all_see(&zone[0], NodeStatus::Dead));
+    });
+}
+
+#[test]
+fn updates_pass_through_a_third_zone_while_packets_are_lost_in_one_direction() {
+    seeds(0..8, |world| {
+        let [here, _, there] = three_zones(world, 2, 0.0);
+        for from in &here {
+            for to in &there {
+                world.cut(from, to);
+            }
+        }
+        world.run(secs(5));
+        let mut times = Vec::new();
+        for _ in 0..20 {
+            times.push(time_to_all(world, &here[0], Options::default()));
+            world.run(secs(1));
+        }
+        // The first update after the cut may have to find the path.
+        assert!(times[1..].iter().all(|took| *took <= ms(200)), "{times:?}");
+        world.heal();
+        let is_direct =
+            |world: &World, id| world.info(&here[0], id).is_some_and(|it| it.reached_through.is_none());
+        world.run_until(secs(45), |world| there.iter().all(|id| is_direct(world, id)));
+    });
+}
+
+#[test]
+fn a_node_that_restarts_while_a_zone_is_lost_suspects_it_and_syncs_with_its_one_peer() {
+    seeds(0..8, |world| {
+        let [here, lost, far] = three_zones(world, 2, 0.0);
+        let lost = [lost, far].concat();
+        world.partition(&[&here, &lost]);
+        world.run_until(secs(60), |world| world.process(&here[1]).core.lost_zones().count() == 2);
+        world.crash(&here[0]);
+        world.restart_with(&here[0], world.names.iter().map(|id| world.address_of(id)).collect());
+        world.run_until(secs(3), |world| world.process(&here[0]).record.synced.is_some());
+        assert!(lost.iter().all(|id| world.status(&here[0], id) == Some(NodeStatus::Suspect)));
+        world.run(secs(60));
+        world.heal();
+        world.run_until(secs(30), World::all_agree);
+        assert!(lost.iter().all(|id| !world.any_emitted(EventKind::NodeDead, id)));
     });
 }
 

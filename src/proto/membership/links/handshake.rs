@@ -122,6 +122,7 @@ impl Protocol {
             notes.disabled = hello.disabled.iter().map(Into::into).collect();
             notes.signed_types = hello.signed;
         });
+        self.swim.indirect.end(&mut self.members, peer);
         self.on_member(peer, MemberChange::Connected, now);
         self.hear(peer, now);
         self.swim.port_tests.plan(&mut self.io, &self.members, &self.config, peer, now);

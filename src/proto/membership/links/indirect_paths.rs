@@ -1,7 +1,7 @@
 //! Remembers which members answer only indirect pings, and through which helpers, as between sites that meet only at a hub.
 //!
-//! A path carries hand-offs and the polls of confirmed writes. It proves nothing: a helper's answer ends no suspicion,
-//! and any message directly from the member ends the path.
+//! A path carries hand-offs and the polls of confirmed writes. It proves nothing: a helper's answer ends no suspicion.
+//! A direct ack or a handshake ends the path. Other messages do not, since they also arrive over a link that works one way.
 
 use std::{collections::BTreeMap, time::Duration};
 

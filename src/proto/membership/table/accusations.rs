@@ -168,16 +168,14 @@ impl Protocol {
     pub(in crate::proto) fn hear(&mut self, id: &NodeId, now: Now) {
         self.swim.isolation.note_heard(now.time);
         self.swim.disprove_refusal(&mut self.io, &mut self.members, id);
-        let (mut was, mut standing, mut was_indirect) = (NodeStatus::Alive, RowStatus::Alive, false);
+        let mut was = NodeStatus::Alive;
+        let mut standing = RowStatus::Alive;
         self.members.note(id, |member| {
             member.heard = Some(now.time);
-            member.missed = false;
             member.heard_ms = now.wall_ms;
-            (was, standing, was_indirect) = (member.status, member.standing(), member.indirect);
+            was = member.status;
+            standing = member.standing();
         });
-        if was_indirect {
-            self.swim.indirect.end(&mut self.members, id);
-        }
         match standing {
             // Plain SWIM accepts only a refutation.
             RowStatus::Suspect if !self.config.has(Rule::VerifyFirst) => {}

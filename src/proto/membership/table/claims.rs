@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{members::MEMBERS_MAX, stored_claim::chain_hash};
 use crate::proto::membership::links::rejoin::plan_absent_dials;
 use crate::proto::{CoreCrypto, Io, Member, Members, Now, Protocol, Time};
-use crate::wire::{ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
+use crate::wire::{Accusation, ClaimBody, NeedClaim, RowStatus, SignedClaim, codec, kind, limits};
 use crate::{EventKind, NodeId, NodeStatus};
 
 /// How far a peer's epoch or incarnation may lie ahead of this node's wall clock. A day admits a clock that is set to
@@ -229,7 +229,12 @@ impl Protocol {
                 self.io.counters.members_refused += 1;
                 return ClaimOutcome::Refused;
             }
-            None => self.admit(body, signed, origin, now),
+            None => {
+                self.admit(body, signed, origin, now);
+                if let ClaimOrigin::Row(RowStatus::Suspect, _) = origin {
+                    self.adopt_suspicion(sender, &id, now);
+                }
+            }
         }
         note_term(&mut self.members, &*self.crypto, &id);
         self.swim.overlay.replan(&mut self.io, &self.members, &self.config, now);
@@ -292,6 +297,13 @@ impl Protocol {
         let cause = if origin == ClaimOrigin::Directly { "it connected" } else { "a peer announced it" };
         self.event(EventKind::NodeJoin, &id, cause, now);
         self.swim.plan_dial(&mut self.io, &self.members, &self.config, &id, now);
+    }
+
+    /// Suspects a new member that the sender of its claim suspects. This node has no evidence of its own.
+    fn adopt_suspicion(&mut self, sender: &NodeId, id: &NodeId, now: Now) {
+        if let Some(accusation) = self.members.accusation(id, false) {
+            self.suspect(&Accusation { accuser: sender.clone(), ..accusation }, "a peer suspects it", now);
+        }
     }
 
     /// Applies a newer claim of a known member, such as a refutation, a restart or a leave.

@@ -88,7 +88,7 @@ impl Protocol {
             swim.timeouts.awareness.improve();
             self.swim.plan_dial(&mut self.io, &self.members, &self.config, &probe.target, now);
             // On a connection, one missed ping is more likely a lost packet.
-            let member = self.members.get(&probe.target).filter(|member| member.heard <= Some(probe.since));
+            let member = self.members.get(&probe.target);
             if member.is_some_and(|member| member.is_live() && (!member.linked || member.missed)) {
                 let others = probe.helpers.into_keys().chain(probe.further).filter(|other| other != from);
                 self.note_path(&probe.target, from, reached.seq, others.collect(), now);

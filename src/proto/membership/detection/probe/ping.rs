@@ -56,6 +56,8 @@ impl Protocol {
             return;
         }
         let Some(ping) = self.swim.prober.pings.remove(&ack.seq) else { return };
+        self.members.note(from, |member| member.missed = false);
+        self.swim.indirect.end(&mut self.members, from);
         if ping.is_timed {
             let took = now.time.since(ping.sent);
             self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
