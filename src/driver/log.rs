@@ -78,3 +78,12 @@ pub(super) fn message(node: &NodeId, peer: &NodeInfo) -> Span {
     let (zone, peer) = (peer.zone.as_deref(), &peer.node_id);
     tracing::debug_span!(target: "phalanx::net", "message", %node, %peer, zone)
 }
+
+pub(super) fn old_state(node: &NodeId, age: Duration) {
+    tracing::warn!(
+        %node,
+        hours = age.as_secs() / 3_600,
+        "the restored state is older than deletions are remembered; if other nodes have run since, stop this one and \
+         remove its state file before it reaches them"
+    );
+}

@@ -422,6 +422,7 @@ impl Running {
             Output::ClockDiffers { node, by, is_ahead } => {
                 lines.push(move || log::wrong_clock(&self.node_id, &node, by, is_ahead));
             }
+            Output::OldState(age) => lines.push(move || log::old_state(&self.node_id, age)),
             Output::Orders(news) => lines.push(move || log::orders(&self.node_id, &news)),
             Output::OpenStream { to, stream } => transport.open_stream(&to, stream),
             Output::Frame { stream, bytes } => transport.send_frame(stream, bytes),

@@ -29,6 +29,8 @@ pub(crate) enum Output {
     SeenAt { by: NodeId, address: SocketAddr },
     /// A node's wall clock is, or was at a write, ahead of this node's or behind it.
     ClockDiffers { node: NodeId, by: Duration, is_ahead: bool },
+    /// The node is synced with a restored state of this age, older than deletions are remembered, that no peer has checked.
+    OldState(Duration),
     /// Log a decision on orders.
     Orders(Box<OrderNews>),
     /// Open a bidirectional push-pull stream to a connected peer.

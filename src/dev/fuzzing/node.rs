@@ -208,6 +208,7 @@ impl CheckedCore {
             | Output::List { .. }
             | Output::SeenAt { .. }
             | Output::ClockDiffers { .. }
+            | Output::OldState(_)
             | Output::Orders(_)
             | Output::AskSeed { .. }
             | Output::Forgotten(_)

@@ -280,6 +280,7 @@ impl World {
             Output::Redial { to, address } => self.redial(pid, to, address),
             Output::SeenAt { by, address } => self.note(&name, &format!("is seen at {address} by {by}")),
             Output::ClockDiffers { node, .. } => record.wrong_clocks.push(node),
+            Output::OldState(_) => record.has_old_state = true,
             Output::Release { peer } => self.release(pid, &peer),
             Output::Probed { .. } | Output::Forgotten(_) => {}
             Output::Orders(news) => self.note(&name, &format!("{news:?}")),

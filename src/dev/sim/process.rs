@@ -76,6 +76,7 @@ pub(crate) struct OutputLog {
     pub(crate) stored: Vec<(StateChange, u64)>,
     pub(crate) failed: Vec<NodeId>,
     pub(crate) wrong_clocks: Vec<NodeId>,
+    pub(crate) has_old_state: bool,
     pub(crate) asked_providers: u64,
     pub(crate) confirmed: BTreeMap<u64, (u64, Spread)>,
     /// The answers to each confirmed write in detail.

@@ -182,6 +182,9 @@ impl Protocol {
         } else {
             return;
         };
+        if let Some(age) = self.restored.file.unchecked_age(&self.store, &self.sync_state, now) {
+            self.io.outputs.push_back(Output::OldState(age));
+        }
         self.sync_state.set_synced();
         self.io.timers.clear(&Timer::Bootstrap);
         let refused = std::mem::take(&mut self.bootstrap.refused).into_keys();

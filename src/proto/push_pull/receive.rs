@@ -160,7 +160,7 @@ impl Protocol {
                 kind::COLLECTED => self.restored.writes.on_collected(&codec::decode(&body)?),
                 kind::RETIRED => {
                     let retired = codec::decode(&body)?;
-                    self.restored.file.share_date(&self.sync_state, &retired);
+                    self.restored.file.share_date(&self.store, &self.sync_state, &retired, now);
                     self.sync.note_memory(stream, PeerMemory::read(&self.store, &retired));
                 }
                 kind::LEASES => {

@@ -20,6 +20,8 @@ pub(in crate::proto) struct OldFile {
     as_of_ms: Option<(u64, u64)>,
     /// The date of the state file that this run has restored, by the wall clock of its writer.
     written_ms: Option<u64>,
+    /// A peer whose state is recent has sent its memory.
+    has_met_recent: bool,
 }
 
 /// A peer's [`Retired`], checked.
@@ -71,11 +73,32 @@ impl OldFile {
     }
 
     /// Adds the date of a peer's old file to that of this node's, since its records need the same check.
-    pub(in crate::proto) fn share_date(&mut self, sync: &SyncState, retired: &Retired) {
+    pub(in crate::proto) fn share_date(
+        &mut self,
+        store: &Store,
+        sync: &SyncState,
+        retired: &Retired,
+        now: Now,
+    ) {
+        self.has_met_recent |= age_if_forgotten(store, retired.as_of_ms.0, now).is_none();
         let is_shared = retired.is_unchecked && !sync.is_synced();
         if let Some((_, last)) = self.as_of_ms.as_mut().filter(|_| is_shared) {
             *last = retired.as_of_ms.1.max(*last);
         }
+    }
+
+    /// The age of the restored state, if it can bring deleted keys back once this node is synced.
+    ///
+    /// Such a node could go on checking its records against each later peer. But it cannot tell a zone that was restored
+    /// by mistake from a cluster that was restored on purpose, in which one straggler would then drop live records.
+    pub(in crate::proto) fn unchecked_age(
+        &self,
+        store: &Store,
+        sync: &SyncState,
+        now: Now,
+    ) -> Option<Duration> {
+        let (as_of_ms, _) = self.unchecked_since(store, sync, now)?;
+        if self.has_met_recent { None } else { age_if_forgotten(store, as_of_ms, now) }
     }
 
     /// Whether this node knows the cluster's state of some time.
@@ -113,6 +136,12 @@ impl OldFile {
             self.as_of_ms = Some((now_ms, now_ms));
         }
     }
+}
+
+/// The age of a state, if others may have forgotten deletions that it lacks.
+fn age_if_forgotten(store: &Store, as_of_ms: u64, now: Now) -> Option<Duration> {
+    let age = Duration::from_millis(store.calendar_ms(now).saturating_sub(as_of_ms));
+    (age > store.retirement_wait()).then_some(age)
 }
 
 impl Protocol {

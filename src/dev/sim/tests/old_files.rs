@@ -117,6 +117,36 @@ fn an_old_file_that_is_the_only_copy_is_taken_whole_before_a_new_node_is_synced(
 }
 
 #[test]
+fn nodes_that_sync_only_with_old_files_say_so_and_rejoin_safely_without_them() {
+    seeds(0..10, |world| {
+        let (nodes, _) = with_backup(world);
+        let backups = [1, 2].map(|node| world.state_file(&nodes[node]));
+        delete_and_forget(world, &nodes[0]);
+        world.restart_from(&nodes[2], &backups[1]);
+        assert_keys(world);
+        assert!(!world.process(&nodes[2]).record.has_old_state, "a current peer has checked the file");
+
+        world.partition(&[&nodes[..1], &nodes[1..]]);
+        for (node, backup) in nodes[1..].iter().zip(&backups) {
+            world.restart_from(node, backup);
+        }
+        world.run_until(secs(30), |world| {
+            nodes[1..].iter().all(|node| world.process(node).record.has_old_state)
+        });
+
+        // The manual's steps: stop the restored nodes, repair the link, and start them without their files.
+        for node in &nodes[1..] {
+            world.crash(node);
+        }
+        world.heal();
+        for node in &nodes[1..] {
+            world.restart(node);
+        }
+        assert_keys(world);
+    });
+}
+
+#[test]
 fn a_write_that_only_an_absent_nodes_file_has_is_kept() {
     seeds(0..5, |world| {
         let (nodes, _) = with_backup(world);
