@@ -102,8 +102,8 @@ impl Cluster {
     /// certificate and, if `bind-port` is the same or 0, the same port. Peers see a restart, never a leave or a death.
     ///
     /// `socket` is the path of a Unix socket that only the processes' user can open. The old process passes on all
-    /// state, so no write is lost. It then refuses writes as if stopped, while reads and [tables](crate::lb) keep the
-    /// last state so that it can finish its requests. It learns of that from
+    /// state and the buckets of rate limits, so no write is lost. It then refuses writes as if stopped, while reads and
+    /// [tables](crate::lb) keep the last state so that it can finish its requests. It learns of that from
     /// [`handed_over`](Self::handed_over), and should call [`stop`](Self::stop) before it exits. If the new process fails
     /// to start, the old one resumes.
     ///
@@ -144,7 +144,8 @@ impl Cluster {
         self.driver().handed_over().await;
     }
 
-    /// Announces the leave, flushes pending broadcasts and closes every connection. Takes at most about 4 s.
+    /// Announces the leave, flushes pending broadcasts and closes every connection. Takes at most about 4 s. A node with
+    /// [`Limits`](crate::lb::Limits) first sends its peers the buckets that they lack, which takes a round trip, and up to 10 s.
     ///
     /// Idempotent: every call returns once the node has stopped. The stop continues if the future is dropped, and can
     /// be awaited on any executor.
@@ -156,8 +157,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether the node is running: true from the `ClusterStarted` event, before `start` returns, until `stop` is
-    /// called.
+    /// Whether the node is running: true from the `ClusterStarted` event, before `start` returns, until `stop`
+    /// begins the leave.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.status() == Status::Running
@@ -196,7 +197,8 @@ impl Cluster {
         self.driver().add_seed_source(source);
     }
 
-    /// Waits until this node has the state that two peers (one, in a cluster of two) had when it joined.
+    /// Waits until this node has the state that two peers (one, in a cluster of two) had when it joined. If
+    /// [`Limits`](crate::lb::Limits) were attached before the start, it also waits for the buckets that it is to keep.
     ///
     /// The first node of a cluster is synced after about three seconds if it has no seeds but itself, remembers no
     /// peers and has not been contacted. A node whose seeds do not answer never assumes that it is the first. After a

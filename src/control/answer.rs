@@ -88,8 +88,8 @@ pub(super) async fn answer(
             return watch(service, state_type, nodes, client).await;
         }
         Request::Limits {} => sent(limits::all(service)),
-        Request::SetLimit { name, keys, rate, shared, unlimited, dry_run, who } => {
-            let rule = limits::TypedRule { keys, rate, shared, unlimited, dry_run };
+        Request::SetLimit { name, keys, rate, shared, unlimited, dry_run, debt, who } => {
+            let rule = limits::TypedRule { keys, rate, shared, unlimited, dry_run, debt };
             sent(limits::set(service, &name, &rule, &who))
         }
         Request::ShowLimit { key } => sent(limits::show(service, &key).await),

@@ -376,6 +376,7 @@ pub struct LimitList {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "the flags of `limits set`")]
 pub struct RuleRow {
     pub name: String,
     pub keys: String,
@@ -389,6 +390,8 @@ pub struct RuleRow {
     pub unlimited: bool,
     #[serde(default)]
     pub dry_run: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub debt: bool,
 }
 
 /// The answer to `show-limit`, and to `reset-limit`, for which it has the buckets as they were before.

@@ -125,6 +125,8 @@ pub struct DeclaredRule {
     pub shared: bool,
     #[serde(default, alias = "dry-run")]
     pub dry_run: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub debt: bool,
 }
 
 /// An item of the answer to `export`.

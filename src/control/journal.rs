@@ -196,9 +196,11 @@ impl OrderLine {
     pub(super) fn rule_arguments(rule: &LimitRule) -> String {
         let rate = if rule.is_unlimited() { "unlimited".into() } else { rule.rate.to_string() };
         let mut text = format!("{} {rate}", rule.keys);
-        text.extend(
-            rule.shared.then_some(" --shared").into_iter().chain(rule.dry_run.then_some(" --dry-run")),
-        );
+        for (is_set, flag) in
+            [(rule.shared, " --shared"), (rule.dry_run, " --dry-run"), (rule.debt, " --debt")]
+        {
+            text.extend(is_set.then_some(flag));
+        }
         text
     }
 

@@ -16,12 +16,14 @@ use crate::{
 };
 
 /// A rule as a request gives it.
+#[expect(clippy::struct_excessive_bools, reason = "the flags of `limits set`")]
 pub(super) struct TypedRule {
     pub(super) keys: String,
     pub(super) rate: Option<Rate>,
     pub(super) shared: bool,
     pub(super) unlimited: bool,
     pub(super) dry_run: bool,
+    pub(super) debt: bool,
 }
 
 impl TypedRule {
@@ -32,20 +34,22 @@ impl TypedRule {
     fn with_pattern(&self, keys: String) -> Result<LimitRule, String> {
         let mut rule = match (self.rate, self.unlimited) {
             (Some(rate), false) => LimitRule::new(keys, rate),
-            (None, true) if !self.shared && !self.dry_run => LimitRule::unlimited(keys),
+            (None, true) if !(self.shared || self.dry_run || self.debt) => LimitRule::unlimited(keys),
             (None, true) => {
-                return Err("an unlimited rule counts nothing; leave out shared and dry_run".into());
+                return Err("an unlimited rule counts nothing; leave out shared, dry_run and debt".into());
             }
             _ => return Err("give either a rate or unlimited".into()),
         };
-        (rule.shared, rule.dry_run) = (self.shared, self.dry_run);
+        rule.shared = self.shared;
+        rule.dry_run = self.dry_run;
+        rule.debt = self.debt;
         Ok(rule)
     }
 }
 
 pub(super) fn declaration(name: &str, rule: &LimitRule) -> DeclaredRule {
-    let RuleRow { name, keys, rate, shared, dry_run, .. } = of_rule(name, rule);
-    DeclaredRule { name, keys, rate, shared, dry_run }
+    let RuleRow { name, keys, rate, shared, dry_run, debt, .. } = of_rule(name, rule);
+    DeclaredRule { name, keys, rate, shared, dry_run, debt }
 }
 
 /// Validates a file's rule. The `stored` one passes as it is, because a program's pattern need not be in normal form.
@@ -53,7 +57,7 @@ pub(super) fn declared(rule: &DeclaredRule, stored: Option<&LimitRule>) -> Resul
     if let Some(stored) = stored.filter(|stored| declaration(&rule.name, stored) == *rule) {
         return Ok(stored.clone());
     }
-    let DeclaredRule { name, keys, rate, shared, dry_run } = rule.clone();
+    let DeclaredRule { name, keys, rate, shared, dry_run, debt } = rule.clone();
     typed_limits::check_name(&name).map_err(|error| ("name", error.to_string()))?;
     let pattern = match stored {
         Some(stored) if stored.keys == keys => keys.clone(),
@@ -65,7 +69,7 @@ pub(super) fn declared(rule: &DeclaredRule, stored: Option<&LimitRule>) -> Resul
         .then(|| rate.parse::<Rate>())
         .transpose()
         .map_err(|error| ("rate", error.to_string()))?;
-    TypedRule { keys, rate, shared, unlimited, dry_run }
+    TypedRule { keys, rate, shared, unlimited, dry_run, debt }
         .with_pattern(pattern)
         .map_err(|fault| ("rate", fault))
 }
@@ -183,5 +187,6 @@ fn of_rule(name: &str, rule: &LimitRule) -> RuleRow {
         mode: rule.rate.mode().to_string(),
         unlimited: rule.is_unlimited(),
         dry_run: rule.dry_run,
+        debt: rule.debt,
     }
 }

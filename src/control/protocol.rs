@@ -231,6 +231,8 @@ pub enum Request {
         unlimited: bool,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         dry_run: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        debt: bool,
         #[serde(default, skip_serializing_if = "String::is_empty")]
         who: String,
     },

@@ -12,7 +12,7 @@
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
 //! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `contacts`, `last_seen`,
-//!    `transitions` and the other fields of `Running`
+//!    `transitions`, `keeper` and the other fields of `Running`
 
 mod advertise;
 mod background;
@@ -29,6 +29,7 @@ mod fallback;
 mod host;
 mod identity_files;
 mod identity_reload;
+mod keeper_duties;
 mod known_peers;
 mod lifecycle;
 mod link_history;
@@ -97,6 +98,7 @@ use self::{
 pub(crate) use self::{
     bounded_queue::FEED_LEN_MAX,
     events::{Listening, Publishable, Subscribers, TableInput},
+    keeper_duties::{DutyReply, KeeperDuties, KeeperDuty},
     running::Fallback,
     threads::Threads,
     transitions::Transition,
@@ -153,6 +155,7 @@ pub(crate) struct Driver {
     providers: Arc<Providers>,
     last_seen: Mutex<LastSeen>,
     transitions: Mutex<Transitions>,
+    keeper: Mutex<keeper_duties::KeeperLink>,
     channels: Arc<Channels>,
     settings: Mutex<Settings>,
     lifecycle: Lifecycle,
@@ -201,6 +204,17 @@ impl Drop for Attempt<'_> {
     }
 }
 
+/// A stop that waits for the keeper of rate limits. Dropping it begins the stop at once.
+struct PendingStop<'a>(Option<&'a Arc<Driver>>);
+
+impl Drop for PendingStop<'_> {
+    fn drop(&mut self) {
+        if let Some(driver) = self.0 {
+            driver.begin_stop();
+        }
+    }
+}
+
 impl Driver {
     pub(crate) fn new(config: Config) -> Result<Arc<Self>, Error> {
         let config = config.with_default_files();
@@ -234,6 +248,7 @@ impl Driver {
             providers: Arc::default(),
             last_seen: Mutex::default(),
             transitions: Mutex::default(),
+            keeper: Mutex::default(),
             channels: Arc::new(Channels::new(Arc::clone(&threads))),
             threads,
             settings: Mutex::new(settings),
@@ -339,6 +354,17 @@ impl Driver {
 
     /// Leaves the cluster; returns once everything is closed.
     pub(crate) async fn stop(self: &Arc<Self>) {
+        // Direct messages end with the run. The stop goes on even if this future is dropped meanwhile.
+        let mut stop = PendingStop(Some(self));
+        if self.run().is_some() {
+            let _ = self.ask_keeper(KeeperDuty::Flush).await;
+        }
+        stop.0 = None;
+        self.lifecycle.ended(self.begin_stop()).await;
+    }
+
+    /// Returns the id of the run that stops.
+    fn begin_stop(self: &Arc<Self>) -> u64 {
         #[cfg(feature = "metrics")]
         self.report_metrics(); // the counters end with the run
         self.announce(Transition::Leave);
@@ -353,7 +379,7 @@ impl Driver {
             StopDuty::End => self.end(run_id),
             StopDuty::Wait => {}
         }
-        self.lifecycle.ended(run_id).await;
+        run_id
     }
 
     /// Ends the run like a killed process. The handle can be started again.

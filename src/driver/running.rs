@@ -27,7 +27,7 @@ use tracing::level_filters::LevelFilter;
 use crate::{
     Error, Holders, Identity, NodeId, ProbeOutcome, StateType, Status,
     driver::{
-        Driver, Presence, TableInput,
+        Driver, KeeperDuty, Presence, TableInput,
         core_clock::{self, CoreClock},
         crypto::{IdentityCrypto, term_of},
         identity_reload,
@@ -55,6 +55,8 @@ use crate::metrics::Meter;
 const LEAVE_MAX: Duration = Duration::from_millis(2_500);
 /// How long the first sync waits for providers and tables to apply the state.
 const APPLY_MAX: Duration = Duration::from_secs(10);
+/// How long it waits for the buckets of rate limits while they keep arriving. A peer must not hold it up for ever.
+const BUCKETS_MAX: Duration = Duration::from_secs(600);
 /// The sleep of the timer task if the core has no deadline.
 const ALARM_MAX: Duration = Duration::from_secs(3_600);
 /// A node whose timer is this late does not run. By default its peers declare it dead after that time.
@@ -352,7 +354,7 @@ impl Running {
         lock(&self.core).as_ref().map(|core| read(&core.protocol))
     }
 
-    /// Marks the node as synced once its tables and providers have applied the peers' state.
+    /// Marks the node as synced once its tables and providers have applied the peers' state, and it has its buckets.
     fn finish_sync(&self, driver: &Driver, peers: usize) {
         let (mark, taken_over) = mpsc::channel::<()>(1);
         driver.watchers.notify_tables(&TableInput::Synced);
@@ -361,6 +363,7 @@ impl Running {
         let providers = Arc::clone(&driver.providers);
         let synced = Arc::clone(&self.synced);
         let run = self.this.clone();
+        let buckets = driver.ask_keeper(KeeperDuty::Receive);
         self.spawn(async move {
             let report_page = || {
                 let run = run.upgrade()?;
@@ -373,6 +376,7 @@ impl Running {
             providers.mark(&mark);
             drop(mark); // tables and providers drop the clones
             await_marks(taken_over).await;
+            let _ = timeout(BUCKETS_MAX, buckets).await;
             synced.send_replace(Some(peers));
         });
     }

@@ -9,6 +9,7 @@
 //! next: ready
 //! old:  yours, once it has let go of the port, or answers to the node's name no more
 //! next: serving
+//! old:  the buckets of rate limits, up to the end of the stream. 3d93a36e and earlier neither send nor read them
 //! ```
 
 use std::{
@@ -32,7 +33,7 @@ use tokio::{net::UnixListener, task::spawn_blocking, time::sleep};
 use crate::{
     Error, EventData, EventKind, NodeId, Status,
     driver::{
-        Driver, QUIESCE_MAX, Started, Transition,
+        Driver, KeeperDuty, QUIESCE_MAX, Started, Transition,
         running::Running,
         runtime,
         state_file::{self, InitialState, SavedState},
@@ -45,6 +46,8 @@ use crate::{
 const GREETING: &str = "phalanx upgrade 1";
 /// Time limit for each read and write. A million records take seconds to save or load.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
+/// The wait for the buckets. The node serves by then, so a process that hangs must not hold up its program for long.
+const BUCKETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a port may take to be free after its socket was closed.
 const PORT_FREE: Duration = Duration::from_millis(500);
 const LINE_LEN_MAX: u64 = 1_024;
@@ -88,10 +91,17 @@ impl Predecessor {
         Ok(Some((old, saved, port)))
     }
 
-    fn let_go(mut self) {
+    /// Returns the process's buckets, if it has any.
+    fn let_go(mut self) -> Option<Vec<u8>> {
         if let Err(error) = write_line(&mut self.0, "serving") {
             tracing::warn!(error = %OneLine(&error), "the previous process has exited or taken the node back");
+            return None;
         }
+        // macOS refuses this once the other end has closed, and the read then does not wait.
+        let _ = self.0.get_ref().set_read_timeout(Some(BUCKETS_TIMEOUT));
+        let mut buckets = Vec::new();
+        self.0.read_to_end(&mut buckets).ok()?;
+        Some(buckets).filter(|buckets| !buckets.is_empty())
     }
 }
 
@@ -238,8 +248,10 @@ impl Driver {
             None => (None, None),
         };
         let started = self.serve_until_asked(socket, initial).await?;
-        if let Some(old) = old {
-            old.let_go();
+        if let Some(old) = old
+            && let Ok(Some(buckets)) = spawn_blocking(|| old.let_go()).await
+        {
+            let _ = self.ask_keeper(KeeperDuty::Import(buckets)).await;
         }
         Ok(started)
     }
@@ -328,6 +340,9 @@ impl Driver {
         write_line(next, "yours")?;
         expect(next, "serving")?;
         run.retire(true); // peers know the new address by now
+        if let Ok(buckets) = self.ask_keeper(KeeperDuty::Export).blocking_recv() {
+            let _ = next.get_mut().write_all(&buckets); // an earlier release has closed the stream
+        }
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use std::{
 use daemonize::{Daemonize, Outcome};
 use phalanx::{
     Applied, Cluster, Config, Error, EventKind, NodeId, StateProvider, StateType, SyncableState,
-    lb::{Drain, Drains, Health, HealthTable},
+    lb::{Decision, Drain, Drains, Health, HealthTable, Limits, Rate},
 };
 
 use tokio::runtime::Builder;
@@ -329,6 +329,25 @@ async fn a_node_that_the_next_process_does_not_take_over_goes_on() {
     let new = Cluster::new(node(&authority, "lb", &[&fleet[0]])).unwrap();
     new.take_over(&socket).await.unwrap().unwrap();
     assert!(new.get(&"orders".into(), "kept").is_some() && !old.is_running());
+}
+
+#[tokio::test]
+async fn a_cluster_of_one_keeps_its_quotas_through_upgrades() {
+    let (authority, dir) = (authority(), tempfile::tempdir().unwrap());
+    let socket = dir.path().join("upgrade");
+    let mut processes = Vec::new();
+    for (attaches_first, remaining) in [(true, 7), (true, 4), (false, 1)] {
+        let process = Cluster::new(node(&authority, "lb", &[])).unwrap();
+        let early = attaches_first.then(|| Limits::attach(&process).unwrap());
+        process.take_over(&socket).await.unwrap();
+        let limits = early.unwrap_or_else(|| Limits::attach(&process).unwrap());
+        assert!(limits.wait_ready(Duration::from_secs(60)).await);
+        for rate in [Rate::per_day(10), Rate::per_day(10).strict()] {
+            let decision = limits.check_within("ann", rate, 3, Duration::from_secs(2)).await;
+            assert_eq!(decision, Decision::Allowed { remaining }, "{rate}");
+        }
+        processes.push((process, limits));
+    }
 }
 
 /// A program that counts panics, and ends with one that it does not expect.

@@ -71,6 +71,26 @@ async fn an_agent_without_balancers_edits_rules_and_sees_who_is_limited() {
 }
 
 #[tokio::test]
+async fn only_a_rule_with_debt_charges_a_cost_above_what_is_left() {
+    let (desk, port) = (Desk::new(), reserved_port());
+    desk.configure("lb-1", "bind-port = 0", &format!("limits-http = '{port}'"));
+    let agent = desk.start_configured("lb-1").await;
+    let set = desk.ok(&agent, &["limits", "set", "tokens", "llm/*", "1000/d", "--debt"]);
+    assert_eq!(set, "tokens: 1000/d with debt for each key matching llm/*\n");
+    desk.ok(&agent, &["limits", "set", "plain", "api/*", "1000/d"]);
+    for (domain, used) in [("llm", 1_201), ("api", 602)] {
+        for cost in [1, 600, 600, 1] {
+            let check = Request::get(&format!("/check/{domain}/header=x-user/cost={cost}"));
+            check.header("x-user", "ann").send(port).await;
+        }
+        let shown = desk.json(&agent, &["limits", "show", &format!("{domain}/x-user=ann")]);
+        assert_eq!(shown["rules"][0]["used"], used, "{shown}");
+    }
+    assert!(desk.ok(&agent, &["export"]).contains("debt = true"));
+    assert!(desk.fails(&agent, &["limits", "set", "free", "*", "unlimited", "--debt"], 2).contains("--debt"));
+}
+
+#[tokio::test]
 async fn doctor_and_reload_know_the_ports() {
     let (desk, free, taken) = (Desk::new(), reserved_port(), TcpListener::bind("127.0.0.1:0").unwrap());
     let run = |command| outcome(&desk.command(&[command, "--config", "lb-1.toml"]).output().unwrap());

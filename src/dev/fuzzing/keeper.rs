@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     NodeId,
     lb::limits::keeper::{
-        message::{KeeperMessage, TokenReply},
+        message::{FORMAT, KeeperMessage, TokenReply},
         placement::{Candidacy, Candidate, Candidates},
         protocol::KeeperProtocol,
         store::BucketStore,
@@ -21,7 +21,7 @@ pub(super) fn keeper(input: &[u8]) {
         node: NodeId::new(format!("n{run}")).expect("the id is valid"),
         run,
         zone: None,
-        candidacy: Candidacy { is_seeded: true, is_remote: false, nodes: 2 },
+        candidacy: Candidacy { is_seeded: true, is_remote: false, nodes: 2, format: FORMAT },
     };
     let candidates =
         Candidates { live: vec![candidate(1), candidate(2)], vacant: Vec::new(), is_complete: true };

@@ -38,14 +38,15 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 /// Rate and concurrency limits that hold over all nodes together.
 ///
 /// Each key has a *keeper* among the nodes that attach `Limits`. The keeper has the key's bucket, and copies it to a *deputy*.
-/// A request that [may wait](Self::check_within) for a round trip is decided as one central bucket would decide it. A request
-/// that [may not](Self::check) is decided from memory, and reported to the keeper afterwards. A restart, a join or a leave
-/// neither refills nor charges a bucket.
+/// A request that [may wait](Self::check_within) for a round trip asks the keeper, unless it is fair and far below a large limit.
+/// Any other is decided from memory, and reported to the keeper afterwards. A restart, a join, a leave or a failure neither
+/// refills nor charges a bucket.
 ///
 /// A key and a limit together name a bucket. One key can thus have 10 a second and 100 a minute, and a changed limit
 /// starts with a full bucket unless the charge [keeps its use](Charge::keeping_use).
 ///
-/// A cheap handle; the node gives up its keys when the last clone and the last lease are dropped.
+/// A cheap handle; the node gives up its keys when the last clone and the last lease are dropped. Keep one until
+/// [`Cluster::stop`] has returned, so that the node hands its buckets over.
 ///
 /// # Examples
 /// ```
@@ -69,11 +70,11 @@ const KEEPER_WITHIN: Duration = Duration::from_secs(2);
 ///
 /// | | [fair](LimitMode::Fair), the default | [strict](LimitMode::Strict) |
 /// |---|---|---|
-/// | Requests that wait for the keeper | at most a quarter of the burst, and of a second's refill, passes without asking | exact |
+/// | Requests that wait for the keeper | exact, unless the burst is at least 20 or the rate at least 4 a second for each node; then at most a quarter of the burst more | exact |
 /// | The answer does not come in time | decided as if it had not waited | denied; its token serves a retry at this node |
 /// | Requests that do not wait | each node may allow what it last heard was left; the bucket then repays the debt | each of n nodes has 1/n of the limit, and borrows more; a share of less than one request denies a first request |
-/// | A partition | each side allows the limit | the keeper and the deputy each have half of it |
-/// | The keeper or the deputy is dead | no change | half of the limit, until the node returns, is [forgotten](Cluster::forget) or is replaced |
+/// | A partition | each side allows the limit | the keeper and the deputy each have half of what was left |
+/// | The keeper or the deputy is dead | no change | half of what was left and of the refill, until the node returns, is [forgotten](Cluster::forget) or is replaced |
 /// | Both are lost at once | the bucket continues from what other nodes last heard | denied until then; afterwards like fair |
 /// | Over 1.5 million keys of one limit at a node | the least used keys are forgotten | new keys are denied |
 ///
@@ -105,7 +106,7 @@ impl Limits {
         Ok(Self(Arc::new(LimitService::attach(cluster.driver())?)))
     }
 
-    /// Decides one request from memory. [`check_within`](Self::check_within) is exact where this is not.
+    /// Decides one request from memory. [`check_within`](Self::check_within) has tighter [bounds](Self#bounds).
     pub fn check(&self, key: impl AsRef<str>, rate: Rate) -> Decision {
         self.check_cost(key, rate, 1)
     }
@@ -127,9 +128,10 @@ impl Limits {
         cost: u64,
         wait: Duration,
     ) -> Decision {
-        let (key, begun) = (key.as_ref(), self.state().now());
-        let pending = self.begin(key, rate.0, false, cost, wait);
-        self.finish(pending, (key, rate.0, false), cost, begun.saturating_add(wait)).await
+        let key = key.as_ref();
+        let name = BucketName::new(key, rate.0, false);
+        let end = self.state().now().saturating_add(wait);
+        self.finish(self.begin(key, &name, cost, wait), key, &name, cost, end).await
     }
 
     /// Decides a request that must pass several limits, and waits up to `wait` for their keepers, all at the same time.
@@ -149,12 +151,10 @@ impl Limits {
             }
             return decisions;
         }
-        let begin = |of: &Charge| self.begin(&of.key, of.rate.0, of.keeps_use, of.cost, wait);
+        let begin = |of: &Charge| self.begin(&of.key, &of.name(), of.cost, wait);
         let pending: Vec<_> = charges.iter().map(begin).collect();
         for ((of, pending), decision) in charges.iter().zip(pending).zip(&mut decisions) {
-            *decision = self
-                .finish(pending, (&of.key, of.rate.0, of.keeps_use), of.cost, now.saturating_add(wait))
-                .await;
+            *decision = self.finish(pending, &of.key, &of.name(), of.cost, now.saturating_add(wait)).await;
         }
         if !decisions.iter().all(Decision::is_allowed) {
             let allowed = charges.iter().zip(&decisions).filter(|(_, decision)| decision.is_allowed());
@@ -166,8 +166,20 @@ impl Limits {
     /// A wait in which the farthest keeper can answer: two round trips and 50 ms for a busy host, and a second at most.
     #[must_use]
     pub fn usual_wait(&self) -> Duration {
-        let round_trip = Duration::from_micros(self.state().round_trip.load(Relaxed));
-        (2 * round_trip + Duration::from_millis(50)).min(Duration::from_secs(1))
+        (2 * self.round_trip() + Duration::from_millis(50)).min(Duration::from_secs(1))
+    }
+
+    /// The measured round trip to the farthest keeper that answers.
+    #[must_use]
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.state().round_trip.load(Relaxed))
+    }
+
+    /// Charges a cost that is known only after the response, even above what is left. The key is then denied until its
+    /// bucket has repaid that debt.
+    #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
+    pub fn spend(&self, charge: &Charge) {
+        self.state().store.draw(&charge.name(), charge.cost as f64, self.state().now());
     }
 
     /// Puts back the tokens of a request that was allowed but not served.
@@ -238,9 +250,11 @@ impl Limits {
     /// The counts of this node.
     #[must_use]
     pub fn stats(&self) -> LimitStats {
-        let mut stats =
-            LimitStats { messages: self.state().messages.load(Relaxed), ..self.state().escrow.stats() };
-        self.state().store.add_to(&mut stats);
+        let state = self.state();
+        let mut stats = state.escrow.stats();
+        stats.messages = state.messages.load(Relaxed);
+        stats.unanswered = state.unanswered.load(Relaxed);
+        state.store.add_to(&mut stats);
         stats
     }
 
@@ -276,48 +290,42 @@ impl Limits {
     }
 
     /// Starts a request that may wait. Returns `None` if the escrow is to decide it.
-    fn begin(
-        &self,
-        key: &str,
-        limit: Allowance,
-        keeps_use: bool,
-        cost: u64,
-        wait: Duration,
-    ) -> Option<Pending> {
+    fn begin(&self, key: &str, name: &BucketName, cost: u64, wait: Duration) -> Option<Pending> {
         if wait.is_zero() {
-            return Some(Pending::Decided(self.check_now(key, limit, keeps_use, cost)));
+            return Some(Pending::Decided(self.check_now(key, name.limit, name.keeps_use, cost)));
         }
-        let (state, name) = (self.state(), BucketName::new(key, limit, keeps_use));
-        if self.needs_escrow(limit, wait) {
-            return self.denial_by_view(key, &name, cost).map(Pending::Decided);
+        if self.needs_escrow(name.limit, wait) {
+            return self.denial_by_view(key, name, cost).map(Pending::Decided);
         }
-        Some(state.store.request(key, &name, cost, wait, state.now()))
+        Some(self.state().store.request(key, name, cost, wait, self.state().now()))
     }
 
     async fn finish(
         &self,
         pending: Option<Pending>,
-        (key, limit, keeps_use): (&str, Allowance, bool),
+        key: &str,
+        name: &BucketName,
         cost: u64,
         end: Duration,
     ) -> Decision {
         let state = self.state();
-        let (name, left) = (|| BucketName::new(key, limit, keeps_use), || end.saturating_sub(state.now()));
+        let left = || end.saturating_sub(state.now());
         let mut answer = match pending {
             Some(Pending::Decided(decision)) => return decision,
             Some(Pending::Asked(answer)) => answer,
-            None => return self.report(&name(), cost, self.decide_within(key, limit, cost, left()).await),
+            None => return self.report(name, cost, self.decide_within(key, name.limit, cost, left()).await),
         };
         let in_time = timeout(left().min(KEEPER_WITHIN), &mut answer).await.ok().and_then(Result::ok);
         answer.close(); // an answer after this is refunded
-        let now = state.now();
-        match in_time.or_else(|| answer.try_recv().ok()) {
-            Some(decision) => state.store.count(key, &name(), cost, decision, now),
-            None if limit.mode == LimitMode::Strict && cost > 0 => {
-                state.store.count(key, &name(), cost, UNDECIDED, now)
+        let decision = match in_time.or_else(|| answer.try_recv().ok()) {
+            Some(decision) => decision,
+            None if name.limit.mode == LimitMode::Strict && cost > 0 => {
+                state.unanswered.fetch_add(1, Relaxed);
+                UNDECIDED
             }
-            None => state.store.decide(key, &name(), cost, now.as_secs_f64()),
-        }
+            None => return state.store.decide(key, name, cost, state.clock.seconds()),
+        };
+        state.store.count(key, name, cost, decision, state.now())
     }
 
     fn denial_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {

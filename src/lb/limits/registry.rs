@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::escrow::message::NodeNumber;
 use super::escrow::seats::{Roster, Seat};
+use super::keeper::message::FORMAT;
 use super::keeper::placement::{Candidacy, Candidate, Candidates, RunId};
 use crate::driver::{Core, Driver};
 use crate::lb::live_nodes::{Moment, has_tables};
@@ -34,6 +35,10 @@ impl Record {
     /// A handle that is stopped and started again keeps its number, and has a new epoch.
     const fn run(&self) -> RunId {
         self.seat.node ^ self.epoch
+    }
+
+    fn candidate(&self, node: &NodeId, zone: Option<String>) -> Option<Candidate> {
+        Some(Candidate { node: node.clone(), run: self.run(), zone, candidacy: self.candidacy? })
     }
 }
 
@@ -73,7 +78,7 @@ impl SeatRegistry {
 
     /// This node's candidacy, as the last reading found it.
     pub(super) fn candidacy(&self, is_seeded: bool) -> Candidacy {
-        Candidacy { is_seeded, is_remote: self.is_remote, nodes: self.roster.live.len() + 1 }
+        Candidacy { is_seeded, is_remote: self.is_remote, nodes: self.roster.live.len() + 1, format: FORMAT }
     }
 
     pub(super) const fn next_timeout(&self) -> Option<Moment> {
@@ -126,11 +131,9 @@ impl SeatRegistry {
             let record = records.remove(&node).filter(|record| record.epoch >= member.epoch);
             let is_live = member.status == NodeStatus::Alive
                 || (member.status == NodeStatus::Suspect && !member.is_doubtful);
-            if let Some(record @ Record { candidacy: Some(candidacy), .. }) =
-                record.filter(|_| is_live || node == *me)
-            {
-                let (node, zone) = (node.clone(), member.zone);
-                self.candidates.live.push(Candidate { node, run: record.run(), zone, candidacy });
+            let candidate = record.and_then(|record| record.candidate(&node, member.zone));
+            if is_live || node == *me {
+                self.candidates.live.extend(candidate.clone());
             }
             match record {
                 _ if node == *me => self.own = Some((member.epoch, record)),
@@ -141,25 +144,25 @@ impl SeatRegistry {
                     self.roster.live.push(seat);
                     self.nodes.insert(seat.node, node);
                 }
-                Some(record) => silent.push(record),
+                Some(record) => silent.push((record, candidate)),
                 None => self.roster.unseated += usize::from(is_live && balancers.contains_key(&node)),
             }
             self.roster.members += 1;
         }
-        self.note_silent(&silent);
+        self.note_silent(silent);
     }
 
     /// Reserves the place of each silent node, until the fleet is again as large as that node last saw it.
-    fn note_silent(&mut self, silent: &[Record]) {
+    fn note_silent(&mut self, silent: Vec<(Record, Option<Candidate>)>) {
         let (before, nodes) = (std::mem::take(&mut self.replaced), self.roster.live.len() + 1);
-        for record in silent {
+        for (record, candidate) in silent {
             let is_replaced =
                 before.contains(&record.run()) || record.candidacy.is_some_and(|of| of.nodes <= nodes);
             if is_replaced && !self.has_old_seats {
                 self.replaced.insert(record.run());
             } else {
                 self.roster.silent.push(record.seat);
-                self.candidates.vacant.extend(record.candidacy.map(|_| record.run()));
+                self.candidates.vacant.extend(candidate);
             }
         }
     }

@@ -23,7 +23,7 @@ use super::keeper::placement::{Candidate, RunId};
 use super::keeper::{bucket::BUCKETS_MAX, protocol::KeeperProtocol, store::BucketStore};
 use super::registry::{self, SeatRegistry, seat_type};
 use super::{clock::LimitClock, limited};
-use crate::driver::{Driver, core_clock};
+use crate::driver::{Driver, DutyReply, KeeperDuties, KeeperDuty, core_clock};
 use crate::lb::live_nodes::Moment;
 use crate::util::{clock, sync::lock};
 use crate::{DirectMessage, DirectMessages, Error, StateStream, types::error::OneLine};
@@ -34,8 +34,10 @@ pub(super) const CHANNEL: &str = "phalanx.limits.1";
 const SHARDS: usize = 1_024;
 /// The pause between readings of the seats, for each node: a change makes every node write its seat.
 const READING_PAUSE: Duration = Duration::from_millis(1);
-/// The pause between readings while the node waits for its peers and their seeds, which it does for a limited time.
+/// The pause between readings while the node waits for its peers and their seeds.
 const SEEDING_PAUSE: Duration = Duration::from_millis(100);
+/// The longest that a leave waits for the peers to get this node's buckets.
+const FLUSH_MAX: Duration = Duration::from_secs(10);
 
 /// The state that requests and the service share.
 pub(super) struct LimitState {
@@ -49,6 +51,7 @@ pub(super) struct LimitState {
     pub(super) progress: Notify,
     pub(super) is_ready: watch::Sender<bool>,
     pub(super) messages: AtomicU64,
+    pub(super) unanswered: AtomicU64,
     pub(super) clock: LimitClock,
     driver: Weak<Driver>,
     wake: Arc<Notify>,
@@ -97,6 +100,7 @@ impl LimitService {
             progress: Notify::new(),
             is_ready: watch::Sender::new(false),
             messages: AtomicU64::new(0),
+            unanswered: AtomicU64::new(0),
             driver: Arc::downgrade(driver),
             clock,
             wake,
@@ -148,6 +152,10 @@ struct Worker {
     /// The run in which this node was seeded.
     seeded_run: Option<RunId>,
     replies: JoinSet<(PendingCall, Option<Vec<TokenReply>>)>,
+    duties: KeeperDuties,
+    /// Holds up the node's sync until it is seeded, and its leave until the flush has ended or its time is over.
+    sync: Option<DutyReply>,
+    leave: Option<(DutyReply, Moment)>,
 }
 
 impl Worker {
@@ -164,6 +172,9 @@ impl Worker {
             keeper: KeeperProtocol::new(Arc::clone(&state.store)),
             seeded_run: None,
             replies: JoinSet::new(),
+            duties: driver.keeper_duties(),
+            sync: None,
+            leave: None,
             state,
         };
         worker.read_seats(driver);
@@ -195,6 +206,7 @@ impl Worker {
                     self.broker.settle(lender, sequence, grants, state.now());
                     state.progress.notify_waiters();
                 }
+                Some((duty, reply)) = self.duties.recv() => self.begin_duty(duty, reply),
                 () = state.wake.notified() => {}
                 () = sleep_until(state.clock.instant(next)) => {}
             }
@@ -217,14 +229,39 @@ impl Worker {
         for call in self.keeper.poll(now) {
             self.call_keeper(Arc::clone(driver), call);
         }
+        if self.is_seeded() {
+            self.sync = None;
+        }
+        self.leave.take_if(|(_, end)| *end <= now || self.keeper.is_flushed());
         let timeouts = [self.reading_due(), self.broker.next_timeout(), self.keeper.next_timeout()];
         timeouts.into_iter().flatten().fold(self.next_report, Moment::min)
+    }
+
+    fn begin_duty(&mut self, duty: KeeperDuty, reply: DutyReply) {
+        let now = self.state.now();
+        // The last reading may be from before the node's start, or before the leave of a peer.
+        self.has_news = true;
+        self.next_reading = now;
+        match duty {
+            KeeperDuty::Receive => self.sync = Some(reply),
+            KeeperDuty::Flush => {
+                self.keeper.flush(now);
+                self.leave = Some((reply, now + FLUSH_MAX));
+            }
+            KeeperDuty::Export => _ = reply.send(self.state.store.export(now).encode()),
+            KeeperDuty::Import(bytes) => {
+                if let Some(message) = KeeperMessage::decode(&bytes) {
+                    self.keeper.answer(None, message, now);
+                }
+            }
+        }
     }
 
     fn report(&mut self, driver: &Driver, now: Moment) {
         let LimitState { escrow, store, .. } = &*self.state;
         escrow.sweep(now);
         store.sweep(now);
+        self.keeper.sweep(now);
         limited::publish(driver, [store.limited(now), escrow.limited(now)].concat());
         // No event tells that a path has become indirect, or direct again.
         self.has_news |= self.keeper.misses_a_peer() || self.registry.candidacy(true).is_remote;
@@ -248,14 +285,12 @@ impl Worker {
         let (roster, now) = (self.registry.read(driver), self.state.now());
         self.has_news = false;
         self.next_reading = now + READING_PAUSE * u32::try_from(roster.members).unwrap_or(u32::MAX);
-        let is_synced = roster.is_synced;
         self.broker.set_division(&self.seating.update(roster, now), now);
         self.state.has_old_peers.store(self.registry.has_old_seats(), Relaxed);
-        self.update_candidates(driver, is_synced, now);
-        let knows_peers = is_synced || self.keeper.has_waited_for_peers(now);
-        if !self.is_seeded() && knows_peers && !self.seating.is_discovering() && self.keeper.is_seeded(now) {
+        self.update_candidates(driver, now);
+        if !self.is_seeded() && self.keeper.has_buckets(now) {
             self.seeded_run = self.run_id();
-            self.update_candidates(driver, is_synced, now);
+            self.update_candidates(driver, now);
         }
         if let Some(_attached) = &*lock(&self.state.inbox) {
             self.registry.publish(
@@ -270,12 +305,12 @@ impl Worker {
     }
 
     /// Gives the keeper protocol the candidates, with this node as it is and not as its record shows it.
-    fn update_candidates(&mut self, driver: &Driver, is_synced: bool, now: Moment) {
+    fn update_candidates(&mut self, driver: &Driver, now: Moment) {
         let (mut candidates, node, config) =
             (self.registry.candidates().clone(), driver.node_id(), driver.config());
         let me = if config.enabled { self.run_id() } else { Some(0) };
         let candidacy = self.registry.candidacy(self.is_seeded());
-        candidates.is_complete = is_synced;
+        candidates.is_complete = self.seating.knows_all_seats();
         candidates.live.retain(|candidate| candidate.node != node);
         candidates.live.extend(me.map(|run| Candidate { node, run, zone: config.zone.clone(), candidacy }));
         self.keeper.set_candidates(me, candidates, now);
@@ -304,9 +339,12 @@ impl Worker {
         };
         let from =
             self.registry.candidates().live.iter().find(|of| of.node == *message.from()).map(|of| of.run);
+        if from.is_none() && matches!(decoded, KeeperMessage::Snapshots { .. }) {
+            return message.refuse("the sender's seat has not arrived yet"); // its seeds would not count
+        }
         let now = self.state.now();
         message.answer(TokenReply::encode_all(&self.keeper.answer(from, decoded, now)));
-        self.has_news |= !self.is_seeded() && self.keeper.is_seeded(now);
+        self.has_news |= !self.is_seeded() && self.keeper.has_buckets(now);
     }
 
     fn send_loan_requests(&mut self, driver: Arc<Driver>, requests: LoanRequests) {

@@ -164,6 +164,7 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
         services.spawn(site.serve(service.clone()));
     }
 
+    let _keeper = limit_ports.as_ref().map(LimitPorts::limits); // outlasts the ports, so that the stop hands buckets over
     let limiting = limit_ports.map(LimitPorts::listen).transpose();
     let issuing = issuer.map_or(Ok(()), |(socket, issuer)| cluster.serve_issuer(issuer, socket));
     let issuing = issuing.map_err(|error| error.to_string());

@@ -19,15 +19,23 @@ const NODES_MAX: usize = 4;
 pub(super) fn request(command: Option<LimitsCommand>, who: String) -> Result<Request, Failure> {
     Ok(match command {
         None | Some(LimitsCommand::List) => Request::Limits {},
-        Some(LimitsCommand::Set { name, keys, rate: RuleRate(rate), burst, strict, shared, dry_run }) => {
-            if rate.is_none() && (burst.is_some() || strict || shared || dry_run) {
-                let fault =
-                    "an unlimited rule counts nothing; leave out --burst, --strict, --shared and --dry-run";
+        Some(LimitsCommand::Set {
+            name,
+            keys,
+            rate: RuleRate(rate),
+            burst,
+            strict,
+            shared,
+            dry_run,
+            debt,
+        }) => {
+            if rate.is_none() && (burst.is_some() || strict || shared || dry_run || debt) {
+                let fault = "an unlimited rule counts nothing; leave out --burst, --strict, --shared, --dry-run and --debt";
                 return Err(Failure::usage(fault));
             }
             let rate = rate.map(|rate| burst.map_or(rate, |burst| rate.burst(burst)));
             let rate = rate.map(|rate| if strict { rate.strict() } else { rate });
-            Request::SetLimit { name, keys, rate, shared, unlimited: rate.is_none(), dry_run, who }
+            Request::SetLimit { name, keys, rate, shared, unlimited: rate.is_none(), dry_run, debt, who }
         }
         Some(LimitsCommand::Remove { name }) => Request::RemoveLimit { name, who },
         Some(LimitsCommand::Show { key }) => Request::ShowLimit { key },
@@ -103,7 +111,8 @@ fn rounded_up(millis: u64) -> String {
 }
 
 fn rate(rule: &RuleRow) -> String {
-    marked(&rule.rate, rule.dry_run)
+    let debt = if rule.debt { " with debt" } else { "" };
+    marked(&format!("{}{debt}", rule.rate), rule.dry_run)
 }
 
 fn marked(rate: &str, is_dry_run: bool) -> String {

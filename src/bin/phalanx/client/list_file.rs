@@ -156,11 +156,17 @@ pub(super) fn written(list: &DeclaredList) -> String {
             let _ = writeln!(text, "labels.{label} = {}", quoted(value)); // a string takes everything
         }
     }
-    for DeclaredRule { name, keys, rate, shared, dry_run, .. } in &list.limits {
+    for DeclaredRule { name, keys, rate, shared, dry_run, debt, .. } in &list.limits {
         let [name, keys, rate] = [name, keys, rate].map(|text| Some(quoted(text)));
-        let [shared, dry_run] = [shared, dry_run].map(|is_set| is_set.then(|| "true".into()));
-        let values =
-            [("name", name), ("keys", keys), ("rate", rate), ("shared", shared), ("dry-run", dry_run)];
+        let [shared, dry_run, debt] = [shared, dry_run, debt].map(|is_set| is_set.then(|| "true".into()));
+        let values = [
+            ("name", name),
+            ("keys", keys),
+            ("rate", rate),
+            ("shared", shared),
+            ("dry-run", dry_run),
+            ("debt", debt),
+        ];
         write_table(&mut text, "limit", &values);
     }
     text + "\n" + LAST_LINE

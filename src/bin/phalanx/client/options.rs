@@ -424,6 +424,9 @@ pub(crate) enum LimitsCommand {
         /// Count what the rule would deny, and deny nothing
         #[arg(long)]
         dry_run: bool,
+        /// Charge a cost above 1 even if it is denied: for costs that are reported after the response
+        #[arg(long)]
+        debt: bool,
     },
     /// Show the rules that apply to a key, and how much of each it has used
     Show {

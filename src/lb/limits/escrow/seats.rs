@@ -97,9 +97,9 @@ impl Seating {
         self.held > 0 && self.held == self.seat.share && self.discovery_ends.is_none()
     }
 
-    /// Whether live members may have seats that this node has not seen yet.
-    pub(crate) const fn is_discovering(&self) -> bool {
-        self.discovery_ends.is_some()
+    /// Whether the node is synced, and expects no further seats of live members.
+    pub(crate) const fn knows_all_seats(&self) -> bool {
+        self.synced_at.is_some() && self.discovery_ends.is_none()
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Moment> {

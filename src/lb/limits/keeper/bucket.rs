@@ -26,26 +26,27 @@ pub(super) enum Queued {
     Urgent,
 }
 
-/// The news of a bucket that other nodes need. One byte, so that a bucket takes 40.
+/// The marks of a bucket. One byte, so that a bucket takes 40.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct BucketWatchers(u8);
+pub(super) struct BucketFlags(u8);
 
-impl BucketWatchers {
+impl BucketFlags {
     /// A node has allowed a request of this key without asking, and so should hear when the bucket is empty.
-    pub(super) const OF_EMPTYING: u8 = 1;
+    pub(super) const TELLS_EMPTYING: u8 = 1;
     /// Other nodes may believe that the bucket is empty, and so should hear of a refund.
-    pub(super) const OF_REFUNDS: u8 = 2;
+    pub(super) const TELLS_REFUNDS: u8 = 2;
+    const KEEPS_USE: u8 = 4;
 
-    pub(super) fn has(self, news: u8) -> bool {
-        self.0 & news != 0
+    pub(super) fn has(self, flag: u8) -> bool {
+        self.0 & flag != 0
     }
 
-    pub(super) fn add_if(&mut self, news: u8, is_needed: bool) {
-        self.0 |= news * u8::from(is_needed);
+    pub(super) fn add_if(&mut self, flag: u8, is_needed: bool) {
+        self.0 |= flag * u8::from(is_needed);
     }
 
-    pub(super) fn remove(&mut self, news: u8) {
-        self.0 &= !news;
+    pub(super) fn remove(&mut self, flag: u8) {
+        self.0 &= !flag;
     }
 }
 
@@ -62,15 +63,16 @@ pub(super) struct LocalBucket {
     /// and not used.
     pub(super) unsent: f32,
     pub(super) queued: Queued,
-    keeps_use: bool,
-    pub(super) watchers: BucketWatchers,
+    pub(super) half: u8,
+    pub(super) flags: BucketFlags,
     /// 0, or 1 more than the denials that the key's entry in the list of limited keys lacks.
     pub(super) denials: u8,
 }
 
 impl LocalBucket {
     pub(super) fn name(&self) -> BucketName {
-        BucketName { key: self.key, limit: self.terms.limit, keeps_use: self.keeps_use }
+        let keeps_use = self.flags.has(BucketFlags::KEEPS_USE);
+        BucketName { key: self.key, limit: self.terms.limit, keeps_use, half: self.half }
     }
 
     pub(super) fn level(&self) -> f64 {
@@ -168,24 +170,30 @@ impl BucketTable {
         budget: &BucketBudget,
         now: f64,
     ) -> Option<&mut LocalBucket> {
-        let (place, terms) = match self.find(name, budget) {
-            Some(bucket) => {
-                bucket.keeps_use |= name.keeps_use;
-                return self.find(name, budget);
-            }
-            None => (budget.place(name.key), budget.terms(name.limit)),
-        };
+        if self.find(name, budget).is_none() {
+            self.add(name, budget, now);
+        }
+        let bucket = self.find(name, budget)?;
+        bucket.flags.add_if(BucketFlags::KEEPS_USE, name.keeps_use);
+        Some(bucket)
+    }
+
+    fn add(&mut self, name: &BucketName, budget: &BucketBudget, now: f64) {
+        let place = budget.place(name.key);
+        let terms = budget.terms(name.limit);
         let is_former = |bucket: &LocalBucket| name.keeps_use && bucket.key == name.key;
         if let Some(bucket) = self.table.find_mut(place, is_former) {
             bucket.refill(now);
             // A lowered limit is used up, and not in debt: its requests were within the limit of their time.
             bucket.used = bucket.used.min(terms.size);
-            (bucket.terms, bucket.keeps_use, bucket.queued, bucket.denials) = (terms, true, Queued::No, 0);
-            return self.find(name, budget);
+            bucket.terms = terms;
+            bucket.queued = Queued::No;
+            bucket.denials = 0;
+            return;
         }
         if budget.is_full_for(&terms) && !self.evict(&terms, budget, now) {
             self.overflows += 1;
-            return None;
+            return;
         }
         budget.buckets.fetch_add(1, Relaxed);
         let bucket = LocalBucket {
@@ -195,11 +203,11 @@ impl BucketTable {
             at: 0.0,
             unsent: 0.0,
             queued: Queued::No,
-            keeps_use: name.keeps_use,
-            watchers: BucketWatchers::default(),
+            half: name.half,
+            flags: BucketFlags::default(),
             denials: 0,
         };
-        Some(self.table.insert_unique(place, bucket, |bucket| budget.place(bucket.key)).into_mut())
+        self.table.insert_unique(place, bucket, |bucket| budget.place(bucket.key));
     }
 
     /// Drops the full buckets that have nothing to send, and frees their memory.
@@ -237,7 +245,7 @@ impl BucketTable {
         true
     }
 
-    fn retain(&mut self, budget: &BucketBudget, stays: impl FnMut(&mut LocalBucket) -> bool) {
+    pub(super) fn retain(&mut self, budget: &BucketBudget, stays: impl FnMut(&mut LocalBucket) -> bool) {
         let before = self.table.len();
         self.table.retain(stays);
         budget.buckets.fetch_sub(before - self.table.len(), Relaxed);

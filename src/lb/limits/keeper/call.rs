@@ -3,9 +3,14 @@
 use std::time::Duration;
 
 use super::message::{BucketSnapshot, ITEMS_MAX, KeeperMessage, StrictShare};
-use super::peer::{KeeperPeer, OpenTokenRequest, SNAPSHOTS_TIMEOUT};
+use super::peer::{KeeperPeer, OpenTokenRequest};
 use super::{placement::RunId, store::BucketStore};
 use crate::lb::live_nodes::Moment;
+
+/// The time for a message with snapshots, which may be the first over a new connection.
+const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The further time for each snapshot in it, which suffices at 64 kbit/s.
+const PER_SNAPSHOT: Duration = Duration::from_millis(5);
 
 /// A message to send. Its answer, or the lack of one, goes to `KeeperProtocol::handle_reply` with `pending`.
 pub(crate) struct KeeperCall {
@@ -22,7 +27,7 @@ pub(crate) struct PendingCall {
 
 pub(super) enum CallContents {
     Requests(Vec<OpenTokenRequest>),
-    Snapshots(Vec<BucketSnapshot>, Vec<usize>),
+    Snapshots { snapshots: Vec<BucketSnapshot>, slots: Vec<usize>, ends_flush: bool },
 }
 
 pub(super) fn pack_requests(to: RunId, peer: &mut KeeperPeer, now: Moment) -> KeeperCall {
@@ -44,21 +49,33 @@ pub(super) fn pack_snapshots(
     share_of: impl Fn(usize) -> StrictShare,
     now: Moment,
 ) -> KeeperCall {
-    let (items_max, mut seeded_slots) = (if peer.is_down { 0 } else { ITEMS_MAX }, Vec::new());
+    let items_max = if peer.is_down { 0 } else { ITEMS_MAX };
+    let mut slots = Vec::new();
     while peer.snapshots.len() < items_max
         && let Some((slot, only_empty)) = peer.seeds.pop_first()
     {
-        store.names(slot, only_empty, now).into_iter().for_each(|name| peer.queue_snapshot(name, false));
-        seeded_slots.extend((!only_empty && share_of(slot) != StrictShare::Nothing).then_some(slot));
+        for name in store.names(slot, only_empty, now) {
+            peer.queue_snapshot(name, false);
+        }
+        if !only_empty && share_of(slot) != StrictShare::Nothing {
+            slots.push(slot);
+        }
     }
     // The last slot goes whole unless it is huge, so that its share does not arrive before its buckets.
     let queued = std::iter::from_fn(|| peer.snapshots.pop_first()).take(4 * items_max);
     let snapshots: Vec<_> =
         queued.filter_map(|(name, is_lowered)| store.snapshot(name, is_lowered, now)).collect();
-    let shares = seeded_slots.iter().filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))));
+    let shares = slots.iter().filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))));
     let seeded = (peer.seeds.is_empty() && peer.snapshots.is_empty()).then_some(to);
+    let ends_flush = peer.needs_flush && seeded.is_some() && peer.requests.is_empty();
     peer.note_snapshots_sent(now);
-    let message = KeeperMessage::Snapshots { snapshots: snapshots.clone(), shares: shares.collect(), seeded };
-    let pending = PendingCall { to, sent: now, contents: CallContents::Snapshots(snapshots, seeded_slots) };
-    KeeperCall { message, timeout: SNAPSHOTS_TIMEOUT, pending }
+    KeeperCall {
+        message: KeeperMessage::Snapshots { snapshots: snapshots.clone(), shares: shares.collect(), seeded },
+        timeout: SNAPSHOTS_TIMEOUT + PER_SNAPSHOT * snapshots.len().try_into().unwrap_or(0),
+        pending: PendingCall {
+            to,
+            sent: now,
+            contents: CallContents::Snapshots { snapshots, slots, ends_flush },
+        },
+    }
 }

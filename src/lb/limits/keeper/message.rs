@@ -1,4 +1,4 @@
-//! The messages between nodes and keepers. Their fields go by position, so another format takes another channel.
+//! The messages between nodes and keepers. Their fields go by position.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,6 +6,9 @@ use super::hash::hash;
 use crate::lb::limits::rate::Allowance;
 
 pub(crate) const CHANNEL: &str = "phalanx.keepers.1";
+/// The format that this node reads, which its seat announces. Format 1 has no [halves](BucketName::half), and announces
+/// nothing.
+pub(crate) const FORMAT: u8 = 2;
 /// The most items of one message, which then has some 100 kB.
 pub(super) const ITEMS_MAX: usize = 2_048;
 /// The most tokens that a message names: above any burst, and far from overflow.
@@ -17,15 +20,26 @@ pub(crate) const SLOTS: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct BucketName {
     pub(super) key: u64,
-    pub(super) limit: Allowance,
+    pub(crate) limit: Allowance,
     /// Whether the bucket takes over what the key used under another limit.
-    pub(super) keeps_use: bool,
+    pub(crate) keeps_use: bool,
+    /// 0 for the key's own bucket; 1 or 2 for a [half](Self::half).
+    #[serde(default, skip_serializing_if = "is_whole")]
+    pub(super) half: u8,
 }
 
 impl BucketName {
     #[inline(always)]
     pub(crate) fn new(key: &str, limit: Allowance, keeps_use: bool) -> Self {
-        Self { key: hash(key), limit, keeps_use }
+        Self { key: hash(key), limit, keeps_use, half: 0 }
+    }
+
+    /// Names the key's own bucket by 0, and by 1 or 2 the half of a strict limit that one side of a partition may use.
+    ///
+    /// A half starts as a copy of the key's bucket, and pays twice for each request. So it is empty when half of what was
+    /// left is used, and the mean of both halves is what the key has used on both sides.
+    pub(super) fn half(self, half: u8) -> Self {
+        Self { key: self.key ^ u64::from(self.half ^ half), half, ..self }
     }
 
     pub(crate) const fn slot(&self) -> usize {
@@ -33,8 +47,13 @@ impl BucketName {
     }
 
     fn is_valid(&self) -> bool {
-        self.limit.is_rate()
+        self.limit.is_rate() && self.half <= 2
     }
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+const fn is_whole(half: &u8) -> bool {
+    *half == 0
 }
 
 pub(super) const fn slot_of(key: u64) -> usize {
@@ -67,7 +86,7 @@ pub(crate) struct TokenReply {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Grant {
+pub(crate) enum Grant {
     Granted,
     Refused,
     /// The node cannot decide this strict request yet, and may be asked again.
@@ -187,5 +206,15 @@ mod tests {
             "9192a85769746868656c64cb4018000000000000",
         ];
         assert_eq!(sent.map(|bytes| hex(&bytes)), released);
+    }
+
+    #[test]
+    fn a_half_has_a_fourth_field_and_the_slot_of_its_key() {
+        let limit = Allowance { count: 5, period_ms: 1_000, burst: 7, mode: LimitMode::Strict };
+        let name = BucketName::new("login/alice", limit, true);
+        let bytes = KeeperMessage::Inspect { name: name.half(2), resets: false }.encode();
+        assert_eq!(hex(&bytes), "81a7496e73706563749294cf51124b847ce238b09405cd03e807a6737472696374c302c2");
+        let Some(KeeperMessage::Inspect { name: read, .. }) = KeeperMessage::decode(&bytes) else { panic!() };
+        assert_eq!((read.slot(), read.half(0)), (name.slot(), name));
     }
 }

@@ -7,16 +7,15 @@ use super::message::{BucketName, TokenRequest};
 use super::store::WaitingRequest;
 use crate::lb::live_nodes::Moment;
 
-/// The messages with token requests that may be on their way at once. With one, a request would wait for two round trips.
-const REQUESTS_OPEN_MAX: usize = 16;
+/// Requests that wait gather for this long for each message that is on its way. At a round trip of 130 ms that costs up
+/// to 6 ms. It keeps the messages near the 64 that a connection carries at once, whatever the load.
+const GATHERING: Duration = Duration::from_micros(125);
 /// The pause between messages for which no request waits, so that batches grow with the load.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The pause between attempts to reach a peer that does not answer.
 const RETRY: Duration = Duration::from_millis(250);
 /// The time beyond three round trips after which a peer counts as down. A busy host answers within it.
 const PATIENCE: Duration = Duration::from_millis(400);
-/// The time for a message with snapshots, which may be large, or the first over a new connection.
-pub(super) const SNAPSHOTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A token request, and the request that waits for its reply.
 pub(super) type OpenTokenRequest = (TokenRequest, Option<WaitingRequest>);
@@ -30,6 +29,7 @@ pub(super) enum PeerLag {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct KeeperPeer {
     pub(super) requests: VecDeque<OpenTokenRequest>,
     /// The buckets whose snapshots the peer is to get, and whether each was lowered. The store's size bounds it.
@@ -38,20 +38,23 @@ pub(super) struct KeeperPeer {
     pub(super) seeds: BTreeMap<usize, bool>,
     /// Whether a message with snapshots is due even if there are none: to tell the peer that it is seeded, or to time it.
     pub(super) needs_ping: bool,
+    /// This node leaves, and the peer has yet to confirm all that was queued for it.
+    pub(super) needs_flush: bool,
     pub(super) has_seeded_us: bool,
+    pub(super) knows_halves: bool,
     pub(super) is_down: bool,
-    pub(super) requests_open: usize,
+    pub(super) requests_open: u32,
     /// The time at which the snapshots that are on their way were sent. One message at a time keeps them in order.
     pub(super) snapshots_sent: Option<Moment>,
-    next_requests: Moment,
+    requests_sent: Moment,
     next_snapshots: Moment,
     /// The last two round trips.
     trips: [Option<Duration>; 2],
 }
 
 impl KeeperPeer {
-    pub(super) fn new() -> Self {
-        Self { needs_ping: true, ..Self::default() }
+    pub(super) fn new(knows_halves: bool) -> Self {
+        Self { needs_ping: true, knows_halves, ..Self::default() }
     }
 
     /// The lesser of the last two round trips, since one may have included a handshake or a lost packet.
@@ -72,36 +75,46 @@ impl KeeperPeer {
     }
 
     pub(super) fn queue_snapshot(&mut self, name: BucketName, is_lowered: bool) {
-        *self.snapshots.entry(name).or_default() |= is_lowered;
+        if name.half == 0 || self.knows_halves {
+            *self.snapshots.entry(name).or_default() |= is_lowered;
+        }
     }
 
     pub(super) fn requests_due(&self) -> Option<Moment> {
-        if self.requests.iter().any(|(_, waiting)| waiting.is_some()) {
-            return (self.requests_open < REQUESTS_OPEN_MAX).then_some(Moment::ZERO);
+        if self.requests.iter().any(|(_, waiting)| waiting.is_some() || self.needs_flush) {
+            return Some(self.requests_sent + GATHERING * self.requests_open);
         }
-        (!self.requests.is_empty() && self.requests_open == 0).then_some(self.next_requests)
+        (!self.requests.is_empty() && self.requests_open == 0).then_some(self.requests_sent + PAUSE / 5)
     }
 
     pub(super) fn snapshots_due(&self) -> Option<Moment> {
-        let has_any = self.needs_ping || !self.snapshots.is_empty() || !self.seeds.is_empty();
+        let has_any =
+            self.needs_ping || self.needs_flush || !self.snapshots.is_empty() || !self.seeds.is_empty();
         (has_any && self.snapshots_sent.is_none()).then_some(self.next_snapshots)
     }
 
     pub(super) fn note_requests_sent(&mut self, now: Moment) {
-        (self.requests_open, self.next_requests) = (self.requests_open + 1, now + PAUSE / 5);
+        self.requests_open += 1;
+        self.requests_sent = now;
     }
 
     pub(super) fn note_snapshots_sent(&mut self, now: Moment) {
-        (self.snapshots_sent, self.next_snapshots, self.needs_ping) = (Some(now), now + PAUSE, false);
+        self.snapshots_sent = Some(now);
+        self.next_snapshots = now + PAUSE;
+        self.needs_ping = false;
     }
 
     /// Notes an answer. A round trip that is the first, or much longer than usual, is measured again at once.
     pub(super) fn note_answer(&mut self, trip: Duration) {
         self.needs_ping |= self.trips[0].is_none() || trip > 2 * self.round_trip() + PAUSE;
-        (self.trips, self.is_down) = ([Some(trip), self.trips[0]], false);
+        self.trips = [Some(trip), self.trips[0]];
+        self.is_down = false;
     }
 
     pub(super) fn note_failure(&mut self, now: Moment) {
-        (self.is_down, self.needs_ping, self.next_snapshots) = (true, true, now + RETRY);
+        self.is_down = true;
+        self.needs_ping = true;
+        self.needs_flush = false;
+        self.next_snapshots = now + RETRY;
     }
 }

@@ -1,7 +1,7 @@
 //! Names the keeper and the deputy of each slot, and the share of its strict limits that they may use.
 //!
 //! A node that starts is a *learner* of the slots that it will hold, and takes its roles once it has been seeded. A node that
-//! reaches some peers only through others takes no role while there is a node that reaches all.
+//! reaches some peers only through others ranks below those that reach all.
 //!
 //! A silent node may be alive behind a partition, so the keeper and the deputy each own half of a slot's strict limits: one
 //! without the other uses half, and a node that was seeded by neither uses nothing. This lasts as long as the *vacancy*: until
@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use serde::{Deserialize, Serialize};
 
 use super::hash::hash;
-use super::message::{SLOTS, StrictShare, slot_of};
+use super::message::{FORMAT, SLOTS, StrictShare, slot_of};
 use crate::NodeId;
 
 /// A number that names one run of a node with `Limits`.
@@ -26,6 +26,8 @@ pub(crate) struct Candidacy {
     pub(crate) is_remote: bool,
     /// The live nodes with `Limits` that the node sees, including itself.
     pub(crate) nodes: usize,
+    #[serde(default)]
+    pub(crate) format: u8,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,15 +38,32 @@ pub(crate) struct Candidate {
     pub(crate) candidacy: Candidacy,
 }
 
+impl Candidate {
+    pub(super) const fn knows_halves(&self) -> bool {
+        self.candidacy.format >= FORMAT
+    }
+}
+
 /// The nodes that can keep buckets, as one member sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Candidates {
     /// The live nodes, including this one if it has a seat.
     pub(crate) live: Vec<Candidate>,
     /// The silent nodes whose place no other has taken.
-    pub(crate) vacant: Vec<RunId>,
+    pub(crate) vacant: Vec<Candidate>,
     /// Whether the member is synced, and so knows all nodes.
     pub(crate) is_complete: bool,
+}
+
+impl Candidates {
+    pub(super) fn is_vacant(&self, run: RunId) -> bool {
+        self.vacant.iter().any(|of| of.run == run)
+    }
+
+    /// Whether no node is known to be silent, and none can be without this member knowing of it.
+    pub(super) const fn is_whole(&self) -> bool {
+        self.is_complete && self.vacant.is_empty()
+    }
 }
 
 /// The nodes that hold the buckets of one slot.
@@ -71,30 +90,34 @@ impl SlotReplicas {
         next: &Self,
         share: StrictShare,
         me: RunId,
-        vacant: &[RunId],
+        candidates: &Candidates,
     ) -> StrictShare {
-        let has_lost_partner = [self.keeper, self.deputy].iter().flatten().any(|run| vacant.contains(run));
+        let has_lost_partner =
+            [self.keeper, self.deputy].iter().flatten().any(|run| candidates.is_vacant(*run));
         match share {
-            _ if !next.has(me) && (self.has(me) || vacant.is_empty()) => StrictShare::Nothing,
-            _ if vacant.is_empty() => StrictShare::Whole,
+            _ if !next.has(me) && (self.has(me) || candidates.is_whole()) => StrictShare::Nothing,
+            _ if candidates.is_whole() => StrictShare::Whole,
             StrictShare::Whole if has_lost_partner => StrictShare::Half,
             share => share,
         }
     }
 }
 
+/// A candidate with the hash of its name.
+type Hashed<'a> = (u64, &'a Candidate);
+
 /// The candidates, prepared for rendezvous hashing.
 pub(crate) struct Ranking<'a> {
-    holders: Vec<(u64, &'a Candidate)>,
-    learners: Vec<(u64, &'a Candidate)>,
+    holders: Vec<Hashed<'a>>,
+    learners: Vec<Hashed<'a>>,
 }
 
 impl<'a> Ranking<'a> {
-    pub(crate) fn new(live: &'a [Candidate]) -> Self {
-        let has_centre = live.iter().any(|of| of.candidacy.is_seeded && !of.candidacy.is_remote);
-        let eligible = live.iter().filter(|of| !(has_centre && of.candidacy.is_remote));
-        let (holders, learners) =
-            eligible.map(|of| (hash(of.node.as_str()), of)).partition(|(_, of)| of.candidacy.is_seeded);
+    pub(crate) fn new(nodes: &'a [Candidate]) -> Self {
+        // A fleet that starts as a whole has nothing to hand over, so all its nodes hold buckets at once.
+        let is_new = nodes.iter().all(|of| !of.candidacy.is_seeded);
+        let hashed = nodes.iter().map(|of| (hash(of.node.as_str()), of));
+        let (holders, learners) = hashed.partition(|(_, of)| of.candidacy.is_seeded || is_new);
         Self { holders, learners }
     }
 
@@ -102,32 +125,40 @@ impl<'a> Ranking<'a> {
         self.first(slot, |_| true)
     }
 
-    /// The seeded node with the highest rank among those that fit.
+    /// The holder with the highest rank among those that fit.
     pub(super) fn first(&self, slot: usize, fits: impl Fn(RunId) -> bool) -> Option<&'a Candidate> {
-        let fitting = self.holders.iter().filter(|(_, of)| fits(of.run));
-        fitting.max_by_key(|(node, _)| rank(*node, slot)).map(|(_, of)| *of)
+        first(self.holders.iter().copied().filter(|(_, of)| fits(of.run)), slot)
     }
 
     pub(super) fn replicas(&self, slot: usize) -> SlotReplicas {
-        let [keeper, deputy] = pair(&self.holders.iter(), slot);
-        let is_due = |learner: &&(u64, &Candidate)| {
-            pair(&self.holders.iter().chain([*learner]), slot).contains(&Some(learner.1.run))
+        let holders = self.holders.iter().copied();
+        let [keeper, deputy] = pair(holders.clone(), slot);
+        let is_due = |learner: &&Hashed<'a>| {
+            pair(holders.clone().chain([**learner]), slot).contains(&Some(learner.1.run))
         };
-        // A fleet that starts as a whole has nothing to hand over.
-        let learners = self.learners.iter().filter(|_| keeper.is_some()).filter(is_due);
-        SlotReplicas { keeper, deputy, learners: learners.map(|(_, of)| of.run).collect() }
+        SlotReplicas {
+            keeper,
+            deputy,
+            learners: self.learners.iter().filter(is_due).map(|(_, of)| of.run).collect(),
+        }
     }
 }
 
+fn first<'a>(nodes: impl Iterator<Item = Hashed<'a>>, slot: usize) -> Option<&'a Candidate> {
+    nodes.max_by_key(|(node, of)| (!of.candidacy.is_remote, rank(*node, slot))).map(|(_, of)| of)
+}
+
 /// The keeper, and its deputy. The deputy is in another zone if there is one, so that the loss of a zone loses no bucket.
-fn pair<'a, 'b: 'a>(
-    nodes: &(impl Iterator<Item = &'a (u64, &'b Candidate)> + Clone),
-    slot: usize,
-) -> [Option<RunId>; 2] {
-    let Some((_, keeper)) = nodes.clone().max_by_key(|(node, _)| rank(*node, slot)) else { return [None; 2] };
-    let others = nodes.clone().filter(|(_, of)| of.run != keeper.run);
-    let deputy = others.min_by_key(|(node, of)| (of.zone == keeper.zone, Reverse(rank(*node, slot))));
-    [Some(keeper.run), deputy.map(|(_, of)| of.run)]
+fn pair<'a>(nodes: impl Iterator<Item = Hashed<'a>> + Clone, slot: usize) -> [Option<RunId>; 2] {
+    let Some(keeper) = first(nodes.clone(), slot) else { return [None; 2] };
+    let deputy = nodes
+        .map(|(node, of)| (of.candidacy.is_remote, of.zone == keeper.zone, Reverse(rank(node, slot)), of.run))
+        // A keeper of format 1 that reaches all nodes has no remote deputy.
+        .filter(|(is_remote, .., run)| {
+            *run != keeper.run && (keeper.knows_halves() || *is_remote == keeper.candidacy.is_remote)
+        })
+        .min();
+    [Some(keeper.run), deputy.map(|(.., run)| run)]
 }
 
 /// The node with the highest rank for a key.
@@ -151,7 +182,7 @@ mod tests {
 
     /// Six seeded nodes, two in each of three zones.
     fn fleet() -> Vec<Candidate> {
-        let candidacy = Candidacy { is_seeded: true, is_remote: false, nodes: 6 };
+        let candidacy = Candidacy { is_seeded: true, is_remote: false, nodes: 6, format: FORMAT };
         let node = |run| NodeId::new(format!("n{run}")).unwrap();
         (0..6)
             .map(|run| Candidate { node: node(run), run, zone: Some((run % 3).to_string()), candidacy })
@@ -176,5 +207,16 @@ mod tests {
         fleet[2..].iter_mut().for_each(|spoke| spoke.candidacy.is_remote = true);
         assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).keeper(slot).unwrap().run < 2));
         assert!(Ranking::new(&fleet[2..]).keeper(0).is_some());
+    }
+
+    #[test]
+    fn the_only_node_of_a_hub_has_deputies_in_the_spokes_unless_its_release_knows_none() {
+        let mut fleet = fleet();
+        for spoke in &mut fleet[1..] {
+            spoke.candidacy.is_remote = true;
+        }
+        assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).replicas(slot).deputy.is_some()));
+        fleet[0].candidacy.format = 0;
+        assert!((0..SLOTS).all(|slot| Ranking::new(&fleet).replicas(slot).deputy.is_none()));
     }
 }

@@ -45,6 +45,9 @@ pub struct LimitRule {
     pub shared: bool,
     /// Whether the rule only counts: a request that it denies is served all the same.
     pub dry_run: bool,
+    /// Whether an agent [charges](super::Limits::spend) a cost above 1 even if it denies the request. A balancer that
+    /// reports a cost after the response needs that: the request was served, and the answer is ignored.
+    pub debt: bool,
 }
 
 /// A rule as it is stored. Older nodes read only the first three fields, and enforce them.
@@ -59,30 +62,34 @@ struct RuleRecord {
     pattern: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     dry_run: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    debt: bool,
 }
 
 impl From<LimitRule> for RuleRecord {
-    fn from(LimitRule { keys: pattern, rate, shared, dry_run }: LimitRule) -> Self {
+    fn from(LimitRule { keys: pattern, rate, shared, dry_run, debt }: LimitRule) -> Self {
         // No key begins like this, so older nodes list a dry run but never apply it. 60 characters fit `TEXT_LEN_MAX`.
         let keys = if dry_run {
             format!("(dry run) {pattern:.60}")
         } else {
             KeyPattern::new(&pattern).without_networks()
         };
-        Self { pattern: (pattern != keys).then_some(pattern), keys, rate, shared, dry_run }
+        Self { pattern: (pattern != keys).then_some(pattern), keys, rate, shared, dry_run, debt }
     }
 }
 
 impl TryFrom<RuleRecord> for LimitRule {
     type Error = String;
 
-    fn try_from(RuleRecord { keys, rate, shared, pattern, dry_run }: RuleRecord) -> Result<Self, String> {
+    fn try_from(
+        RuleRecord { keys, rate, shared, pattern, dry_run, debt }: RuleRecord,
+    ) -> Result<Self, String> {
         if dry_run && pattern.is_none() {
             return Err("older nodes would enforce this dry run; use `phalanx limits set --dry-run`".into());
         }
         let keys = pattern.unwrap_or(keys);
         check_pattern(&keys).map_err(|error| error.to_string())?;
-        Ok(Self { keys, rate, shared, dry_run })
+        Ok(Self { keys, rate, shared, dry_run, debt })
     }
 }
 
@@ -98,7 +105,7 @@ impl LimitRule {
     /// Creates a rule that gives each matching key a bucket of its own.
     #[must_use]
     pub fn new(keys: impl Into<String>, rate: Rate) -> Self {
-        Self { keys: keys.into(), rate, shared: false, dry_run: false }
+        Self { keys: keys.into(), rate, shared: false, dry_run: false, debt: false }
     }
 
     /// Creates a rule that exempts the matching keys from rules with less specific patterns, except shared ones.

@@ -44,8 +44,11 @@ async fn a_request_costs_two_messages_and_a_repeated_denial_none() {
 #[tokio::test(start_paused = true)]
 async fn remaining_and_the_time_of_a_retry_are_those_of_the_fleet() {
     let (fleet, rate) = (Balancers::start(4).await, Rate::per_hour(100));
-    assert_eq!(fleet.in_turn(59, 1, "ann", rate).await, 59);
-    assert_eq!(fleet.ask(3, "ann", rate).await, Decision::Allowed { remaining: 40 });
+    // A fair check does not hear of the three requests since its node's last.
+    for (rate, remaining) in [(rate.strict(), 40), (rate, 43)] {
+        assert_eq!(fleet.in_turn(59, 1, "ann", rate).await, 59);
+        assert_eq!(fleet.ask(3, "ann", rate).await, Decision::Allowed { remaining });
+    }
     assert_eq!(rate.time_to_fill(40), Duration::from_secs(36 * 60));
     let rate = Rate::per_minute(5).strict();
     assert_eq!(fleet.in_turn(5, 0, "ann", rate).await, 5);

@@ -2,28 +2,19 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use phalanx::lb::Rate;
 
 use super::fleet::{Balancers, pause};
 
 const QUOTA: Rate = Rate::per_day(20);
 /// The time in which a death is declared, in milliseconds.
-const DETECTION: u64 = 20_000;
-
-/// Has 12 clients each make `count` requests at all nodes in turn, and returns how many passed for each.
-async fn clients(fleet: &Balancers, count: usize, rate: Rate) -> Vec<usize> {
-    join_all(
-        (0..12).map(|client| async move { fleet.in_turn(count, 1, &format!("client-{client}"), rate).await }),
-    )
-    .await
-}
+pub(super) const DETECTION: u64 = 20_000;
 
 #[tokio::test(start_paused = true)]
 async fn restarts_joins_and_leaves_neither_refill_nor_charge_a_bucket() {
     let (mut fleet, rates) = (Balancers::start(3).await, [QUOTA, QUOTA.strict()]);
     for rate in rates {
-        assert_eq!(clients(&fleet, 8, rate).await, [8; 12]);
+        assert_eq!(fleet.clients(8, 1, rate).await, [8; 12]);
     }
     for place in 0..5 {
         if place < 3 {
@@ -37,7 +28,7 @@ async fn restarts_joins_and_leaves_neither_refill_nor_charge_a_bucket() {
         pause(500).await;
     }
     for rate in rates {
-        assert_eq!(clients(&fleet, 20, rate).await, [12; 12], "{rate}");
+        assert_eq!(fleet.clients(20, 1, rate).await, [12; 12], "{rate}");
     }
 }
 
@@ -45,7 +36,7 @@ async fn restarts_joins_and_leaves_neither_refill_nor_charge_a_bucket() {
 async fn nodes_that_replace_killed_ones_under_new_names_serve_all_that_is_left() {
     let (mut fleet, rates) = (Balancers::start(3).await, [QUOTA, QUOTA.strict()]);
     for rate in rates {
-        assert_eq!(clients(&fleet, 8, rate).await, [8; 12]);
+        assert_eq!(fleet.clients(8, 1, rate).await, [8; 12]);
     }
     for (place, gap) in [(0, DETECTION), (1, 100), (2, DETECTION)] {
         fleet.kill(place);
@@ -54,7 +45,7 @@ async fn nodes_that_replace_killed_ones_under_new_names_serve_all_that_is_left()
         pause(DETECTION).await;
     }
     for rate in rates {
-        assert_eq!(clients(&fleet, 20, rate).await, [12; 12], "{rate}");
+        assert_eq!(fleet.clients(20, 1, rate).await, [12; 12], "{rate}");
     }
     let share = (0..100).filter(|_| fleet.at(0).check("ann", Rate::per_day(90).strict()).is_allowed());
     assert_eq!(share.count(), 30);
@@ -64,16 +55,16 @@ async fn nodes_that_replace_killed_ones_under_new_names_serve_all_that_is_left()
 async fn the_deputy_stands_in_before_its_keeper_is_declared_dead() {
     let mut fleet = Balancers::start(4).await;
     fleet.wait = Some(Duration::from_secs(1));
-    assert_eq!(clients(&fleet, 8, QUOTA).await, [8; 12]);
+    assert_eq!(fleet.clients(8, 1, QUOTA).await, [8; 12]);
     fleet.kill(1);
-    assert_eq!(clients(&fleet, 6, QUOTA).await, [6; 12]);
+    assert_eq!(fleet.clients(6, 1, QUOTA).await, [6; 12]);
     pause(DETECTION).await;
-    assert_eq!(clients(&fleet, 20, QUOTA).await, [6; 12]);
+    assert_eq!(fleet.clients(20, 1, QUOTA).await, [6; 12]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_sides_of_a_partition_each_get_a_fair_limit_and_share_a_strict_one() {
-    let (fleet, quota) = (Balancers::start(4).await, Rate::per_day(40));
+    let (fleet, quota) = (Balancers::start(4).await, Rate::per_day(36));
     let flood = async |rate| {
         let mut passed = Vec::new();
         for client in 0..12 {
@@ -82,11 +73,11 @@ async fn the_sides_of_a_partition_each_get_a_fair_limit_and_share_a_strict_one()
         }
         passed
     };
-    assert_eq!(clients(&fleet, 8, quota.strict()).await, [8; 12]);
+    assert_eq!(fleet.clients(8, 1, quota.strict()).await, [8; 12]);
     fleet.network.partition(&[&[0, 1]]);
     pause(3 * DETECTION).await;
-    assert_eq!(flood(quota).await, [80; 12]);
-    assert_eq!(flood(quota.strict()).await, [32; 12]);
+    assert_eq!(flood(quota).await, [72; 12]);
+    assert_eq!(flood(quota.strict()).await, [28; 12]);
     fleet.network.heal();
     fleet.network.until("all see all", |nodes| nodes.iter().all(|node| node.cluster_size() == 4)).await;
     pause(2_000).await;
@@ -97,7 +88,7 @@ async fn the_sides_of_a_partition_each_get_a_fair_limit_and_share_a_strict_one()
 async fn a_strict_limit_holds_while_a_partition_is_being_detected() {
     let (fleet, quota) = (Balancers::start(4).await, Rate::per_day(400).strict());
     fleet.network.partition(&[&[0]]);
-    for passed in clients(&fleet, 1_200, quota).await {
+    for passed in fleet.clients(1_200, 1, quota).await {
         assert!((200..=402).contains(&passed), "{passed}");
     }
 }
@@ -108,6 +99,6 @@ async fn lost_packets_cost_no_token() {
     fleet.wait = Some(Duration::from_millis(250));
     fleet.network.lose(5);
     for rate in [QUOTA, QUOTA.strict()] {
-        assert_eq!(clients(&fleet, 40, rate).await, [20; 12], "{rate}");
+        assert_eq!(fleet.clients(40, 1, rate).await, [20; 12], "{rate}");
     }
 }

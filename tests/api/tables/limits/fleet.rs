@@ -38,6 +38,11 @@ impl Balancers {
 
     /// Starts the nodes `n0`, `n1` and so on, in turn in zones that are a round trip of 60 ms apart.
     pub(super) async fn in_zones(count: usize, zones: usize) -> Self {
+        Self::apart(count, zones, 30).await
+    }
+
+    /// Starts them in zones that are `one_way` milliseconds apart.
+    pub(super) async fn apart(count: usize, zones: usize, one_way: u64) -> Self {
         let authority = Authority::generate("test").unwrap();
         let configure = |place, usual: Config| {
             let mut config = config(&authority, place, &format!("n{place}"), usual.seeds);
@@ -46,7 +51,7 @@ impl Balancers {
         };
         let network = TestCluster::start_with(count, configure).await.unwrap();
         let members: Vec<Vec<_>> = (0..zones).map(|zone| (zone..count).step_by(zones).collect()).collect();
-        network.delay(&members.iter().map(Vec::as_slice).collect::<Vec<_>>(), Duration::from_millis(30));
+        network.delay(&members.iter().map(Vec::as_slice).collect::<Vec<_>>(), Duration::from_millis(one_way));
         let nodes = network.iter().map(|node| Some((node.clone(), Limits::attach(node).unwrap()))).collect();
         let fleet = Self { network, authority, nodes, wait: None };
         for limits in fleet.all() {
@@ -113,6 +118,7 @@ impl Balancers {
         Cluster::new(config).unwrap()
     }
 
+    /// Starts a node, and waits until it is synced.
     pub(super) async fn add(&mut self, place: usize, name: &str) {
         let node = self.newcomer(place, name, self.network.get(place).and_then(|node| node.config().zone));
         let limits = Limits::attach(&node).unwrap();
@@ -142,6 +148,12 @@ impl Balancers {
     pub(super) async fn at_once(&self, count: usize, stride: usize, key: &str, rate: Rate) -> usize {
         let decisions = join_all((0..count).map(|request| self.ask(request * stride, key, rate))).await;
         decisions.iter().filter(|decision| decision.is_allowed()).count()
+    }
+
+    /// Has 12 clients each make `count` requests, `stride` nodes apart, and returns how many passed for each.
+    pub(super) async fn clients(&self, count: usize, stride: usize, rate: Rate) -> Vec<usize> {
+        let client = async |client| self.in_turn(count, stride, &format!("client-{client}"), rate).await;
+        join_all((0..12).map(client)).await
     }
 
     pub(super) fn messages(&self) -> u64 {

@@ -1,7 +1,9 @@
 //! Rate limits against one central token bucket that sees the same requests.
 
+mod distance;
 mod exactness;
 mod faults;
 mod fleet;
+mod halves;
 mod hub;
 mod traces;

@@ -67,8 +67,8 @@ fn program(kind: Kind, dir: &Path, backend: SocketAddr, edit: impl Fn(String) ->
         .replace("127.0.0.1:8947", &agent.to_string())
         .replace("port_value: 8081", &format!("port_value: {}", agent.port()))
         // A check that times out on a busy machine would let a request pass.
-        .replace("250ms", "60s")
-        .replace("0.25s", "60s");
+        .replace("500ms", "60s")
+        .replace("0.5s", "60s");
     fs::create_dir(dir).unwrap();
     fs::write(dir.join(file), edit(text)).unwrap();
     Some(program)

@@ -1,15 +1,20 @@
 //! Decides a request as a whole: it is charged to the buckets of all its keys, or to none.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use phalanx::lb::{Charge, Decision, LimitRule, LimitRules, Limits, Rate};
+use tokio::time::Instant;
 
 use super::meter::{CheckOutcome, LimitMeter};
-use crate::agent::clock;
+use crate::agent::{clock, sync::lock};
 
-/// The longest wait for other nodes without `limits-wait`. The documented balancers give up after 250 ms, and then let
-/// the request pass.
-const USUAL_WAIT_MAX: Duration = Duration::from_millis(200);
+/// The pause between two warnings that the wait is too short.
+const WARN_AGAIN: Duration = Duration::from_secs(600);
 /// Stands for the rule's name if the balancer supplies the rate.
 const OVERRIDE: &str = "(override)";
 
@@ -18,6 +23,7 @@ pub(super) struct Limiter {
     rules: LimitRules,
     meter: LimitMeter,
     wait: Option<Duration>,
+    warned: Mutex<Option<Instant>>,
 }
 
 /// One key of a request.
@@ -42,6 +48,7 @@ pub(super) struct Ruling {
 struct BucketDraw {
     rule: Arc<str>,
     is_dry_run: bool,
+    allows_debt: bool,
     charge: Charge,
     /// The keys of the request that lead to this bucket, by position.
     keys: Vec<usize>,
@@ -49,12 +56,14 @@ struct BucketDraw {
 
 impl Limiter {
     pub(super) fn new(limits: Limits, rules: LimitRules, meter: LimitMeter, wait: Option<Duration>) -> Self {
-        Self { limits, rules, meter, wait }
+        Self { limits, rules, meter, wait, warned: Mutex::default() }
     }
 
     /// Decides a request whose balancer gives up after `timeout`. Returns a ruling for each key that has a limit.
     pub(super) async fn check(&self, keys: &[KeyCheck], timeout: Option<Duration>) -> Vec<Option<Ruling>> {
-        let (arrived, wait) = (clock::now(), wait(self.wait, self.limits.usual_wait(), timeout));
+        let arrived = clock::now();
+        let wait = wait(self.wait, self.limits.usual_wait(), timeout);
+        self.warn_if_short(wait, arrived);
         let draws = self.draws(keys, |key, unlimited| {
             if let Some(rule) = unlimited {
                 return self.meter.count(rule, CheckOutcome::Allowed);
@@ -66,6 +75,8 @@ impl Limiter {
         let decisions = self.take(&enforced, wait).await;
         if decisions.iter().all(Decision::is_allowed) {
             self.take(&dry_runs, wait.saturating_sub(clock::now() - arrived)).await;
+        } else {
+            self.charge_debts(&dry_runs);
         }
         let mut rulings: Vec<Option<Ruling>> = keys.iter().map(|_| None).collect();
         for (draw, decision) in enforced.iter().zip(decisions) {
@@ -76,6 +87,29 @@ impl Limiter {
             }
         }
         rulings
+    }
+
+    fn warn_if_short(&self, wait: Duration, now: Instant) {
+        let round_trip = self.limits.round_trip();
+        if !is_short(wait, round_trip) {
+            return;
+        }
+        let mut warned = lock(&self.warned);
+        if warned.is_none_or(|at| now >= at + WARN_AGAIN) {
+            *warned = Some(now);
+            tracing::warn!(
+                ?round_trip,
+                ?wait,
+                "a keeper of rate limits is too far for the wait; raise limits-wait and the balancer's timeout"
+            );
+        }
+    }
+
+    /// Charges the costs of a denied request that may have been reported after its response.
+    fn charge_debts(&self, draws: &[BucketDraw]) {
+        for draw in draws.iter().filter(|draw| draw.allows_debt && draw.charge.cost > 1) {
+            self.limits.spend(&draw.charge);
+        }
     }
 
     /// Gives the costs back to the keys' buckets.
@@ -112,6 +146,7 @@ impl Limiter {
                 let draw = draws.entry((charge.key.clone(), charge.rate)).or_insert_with(|| BucketDraw {
                     rule: name,
                     is_dry_run: rule.dry_run,
+                    allows_debt: rule.debt,
                     charge: charge.cost(0),
                     keys: Vec::new(),
                 });
@@ -132,6 +167,9 @@ impl Limiter {
             draws.iter().map(|draw| draw.charge.clone().cost(draw.charge.cost.max(1))).collect();
         let mut decisions = self.limits.check_all(&charges, wait).await;
         let is_allowed = decisions.iter().all(Decision::is_allowed);
+        if !is_allowed {
+            self.charge_debts(draws);
+        }
         for (BucketDraw { rule, is_dry_run, charge, .. }, decision) in draws.iter().zip(&mut decisions) {
             match decision {
                 Decision::Denied { .. } if *is_dry_run => self.meter.count(rule, CheckOutcome::WouldDeny),
@@ -152,8 +190,13 @@ impl Limiter {
 
 /// The longest wait for other nodes. A quarter of the balancer's `timeout` is left for the way there and back.
 fn wait(setting: Option<Duration>, usual: Duration, timeout: Option<Duration>) -> Duration {
-    let wait = setting.unwrap_or_else(|| usual.min(USUAL_WAIT_MAX));
+    let wait = setting.unwrap_or(usual);
     timeout.map_or(wait, |timeout| wait.min(timeout / 4 * 3))
+}
+
+/// Whether answers may miss the wait. A wait of zero is the operator's choice not to ask keepers.
+fn is_short(wait: Duration, round_trip: Duration) -> bool {
+    !wait.is_zero() && round_trip > wait / 4 * 3
 }
 
 impl Ruling {
@@ -189,13 +232,22 @@ mod tests {
         let ms = Duration::from_millis;
         for (setting, usual, timeout, expected) in [
             (None, 120, None, 120),
-            (None, 900, None, 200),
+            (None, 900, None, 900),
             (None, 120, Some(20), 15),
             (Some(500), 120, None, 500),
             (Some(500), 120, Some(400), 300),
             (Some(0), 120, None, 0),
         ] {
             assert_eq!(wait(setting.map(ms), ms(usual), timeout.map(ms)), ms(expected));
+        }
+    }
+
+    #[test]
+    fn a_wait_is_short_from_a_round_trip_of_three_quarters_on() {
+        for (wait, round_trip, expected) in
+            [(200, 140, false), (200, 160, true), (200, 240, true), (0, 240, false)]
+        {
+            assert_eq!(is_short(Duration::from_millis(wait), Duration::from_millis(round_trip)), expected);
         }
     }
 

@@ -11,6 +11,7 @@ use crate::agent::sync::lock;
 const CHECKS: &str = "phalanx_limit_checks_total";
 const KEYS: &str = "phalanx_limit_keys";
 const OVERFLOWS: &str = "phalanx_limit_overflows_total";
+const UNANSWERED: &str = "phalanx_limit_unanswered_total";
 /// Rules with series of their own. Any peer can add rules, so further ones are summed under `other`.
 const RULES_MAX: usize = 64;
 const REPORT_EVERY: Duration = Duration::from_secs(5);
@@ -38,6 +39,10 @@ impl LimitMeter {
         );
         describe_gauge!(KEYS, "Rate limit buckets in memory");
         describe_counter!(OVERFLOWS, "Times a table of rate limit buckets was full");
+        describe_counter!(
+            UNANSWERED,
+            "Strict checks that were denied because their keeper or its deputy did not answer"
+        );
         let unmatched = checks(node_id.as_str(), "", "unmatched");
         Self { node_id: node_id.to_string(), unmatched, rules: Mutex::default() }
     }
@@ -58,18 +63,20 @@ impl LimitMeter {
         self.unmatched.increment(1);
     }
 
-    /// Reports the number of buckets until the future is dropped.
+    /// Reports the counts of [`Limits`] until the future is dropped.
     #[expect(clippy::cast_precision_loss, reason = "far fewer than 2^52 buckets fit in memory")]
     pub(super) fn report_keys(&self, limits: Limits) -> impl Future<Output = ()> + use<> {
         let [cold, hot] =
             ["cold", "hot"].map(|kind| gauge!(KEYS, "node_id" => self.node_id.clone(), "kind" => kind));
         let overflows = counter!(OVERFLOWS, "node_id" => self.node_id.clone());
+        let unanswered = counter!(UNANSWERED, "node_id" => self.node_id.clone());
         async move {
             loop {
                 let stats = limits.stats();
                 cold.set(stats.cold_keys as f64);
                 hot.set(stats.hot_keys as f64);
                 overflows.absolute(stats.overflows);
+                unanswered.absolute(stats.unanswered);
                 sleep(REPORT_EVERY).await;
             }
         }

@@ -104,6 +104,10 @@ impl LimitPorts {
         Ok(Some(Self { cluster: cluster.clone(), rules: rules.clone(), limits, settings, sockets }))
     }
 
+    pub(super) fn limits(&self) -> Limits {
+        self.limits.clone()
+    }
+
     /// Listens on all ports. Shutting the returned tasks down closes the ports and their connections.
     pub(super) fn listen(self) -> Result<JoinSet<()>, String> {
         let Self { cluster, rules, limits, settings, sockets } = self;

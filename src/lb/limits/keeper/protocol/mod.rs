@@ -4,6 +4,8 @@
 
 mod requests;
 mod routes;
+#[cfg(test)]
+mod tests;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,19 +18,24 @@ use super::placement::{Candidates, RunId, SlotReplicas};
 use super::store::{BucketStore, KeeperTask, SlotRoute};
 use crate::lb::live_nodes::Moment;
 
-/// The time without a seed after which a new node stops waiting for peers that it may be unable to reach.
-const SEEDING_STALLED: Duration = Duration::from_secs(3);
-/// The time after which a node that is not synced keeps fair limits with the peers that it knows.
-const SYNC_WITHIN: Duration = Duration::from_millis(500);
+/// The time without a seed after which a new node stops waiting for a peer that answers, and for one that does not.
+const SEEDING_STALLED: Duration = Duration::from_secs(30);
+const SEEDING_UNREACHED: Duration = Duration::from_secs(3);
+/// The time for which halves outlast a failure, so that those of both sides can meet.
+const HALVES_STAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Default)]
 struct SlotState {
     replicas: SlotReplicas,
     share: StrictShare,
-    /// The node with the highest rank that answers; `None` while no node is seeded.
+    /// The [half](BucketName::half) of this side: 2 if the slot's own keeper is silent, and otherwise 1.
+    half: u8,
+    /// The node with the highest rank that answers.
     decider: Option<RunId>,
+    /// At the decider: the node that would decide without it, unless that is the deputy. It gets copies, but no share.
+    heir: Option<RunId>,
     /// The route and the number of nodes, as the store has them.
-    route: (SlotRoute, usize),
+    route: Option<(SlotRoute, usize)>,
 }
 
 pub(crate) struct KeeperProtocol {
@@ -40,8 +47,10 @@ pub(crate) struct KeeperProtocol {
     peers: BTreeMap<RunId, KeeperPeer>,
     /// The tasks that wait, by the time at which they are due.
     later: BTreeMap<Moment, Vec<KeeperTask>>,
-    /// The time of the start, or of the last seed.
+    /// The time of the sync, or of the last seed.
     seeded_at: Moment,
+    /// Set while the store may have halves: the last time at which they were needed.
+    halved_at: Option<Moment>,
 }
 
 impl KeeperProtocol {
@@ -54,17 +63,43 @@ impl KeeperProtocol {
             peers: BTreeMap::new(),
             later: BTreeMap::new(),
             seeded_at: Moment::ZERO,
+            halved_at: None,
         }
     }
 
-    /// Whether this node has the buckets of the slots that it would take, or has waited for them long enough.
-    pub(crate) fn is_seeded(&self, now: Moment) -> bool {
-        self.peers.values().all(|peer| peer.has_seeded_us) || now >= self.seeded_at + SEEDING_STALLED
+    /// Whether this node knows all nodes, and has the buckets of the slots that it would take, or has waited in vain.
+    pub(crate) fn has_buckets(&self, now: Moment) -> bool {
+        let is_awaited = |peer: &KeeperPeer| {
+            let patience = if peer.is_down { SEEDING_UNREACHED } else { SEEDING_STALLED };
+            !peer.has_seeded_us && now < self.seeded_at + patience
+        };
+        let holders = self.candidates.live.iter().filter(|of| of.candidacy.is_seeded);
+        self.candidates.is_complete && !holders.filter_map(|of| self.peers.get(&of.run)).any(is_awaited)
     }
 
-    /// Whether this node has waited long enough to be synced. The first node of a cluster is synced only after seconds.
-    pub(crate) fn has_waited_for_peers(&self, now: Moment) -> bool {
-        self.me.is_some() && now >= self.seeded_at + SYNC_WITHIN
+    /// Begins to send the peers all that they lack, before a leave.
+    pub(crate) fn flush(&mut self, now: Moment) {
+        self.store.send_all(now);
+        for peer in self.peers.values_mut() {
+            peer.needs_flush = !peer.is_down;
+        }
+    }
+
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.peers.values().all(|peer| !peer.needs_flush)
+    }
+
+    /// Drops the halves once a failure is over, so that the next one starts from the keys' own buckets.
+    pub(crate) fn sweep(&mut self, now: Moment) {
+        let Some(halved_at) = self.halved_at else { return };
+        if !self.candidates.is_whole()
+            || self.peers.values().any(|peer| peer.is_down || !peer.seeds.is_empty())
+        {
+            self.halved_at = Some(now);
+        } else if now > halved_at.max(self.seeded_at) + HALVES_STAY {
+            self.halved_at = None;
+            self.store.drop_halves();
+        }
     }
 
     pub(crate) fn misses_a_peer(&self) -> bool {
@@ -101,7 +136,11 @@ impl KeeperProtocol {
                 calls.push(pack_requests(to, peer, now));
             }
             if is_due(peer.snapshots_due()) {
-                calls.push(pack_snapshots(to, peer, &self.store, |slot| self.slots[slot].share, now));
+                let share_of = |slot: usize| match &self.slots[slot] {
+                    slot if slot.heir == Some(to) => StrictShare::Nothing,
+                    slot => slot.share,
+                };
+                calls.push(pack_snapshots(to, peer, &self.store, share_of, now));
             }
         }
         calls
@@ -119,7 +158,7 @@ impl KeeperProtocol {
                 requests.iter().map(|request| self.apply_request(request, now)).collect()
             }
             KeeperMessage::Snapshots { snapshots, shares, seeded } => {
-                if !shares.is_empty() {
+                if seeded.is_none() && !snapshots.is_empty() {
                     self.seeded_at = now;
                 }
                 for snapshot in &snapshots {
@@ -132,15 +171,17 @@ impl KeeperProtocol {
                     }
                 }
                 if let Some(peer) = from.and_then(|from| self.peers.get_mut(&from)) {
-                    peer.has_seeded_us |= seeded == self.me;
+                    peer.has_seeded_us = seeded == self.me;
                 }
                 Vec::new()
             }
             KeeperMessage::Inspect { name, resets } => {
                 let used = self.store.used(&name, now);
                 if resets {
-                    self.store.reset(&name, now);
-                    self.peers.values_mut().for_each(|peer| peer.queue_snapshot(name, true));
+                    for name in [0, 1, 2].map(|half| name.half(half)) {
+                        self.store.reset(&name, now);
+                        self.tell_all(name, true);
+                    }
                 }
                 vec![TokenReply { grant: Grant::Granted, used }]
             }
@@ -166,8 +207,11 @@ impl KeeperProtocol {
         }
         let has_changed = before != (peer.is_down, peer.round_trip().as_millis());
         match (contents, replies) {
-            (CallContents::Snapshots(..), Some(_)) => peer.snapshots_sent = None,
-            (CallContents::Snapshots(snapshots, slots), None) => {
+            (CallContents::Snapshots { ends_flush, .. }, Some(_)) => {
+                peer.snapshots_sent = None;
+                peer.needs_flush &= !ends_flush;
+            }
+            (CallContents::Snapshots { snapshots, slots, .. }, None) => {
                 peer.snapshots_sent = None;
                 for snapshot in &snapshots {
                     peer.queue_snapshot(snapshot.name, snapshot.is_lowered);
@@ -205,25 +249,36 @@ impl KeeperProtocol {
             let age = (now.saturating_sub(since) + peer.round_trip() / 2).as_secs_f32();
             peer.requests.push_back((TokenRequest { name, spent: unsent.tokens, age, cost: None }, None));
         } else if unsent.is_news {
-            self.peers
-                .values_mut()
-                .filter(|peer| !peer.is_down)
-                .for_each(|peer| peer.queue_snapshot(name, unsent.tokens < 0.0));
+            self.tell_all(name, unsent.tokens < 0.0);
         } else {
             self.copy(name, unsent.tokens < 0.0, None);
         }
     }
 
+    /// A peer that is down gets only a lowered bucket, since it would go on denying without that.
+    fn tell_all(&mut self, name: BucketName, is_lowered: bool) {
+        for peer in self.peers.values_mut().filter(|peer| is_lowered || !peer.is_down) {
+            peer.queue_snapshot(name, is_lowered);
+        }
+    }
+
     fn copy(&mut self, name: BucketName, is_lowered: bool, except: Option<RunId>) {
-        for follower in self.slots[name.slot()].replicas.followers().filter(|run| Some(*run) != except) {
+        let slot = &self.slots[name.slot()];
+        for follower in slot.replicas.followers().chain(slot.heir).filter(|run| Some(*run) != except) {
             self.peers.entry(follower).and_modify(|peer| peer.queue_snapshot(name, is_lowered));
         }
     }
 
     fn apply_snapshot(&mut self, snapshot: &BucketSnapshot, from: Option<RunId>, now: Moment) {
-        let has_risen = self.store.merge(&snapshot.name, snapshot.used, snapshot.is_lowered, now);
-        if has_risen && self.slots[snapshot.name.slot()].replicas.keeper == self.me {
-            self.copy(snapshot.name, false, from);
+        let BucketSnapshot { name, used, is_lowered } = *snapshot;
+        let has_risen = self.store.merge(&name, used, is_lowered, now);
+        if has_risen && self.slots[name.slot()].replicas.keeper == self.me {
+            self.copy(name, false, from);
+        }
+        if name.half > 0 && has_risen {
+            self.halved_at = Some(now);
+            let used = self.store.used(&name.half(1), now).midpoint(self.store.used(&name.half(2), now));
+            self.apply_snapshot(&BucketSnapshot { name: name.half(0), used, is_lowered: false }, None, now);
         }
     }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 use super::{KeeperProtocol, SlotState};
 use crate::lb::limits::keeper::message::{Grant, StrictShare, TokenReply, TokenRequest};
 use crate::lb::limits::keeper::peer::{OpenTokenRequest, PeerLag};
-use crate::lb::limits::keeper::store::{KeeperTask, UNDECIDED, WaitingRequest, decision_of};
+use crate::lb::limits::keeper::placement::Candidate;
+use crate::lb::limits::keeper::store::{KeeperTask, WaitingRequest, decision_of};
 use crate::lb::limits::{rate::LimitMode, terms::BucketTerms};
 use crate::lb::live_nodes::Moment;
 
@@ -26,41 +27,44 @@ impl KeeperProtocol {
         {
             return; // the caller decides without an answer
         }
-        match slot.decider.map(|run| self.peers.get_mut(&run)) {
-            None => self.postpone(KeeperTask::Ask(waiting), now + ASK_AGAIN, 1),
-            Some(None) => {
-                let reply = self.apply_request(&request, now);
-                self.finish_request(waiting, reply, now);
-            }
-            Some(Some(peer)) => {
-                // The request comes after those that this node has allowed by itself. A spare token stays for its retry.
-                let unsent = (!is_strict).then(|| self.store.take_unsent(&request.name, now)).flatten();
-                let spent = unsent.map_or(0.0, |unsent| unsent.tokens);
-                peer.requests.push_back((TokenRequest { spent, ..request }, Some(waiting)));
-            }
+        if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
+            // The request comes after those that this node has allowed by itself. A spare token stays for its retry.
+            let unsent = (!is_strict).then(|| self.store.take_unsent(&request.name, now)).flatten();
+            let spent = unsent.map_or(0.0, |unsent| unsent.tokens);
+            peer.requests.push_back((TokenRequest { spent, ..request }, Some(waiting)));
+        } else {
+            let reply = self.apply_request(&request, now);
+            self.finish_request(waiting, reply, now);
         }
     }
 
-    pub(super) fn apply_request(&self, request: &TokenRequest, now: Moment) -> TokenReply {
-        let is_strict =
-            request.name.limit.mode == LimitMode::Strict && request.cost.is_some_and(|cost| cost > 0);
-        let price = if is_strict { self.price(request.name.slot(), now) } else { Ok(1.0) };
-        self.store.apply_request(request, price, now)
-    }
-
-    /// The tokens that a strict request pays for each that it uses: two while the slot has half of its limits.
-    fn price(&self, slot: usize, now: Moment) -> Result<f64, Grant> {
-        let SlotState { replicas, share, .. } = &self.slots[slot];
+    pub(super) fn apply_request(&mut self, request: &TokenRequest, now: Moment) -> TokenReply {
+        let SlotState { replicas, share, half, .. } = &self.slots[request.name.slot()];
         let deputy = replicas.deputy.and_then(|run| self.peers.get(&run));
-        match (share, deputy.map_or(PeerLag::Prompt, |peer| peer.lag(now))) {
-            _ if replicas.keeper != self.me || self.me.is_none() => Err(Grant::Later),
-            (StrictShare::Nothing, _) => Err(Grant::Withheld),
-            _ if !self.candidates.is_complete => Err(Grant::Later),
+        let grant = match (share, deputy.map_or(PeerLag::Prompt, |peer| peer.lag(now))) {
+            _ if request.name.limit.mode == LimitMode::Fair => Grant::Granted,
+            _ if replicas.keeper != self.me || !self.candidates.is_complete => Grant::Later,
+            (StrictShare::Nothing, _) => Grant::Withheld,
             // The deputy could allow again the requests that it has not heard of.
-            (_, PeerLag::Late) => Err(Grant::Later),
-            (StrictShare::Whole, PeerLag::Prompt) => Ok(1.0),
-            _ => Ok(2.0),
+            (_, PeerLag::Late) => Grant::Later,
+            (StrictShare::Whole, PeerLag::Prompt) => Grant::Granted,
+            _ => return self.apply_to_half(request, *half, now),
+        };
+        self.store.apply_request(request, grant, now)
+    }
+
+    /// Decides a strict request by this side's half of the limit, and charges its true cost to the key.
+    fn apply_to_half(&mut self, request: &TokenRequest, half: u8, now: Moment) -> TokenReply {
+        let doubled = TokenRequest { cost: request.cost.map(|cost| cost.saturating_mul(2)), ..*request };
+        // A node of format 1 merges to the higher count, which covers both sides only if both have charged twice.
+        if !self.candidates.live.iter().chain(&self.candidates.vacant).all(Candidate::knows_halves) {
+            return self.store.apply_request(&doubled, Grant::Granted, now);
         }
+        self.halved_at = Some(now);
+        let of_half = TokenRequest { name: request.name.half(half), spent: 2.0 * request.spent, ..doubled };
+        self.store.raise(&of_half.name, self.store.used(&request.name, now), now);
+        let grant = self.store.apply_request(&of_half, Grant::Granted, now).grant;
+        self.store.apply_request(request, grant, now)
     }
 
     pub(super) fn apply_replies(
@@ -76,24 +80,23 @@ impl KeeperProtocol {
             let is_follower = self.slots[request.name.slot()].replicas.deputy == self.me; // its copies may be newer
             self.store.merge(&request.name, reply.used - refill, is_latest && !is_follower, now);
         }
-        for ((_, waiting), reply) in requests.into_iter().zip(replies) {
+        for ((request, waiting), reply) in requests.into_iter().zip(replies) {
+            self.store.confirm(&request);
             if let Some(waiting) = waiting {
                 self.finish_request(waiting, *reply, now);
             }
         }
     }
 
+    /// Answers a request, unless a failure keeps it from tokens that its bucket has.
     fn finish_request(&mut self, waiting: WaitingRequest, reply: TokenReply, now: Moment) {
-        let terms = BucketTerms::of(waiting.name.limit);
-        let decision = match reply.grant {
-            Grant::Later => return self.postpone(KeeperTask::Ask(waiting), now + ASK_AGAIN, 1),
-            Grant::Granted => decision_of(&terms, reply.used, 0),
-            Grant::Refused => Some(decision_of(&terms, reply.used, waiting.cost))
-                .filter(|of| !of.is_allowed())
-                .unwrap_or(UNDECIDED),
-            Grant::Withheld => UNDECIDED,
-        };
-        if waiting.answer.send(decision).is_err() && decision.is_allowed() {
+        let cost = if reply.grant == Grant::Granted { 0 } else { waiting.cost };
+        let decision = decision_of(&BucketTerms::of(waiting.name.limit), reply.used, cost);
+        if reply.grant == Grant::Later {
+            self.postpone(KeeperTask::Ask(waiting), now + ASK_AGAIN, 1);
+        } else if !decision.is_allowed() {
+            let _ = waiting.answer.send(decision); // it may have given up
+        } else if reply.grant == Grant::Granted && waiting.answer.send(decision).is_err() {
             self.store.keep_spare(&waiting.name, waiting.cost, now);
         }
     }
@@ -101,6 +104,7 @@ impl KeeperProtocol {
     /// Sends token requests that got no answer to the next node. A refund is not repeated, since it may have arrived.
     pub(super) fn retry_elsewhere(&mut self, requests: Vec<OpenTokenRequest>, now: Moment) {
         for (request, waiting) in requests {
+            self.store.confirm(&request);
             if request.spent > 0.0 {
                 self.store.put_back(&request.name, request.spent, now);
             }

@@ -6,13 +6,14 @@
 mod denials;
 mod replication;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use self::denials::DeniedKeys;
-use super::bucket::{BucketBudget, BucketTable, BucketWatchers, LocalBucket, Queued};
+use super::bucket::{BucketBudget, BucketFlags, BucketTable, LocalBucket, Queued};
 use super::message::{BucketName, SLOTS};
 use crate::lb::limits::escrow::buckets::LimitStats;
 use crate::lb::limits::rate::{Allowance, Decision, LimitMode, PERIOD_MAX};
@@ -27,7 +28,7 @@ pub(crate) const UNDECIDED: Decision = Decision::Denied { retry_after: Duration:
 
 /// The place where the requests of a slot are decided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum SlotRoute {
+pub(crate) enum SlotRoute {
     /// The node does not run, and cannot know what others have allowed.
     #[default]
     Closed,
@@ -41,7 +42,7 @@ pub(super) enum SlotRoute {
 
 /// Work for the protocol.
 #[derive(Debug)]
-pub(super) enum KeeperTask {
+pub(crate) enum KeeperTask {
     /// A request waits for the keeper.
     Ask(WaitingRequest),
     /// A bucket has had something to send since `since`.
@@ -49,7 +50,7 @@ pub(super) enum KeeperTask {
 }
 
 #[derive(Debug)]
-pub(super) struct WaitingRequest {
+pub(crate) struct WaitingRequest {
     pub(super) name: BucketName,
     pub(super) cost: u64,
     pub(super) answer: oneshot::Sender<Decision>,
@@ -67,6 +68,8 @@ struct Shard {
     route: SlotRoute,
     nodes: f64,
     buckets: BucketTable,
+    /// The tokens of each key whose report is on its way to the keeper.
+    unconfirmed: BTreeMap<u64, u64>,
     limited: DeniedKeys,
     allowed: u64,
     denied: u64,
@@ -119,33 +122,37 @@ impl BucketStore {
         wait: Duration,
         now: Moment,
     ) -> Pending {
-        let (shard, seconds) = (&mut *self.shard(name), now.as_secs_f64());
-        let (route, nodes, is_strict) = (shard.route, shard.nodes, name.limit.mode == LimitMode::Strict);
+        let shard = &mut *self.shard(name);
+        let seconds = now.as_secs_f64();
         let Some(bucket) = shard.buckets.open(name, &self.budget, seconds) else {
             return Pending::Decided(shard.count(key, name, cost, without_room(name.limit, cost), seconds));
         };
         bucket.refill(seconds);
         let unsent = f64::from(bucket.unsent) + cost as f64;
         let is_paid = cost > 0 && unsent <= 0.0;
-        let needs_keeper = match route {
+        let needs_keeper = match shard.route {
             _ if is_paid || !preview(bucket, cost).is_allowed() => false,
-            SlotRoute::Closed | SlotRoute::Alone => false,
-            SlotRoute::Here => is_strict,
-            SlotRoute::Peer(_) if is_strict => true,
-            // All nodes together stay under a quarter of what is left, and of a second's refill.
+            SlotRoute::Alone => false,
+            _ if name.limit.mode == LimitMode::Strict => true,
+            SlotRoute::Closed | SlotRoute::Here => false,
             SlotRoute::Peer(trip) => {
-                trip <= wait && unsent.max(1.0) * 4.0 * nodes > bucket.level().min(bucket.terms.rate)
+                let unconfirmed =
+                    unsent + shard.unconfirmed.get(&name.key).map_or(0.0, |tokens| *tokens as f64);
+                trip <= wait && (cost == 0 || unconfirmed > unasked_max(bucket, shard.nodes))
             }
         };
         if needs_keeper {
             let (answer, answered) = oneshot::channel();
-            self.queue(KeeperTask::Ask(WaitingRequest { name: *name, cost, answer }));
+            if shard.route != SlotRoute::Closed {
+                self.queue(KeeperTask::Ask(WaitingRequest { name: *name, cost, answer }));
+            }
             return Pending::Asked(answered);
         }
-        let decision = match preview(bucket, cost) {
-            Decision::Allowed { .. } if is_strict && route == SlotRoute::Closed && cost > 0 => UNDECIDED,
-            _ => self.take(bucket, cost, (route, nodes), seconds),
-        };
+        let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
+        // The keeper's answer is back before the next request needs it, and keeps the view of a slow limit fresh.
+        if f64::from(bucket.unsent) * 8.0 * shard.nodes > bucket.level().abs().min(bucket.terms.rate) {
+            self.send(bucket, Queued::Urgent, Duration::ZERO, now);
+        }
         Pending::Decided(shard.count(key, name, cost, decision, seconds))
     }
 
@@ -171,7 +178,7 @@ impl BucketStore {
     pub(crate) fn draw(&self, name: &BucketName, tokens: f64, now: Moment) {
         self.with(name, now, |bucket, place| {
             bucket.draw(tokens);
-            bucket.watchers.add_if(BucketWatchers::OF_EMPTYING, tokens > 0.0);
+            bucket.flags.add_if(BucketFlags::TELLS_EMPTYING, tokens > 0.0);
             self.note(bucket, place, now.as_secs_f64());
         });
     }
@@ -282,6 +289,13 @@ impl Shard {
         }
         decision
     }
+}
+
+/// The tokens that a node may use of a fair limit before the keeper has confirmed them. All nodes together stay under a
+/// quarter of what is left. A limit that is small and slow stays exact.
+fn unasked_max(bucket: &LocalBucket, nodes: f64) -> f64 {
+    let is_large = bucket.terms.size >= 20.0 * nodes || bucket.terms.rate >= 4.0 * nodes;
+    if is_large { bucket.level() / (4.0 * nodes) } else { 0.0 }
 }
 
 #[inline]

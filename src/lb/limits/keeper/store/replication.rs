@@ -1,13 +1,16 @@
 //! The store's methods for the protocol: what to send to peers, and what their messages change.
 
-use std::time::Duration;
+use std::{collections::btree_map::Entry, time::Duration};
 
 use super::{BucketStore, KeeperTask, SlotRoute};
-use crate::lb::limits::keeper::bucket::{BucketWatchers, LocalBucket, Queued};
+use crate::lb::limits::keeper::bucket::{BucketFlags, LocalBucket, Queued};
 use crate::lb::limits::keeper::message::{
-    AMOUNT_MAX, BucketName, BucketSnapshot, Grant, TokenReply, TokenRequest,
+    AMOUNT_MAX, BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, TokenReply, TokenRequest,
 };
-use crate::lb::limits::{rate::LimitMode, terms::covers};
+use crate::lb::limits::{
+    rate::LimitMode,
+    terms::{covers, whole},
+};
 use crate::lb::live_nodes::Moment;
 use crate::util::sync::lock;
 
@@ -15,23 +18,23 @@ use crate::util::sync::lock;
 const SPARE_FOR: Duration = Duration::from_millis(1_500);
 
 /// The unsent part of a bucket, taken out for a report or a copy.
-pub(in super::super) struct Unsent {
-    pub(in super::super) tokens: f64,
+pub(crate) struct Unsent {
+    pub(crate) tokens: f64,
     /// Whether all nodes should get the bucket, since it has just become empty or stopped being so.
-    pub(in super::super) is_news: bool,
+    pub(crate) is_news: bool,
 }
 
 impl BucketStore {
-    pub(in super::super) fn take_tasks(&self) -> Vec<KeeperTask> {
+    pub(crate) fn take_tasks(&self) -> Vec<KeeperTask> {
         std::mem::take(&mut *lock(&self.tasks))
     }
 
-    pub(in super::super) fn set_route(&self, slot: usize, route: SlotRoute, nodes: usize) {
+    pub(crate) fn set_route(&self, slot: usize, route: SlotRoute, nodes: usize) {
         let shard = &mut *lock(&self.shards[slot]);
         (shard.route, shard.nodes) = (route, nodes as f64);
     }
 
-    pub(in super::super) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
+    pub(crate) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
         let shard = &mut *self.shard(name);
         let bucket = shard.buckets.find(name, &self.budget)?;
         bucket.refill(now.as_secs_f64());
@@ -40,35 +43,61 @@ impl BucketStore {
         // A token that comes within 20 ms would overtake the news.
         let is_empty = !covers(bucket.level() + bucket.terms.rate * 0.02, 1.0);
         let is_watched =
-            bucket.watchers.has(BucketWatchers::OF_EMPTYING) || name.limit.mode == LimitMode::Strict;
+            bucket.flags.has(BucketFlags::TELLS_EMPTYING) || name.limit.mode == LimitMode::Strict;
         let is_news = if tokens < 0.0 {
-            bucket.watchers.has(BucketWatchers::OF_REFUNDS)
+            bucket.flags.has(BucketFlags::TELLS_REFUNDS)
         } else {
             tokens > 0.0 && is_empty && is_watched
         };
         if is_news {
-            bucket.watchers.remove(BucketWatchers::OF_REFUNDS);
+            bucket.flags.remove(BucketFlags::TELLS_REFUNDS);
         }
-        bucket.watchers.add_if(BucketWatchers::OF_REFUNDS, is_empty);
+        bucket.flags.add_if(BucketFlags::TELLS_REFUNDS, is_empty);
+        if matches!(shard.route, SlotRoute::Peer(_)) && tokens >= 1.0 {
+            let unconfirmed = shard.unconfirmed.entry(name.key).or_default();
+            *unconfirmed = unconfirmed.saturating_add(whole(tokens));
+        }
         Some(Unsent { tokens, is_news })
+    }
+
+    /// Notes that a report is on its way no longer.
+    pub(crate) fn confirm(&self, request: &TokenRequest) {
+        if let Entry::Occupied(mut unconfirmed) =
+            self.shard(&request.name).unconfirmed.entry(request.name.key)
+        {
+            match unconfirmed.get().saturating_sub(whole(request.spent)) {
+                0 => unconfirmed.remove(),
+                rest => unconfirmed.insert(rest),
+            };
+        }
+    }
+
+    /// Queues every bucket that has unsent tokens, however few.
+    pub(crate) fn send_all(&self, now: Moment) {
+        for mut shard in self.shards.iter().map(lock) {
+            for bucket in shard.buckets.iter().filter(|bucket| bucket.unsent != 0.0) {
+                self.send(bucket, Queued::Urgent, Duration::ZERO, now);
+            }
+        }
+    }
+
+    pub(crate) fn drop_halves(&self) {
+        for mut shard in self.shards.iter().map(lock) {
+            shard.buckets.retain(&self.budget, |bucket| bucket.half == 0);
+        }
     }
 
     /// Notes tokens as unsent again, after their report got no answer.
     #[expect(clippy::cast_possible_truncation, reason = "the figure came from this field")]
-    pub(in super::super) fn put_back(&self, name: &BucketName, tokens: f64, now: Moment) {
+    pub(crate) fn put_back(&self, name: &BucketName, tokens: f64, now: Moment) {
         self.with(name, now, |bucket, _| {
             bucket.unsent += tokens as f32;
             self.send(bucket, Queued::Urgent, Duration::ZERO, now);
         });
     }
 
-    /// Applies a token request. A waiting request is granted at `price` times its cost, or gets the other answer.
-    pub(in super::super) fn apply_request(
-        &self,
-        request: &TokenRequest,
-        price: Result<f64, Grant>,
-        now: Moment,
-    ) -> TokenReply {
+    /// Applies a token request. A waiting request gets `grant`, unless it costs nothing or more than is left.
+    pub(crate) fn apply_request(&self, request: &TokenRequest, grant: Grant, now: Moment) -> TokenReply {
         let shard = &mut *self.shard(&request.name);
         let place = (shard.route, shard.nodes);
         let Some(bucket) = shard.buckets.open(&request.name, &self.budget, now.as_secs_f64()) else {
@@ -78,14 +107,16 @@ impl BucketStore {
         // Reported requests are past: tokens that have overflowed since then would have paid for them.
         let overflow = bucket.refill(now.as_secs_f64()).min(f64::from(request.age) * bucket.terms.rate);
         bucket.draw(request.spent - overflow.min(request.spent.max(0.0)));
-        bucket.watchers.add_if(BucketWatchers::OF_EMPTYING, request.spent > 0.0);
-        let grant = match price.map(|price| price * request.cost.unwrap_or(0) as f64) {
-            Err(grant) => grant,
-            Ok(tokens) if tokens > 0.0 && !covers(bucket.level(), tokens) => Grant::Refused,
-            Ok(tokens) => {
+        bucket.flags.add_if(BucketFlags::TELLS_EMPTYING, request.spent > 0.0);
+        let tokens = request.cost.unwrap_or(0) as f64;
+        let grant = match grant {
+            _ if tokens == 0.0 => Grant::Granted,
+            Grant::Granted if covers(bucket.level(), tokens) => {
                 bucket.draw(tokens);
                 Grant::Granted
             }
+            Grant::Granted => Grant::Refused,
+            grant => grant,
         };
         if request.name.limit.mode == LimitMode::Strict && bucket.unsent > 0.0 {
             self.send(bucket, Queued::Urgent, Duration::ZERO, now);
@@ -95,18 +126,18 @@ impl BucketStore {
     }
 
     /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether its use rose.
-    pub(in super::super) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
+    pub(crate) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
         let merge = |bucket: &mut LocalBucket, _| {
             let (before, used) = (bucket.used, (used + f64::from(bucket.unsent)).clamp(0.0, AMOUNT_MAX));
             bucket.used = if replaces { used } else { before.max(used) };
-            bucket.watchers.add_if(BucketWatchers::OF_REFUNDS, !covers(bucket.level(), 1.0));
+            bucket.flags.add_if(BucketFlags::TELLS_REFUNDS, !covers(bucket.level(), 1.0));
             bucket.used > before
         };
         self.with(name, now, merge).unwrap_or(false)
     }
 
     /// Takes back tokens that were granted to a request that no longer waits. A strict retry may use them for a while.
-    pub(in super::super) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
+    pub(crate) fn keep_spare(&self, name: &BucketName, cost: u64, now: Moment) {
         let after = if name.limit.mode == LimitMode::Strict { SPARE_FOR } else { Duration::ZERO };
         self.with(name, now, |bucket, _| {
             bucket.draw(-(cost as f64));
@@ -115,20 +146,20 @@ impl BucketStore {
     }
 
     /// The tokens that a bucket lacks.
-    pub(in super::super) fn used(&self, name: &BucketName, now: Moment) -> f64 {
+    pub(crate) fn used(&self, name: &BucketName, now: Moment) -> f64 {
         self.with(name, now, |bucket, _| bucket.used).unwrap_or(0.0)
     }
 
-    pub(in super::super) fn reset(&self, name: &BucketName, now: Moment) {
+    /// Lets a bucket lack at least this much.
+    pub(crate) fn raise(&self, name: &BucketName, used: f64, now: Moment) {
+        self.with(name, now, |bucket, _| bucket.used = bucket.used.max(used));
+    }
+
+    pub(crate) fn reset(&self, name: &BucketName, now: Moment) {
         self.with(name, now, |bucket, _| (bucket.used, bucket.unsent) = (0.0, 0.0));
     }
 
-    pub(in super::super) fn snapshot(
-        &self,
-        name: BucketName,
-        is_lowered: bool,
-        now: Moment,
-    ) -> Option<BucketSnapshot> {
+    pub(crate) fn snapshot(&self, name: BucketName, is_lowered: bool, now: Moment) -> Option<BucketSnapshot> {
         let shard = &mut *self.shard(&name);
         let used = shard.buckets.find(&name, &self.budget).map(|bucket| {
             bucket.refill(now.as_secs_f64());
@@ -137,8 +168,15 @@ impl BucketStore {
         used.or(is_lowered.then_some(0.0)).map(|used| BucketSnapshot { name, used, is_lowered })
     }
 
+    /// All buckets, as one message.
+    pub(crate) fn export(&self, now: Moment) -> KeeperMessage {
+        let names = (0..SLOTS).flat_map(|slot| self.names(slot, false, now));
+        let snapshots = names.filter_map(|name| self.snapshot(name, false, now)).collect();
+        KeeperMessage::Snapshots { snapshots, shares: Vec::new(), seeded: None }
+    }
+
     /// The buckets of a slot that have been used: all of them, or only the empty ones.
-    pub(in super::super) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
+    pub(crate) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
         let shard = &mut *lock(&self.shards[slot]);
         let name = |bucket: &mut LocalBucket| {
             bucket.refill(now.as_secs_f64());
