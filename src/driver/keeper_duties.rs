@@ -5,6 +5,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{driver::Driver, util::sync::lock};
 
+/// The node waits for each duty, so only a keeper that hangs lets so many queue up. Further ones are skipped.
+const DUTIES_MAX: usize = 8;
+
 /// A step for which the node waits. The keeper drops the reply's sender when it is done.
 pub(crate) enum KeeperDuty {
     /// Get the buckets that this node is to keep.
@@ -19,12 +22,11 @@ pub(crate) enum KeeperDuty {
 }
 
 pub(crate) type DutyReply = oneshot::Sender<Vec<u8>>;
-/// The node asks for one duty at a time, which bounds the queue.
-pub(crate) type KeeperDuties = mpsc::UnboundedReceiver<(KeeperDuty, DutyReply)>;
+pub(crate) type KeeperDuties = mpsc::Receiver<(KeeperDuty, DutyReply)>;
 
 #[derive(Default)]
 pub(super) struct KeeperLink {
-    duties: Option<mpsc::UnboundedSender<(KeeperDuty, DutyReply)>>,
+    duties: Option<mpsc::Sender<(KeeperDuty, DutyReply)>>,
     /// The buckets of the previous process, until a keeper is attached.
     inherited: Option<Vec<u8>>,
 }
@@ -32,10 +34,10 @@ pub(super) struct KeeperLink {
 impl Driver {
     /// Makes the caller the node's keeper, until it drops the result.
     pub(crate) fn keeper_duties(&self) -> KeeperDuties {
-        let (sender, duties) = mpsc::unbounded_channel();
+        let (sender, duties) = mpsc::channel(DUTIES_MAX);
         let mut link = lock(&self.keeper);
         if let Some(buckets) = link.inherited.take() {
-            let _ = sender.send((KeeperDuty::Import(buckets), oneshot::channel().0)); // nobody waits any more
+            let _ = sender.try_send((KeeperDuty::Import(buckets), oneshot::channel().0)); // nobody waits any more
         }
         link.duties = Some(sender);
         duties
@@ -46,7 +48,7 @@ impl Driver {
         let (reply, replied) = oneshot::channel();
         let mut link = lock(&self.keeper);
         if let Some(duties) = link.duties.as_ref().filter(|duties| !duties.is_closed()) {
-            let _ = duties.send((duty, reply)); // if the keeper has gone just now, this drops `reply`
+            let _ = duties.try_send((duty, reply)); // a failure drops `reply`
         } else if let KeeperDuty::Import(buckets) = duty {
             link.inherited = Some(buckets);
         }

@@ -83,7 +83,7 @@ pub(super) fn old_state(node: &NodeId, age: Duration) {
     tracing::warn!(
         %node,
         hours = age.as_secs() / 3_600,
-        "the restored state is older than deletions are remembered; if other nodes have run since, stop this one and \
-         remove its state file before it reaches them"
+        advice = "if other nodes have run since, stop this one and remove its state file before it reaches them",
+        "the restored state is older than deletions are remembered"
     );
 }

@@ -83,7 +83,8 @@ async fn only_a_rule_with_debt_charges_a_cost_above_what_is_left() {
             let check = Request::get(&format!("/check/{domain}/header=x-user/cost={cost}"));
             check.header("x-user", "ann").send(port).await;
         }
-        let shown = desk.json(&agent, &["limits", "show", &format!("{domain}/x-user=ann")]);
+        let shown = desk.ok(&agent, &["limits", "show", &format!("{domain}/x-user=ann"), "--json"]);
+        let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
         assert_eq!(shown["rules"][0]["used"], used, "{shown}");
     }
     assert!(desk.ok(&agent, &["export"]).contains("debt = true"));

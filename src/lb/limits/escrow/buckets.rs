@@ -28,7 +28,7 @@ pub struct LimitStats {
     pub allowed: u64,
     /// Requests and leases that were denied.
     pub denied: u64,
-    /// Those of the denied requests that were strict, and lacked an answer: their keeper was late or lost, or a failure had
+    /// Strict requests that were denied for lack of an answer: their keeper was late or lost, or a failure had
     /// halved their limit. Their keys may have been within it.
     pub unanswered: u64,
     /// Keys that this node counts and does not deny, as their keeper, their deputy or for its own requests.

@@ -231,8 +231,15 @@ impl Protocol {
             }
             None => {
                 self.admit(body, signed, origin, now);
-                if let ClaimOrigin::Row(RowStatus::Suspect, _) = origin {
-                    self.adopt_suspicion(sender, &id, now);
+                // This node has no evidence of its own, so it takes the sender's suspicion.
+                if let ClaimOrigin::Row(RowStatus::Suspect, _) = origin
+                    && let Some(accusation) = self.members.accusation(&id, false)
+                {
+                    self.suspect(
+                        &Accusation { accuser: sender.clone(), ..accusation },
+                        "a peer suspects it",
+                        now,
+                    );
                 }
             }
         }
@@ -297,13 +304,6 @@ impl Protocol {
         let cause = if origin == ClaimOrigin::Directly { "it connected" } else { "a peer announced it" };
         self.event(EventKind::NodeJoin, &id, cause, now);
         self.swim.plan_dial(&mut self.io, &self.members, &self.config, &id, now);
-    }
-
-    /// Suspects a new member that the sender of its claim suspects. This node has no evidence of its own.
-    fn adopt_suspicion(&mut self, sender: &NodeId, id: &NodeId, now: Now) {
-        if let Some(accusation) = self.members.accusation(id, false) {
-            self.suspect(&Accusation { accuser: sender.clone(), ..accusation }, "a peer suspects it", now);
-        }
     }
 
     /// Applies a newer claim of a known member, such as a refutation, a restart or a leave.

@@ -97,11 +97,7 @@ impl Limiter {
         let mut warned = lock(&self.warned);
         if warned.is_none_or(|at| now >= at + WARN_AGAIN) {
             *warned = Some(now);
-            tracing::warn!(
-                ?round_trip,
-                ?wait,
-                "a keeper of rate limits is too far for the wait; raise limits-wait and the balancer's timeout"
-            );
+            tracing::warn!(?round_trip, ?wait, "a keeper of rate limits is too far for the wait");
         }
     }
 
