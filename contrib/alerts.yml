@@ -88,8 +88,17 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.node_id }} expires in {{ $value | humanizeDuration }}"
           description: >-
-            Peers will then refuse the node. If renewal is automated, it is failing. Run `phalanx node renew`, copy the files
-            to the node, and run `phalanx reload` unless tls.watch is set. The node's log says if it is a CA that expires.
+            Peers will then refuse the node. If renewal is automated, it is failing. `phalanx top` at the node has the
+            command: `phalanx node renew`, or `phalanx issuer renew` for an issuer. The log says if it is a CA that expires.
+
+      - alert: PhalanxIssuerEnds
+        expr: (phalanx_issuer_expiry_timestamp_seconds > 0) - time() < 60 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The issuer at {{ $labels.node_id }} ends in {{ $value | humanizeDuration }}"
+          description: >-
+            Every certificate that it made ends with it. Run `phalanx issuer renew NAME --out DIR` at the CA, copy the files
+            to the issuer, and restart its agent.
 
       - alert: PhalanxRenewalFails
         expr: increase(phalanx_identity_failed_renewals_total[1h]) > 0

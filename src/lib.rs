@@ -222,6 +222,8 @@ pub mod stats {
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod for_command {
+    #[cfg(feature = "authority")]
+    pub use crate::driver::enrolment::settings_of_issuer;
     pub use crate::util::{human::duration, shown, utc};
     #[cfg(feature = "agent")]
     pub use crate::{driver::srv::records as dns, lb::fleet::Names};

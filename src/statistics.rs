@@ -114,6 +114,8 @@ pub struct IdentityStats {
     pub failed_renewals: u64,
     /// The time of the last successful reload.
     pub last_renewal: Option<SystemTime>,
+    /// When the issuer that this node serves ends; `None` if it serves none.
+    pub issuer_not_after: Option<SystemTime>,
     /// The revocation lists in use.
     pub revocation_lists: Vec<ListStats>,
 }

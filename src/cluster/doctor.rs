@@ -1,4 +1,4 @@
-//! Diagnoses a configuration file without starting a node. Binds the node's port briefly, but contacts no peer.
+//! Diagnoses a configuration file without starting a node. Binds the node's port briefly, and contacts only issuers.
 
 use std::{
     fs,
@@ -16,6 +16,8 @@ use crate::{
     net::reach::{self, Obstacle},
     util::{clock, shown},
 };
+#[cfg(feature = "authority")]
+use crate::{driver::enrolment::trial, identity::enrolment::contacts::Contacts};
 
 /// The most seeds checked, and the time allowed for it.
 const SEEDS_MAX: usize = 32;
@@ -52,6 +54,7 @@ impl Diagnosis {
     /// Runs the checks of [`Config::load`], `Cluster::new` and `Cluster::start` on a file and the `PHALANX_*`
     /// environment variables, continuing past the first failure.
     ///
+    /// It asks a node's issuers whether they would take its token or renew its certificate, which can take five seconds.
     /// Only a real start shows whether seeds answer, and whether another node uses the same id.
     ///
     /// # Examples
@@ -75,6 +78,13 @@ impl Diagnosis {
         if !config.enabled && is_readable {
             warnings.push("enabled = false: a start does nothing, and returns None".into());
         }
+        #[cfg(feature = "authority")]
+        if let Some(pending) = &enrolment {
+            let (key, value) = config.token_setting();
+            faults.extend(
+                trial::refusal_of_token(&pending.newcomer).map(|error| as_fault(key, &value, &error)),
+            );
+        }
         if enrolment.is_some() {
             warnings.push(
                 "the node has no valid certificate yet, and enrols with its token when it starts".into(),
@@ -95,6 +105,10 @@ impl Diagnosis {
             warnings.extend(expiry_warnings(identity));
             warnings
                 .extend(config.tls.cert.as_deref().filter(|_| identity.is_enrolled()).and_then(unrenewable));
+            #[cfg(feature = "authority")]
+            if identity.is_enrolled() {
+                add_findings_of_issuers(&config, identity, &mut faults, &mut warnings);
+            }
         }
         if config.enabled {
             faults.extend(unbindable(SocketAddr::new(config.bind_address, config.bind_port)));
@@ -130,11 +144,34 @@ fn add_faults_in_files(config: &Config, faults: &mut Vec<ConfigFault>) {
     }
 }
 
+/// Reports what an enrolled node's issuers have said, or say now.
+#[cfg(feature = "authority")]
+fn add_findings_of_issuers(
+    config: &Config,
+    identity: &Identity,
+    faults: &mut Vec<ConfigFault>,
+    warnings: &mut Vec<String>,
+) {
+    let Some(cert) = &config.tls.cert else { return };
+    let roles = Contacts::beside(cert).check_roles(config.roles).err();
+    faults.extend(roles.map(|error| as_fault("roles", "\"off\"", &error)));
+    let Some(refusal) = trial::refusal_of_certificate(identity, cert, &config.new_token_remedy()) else {
+        return;
+    };
+    let now = clock::wall_now();
+    let has_token = config.read_token().is_ok_and(|token| now < token.info().not_after);
+    if identity.not_after() < now && !has_token {
+        faults.push(as_fault("tls.cert", &cert.display().to_string(), &refusal));
+    } else {
+        warnings.push(refusal.to_string());
+    }
+}
+
 /// The expiry warnings that a running node would give.
 fn expiry_warnings(identity: &Identity) -> Vec<String> {
     let now = clock::wall_now();
     let due = identity.endings().iter().filter(|ending| ending.term.phase(now).0 != Phase::Good);
-    due.map(|ending| ending.explain(now)).collect()
+    due.map(|ending| ending.explain(identity, now)).collect()
 }
 
 /// Whether a fault is that of a token, so that the node's files are not expected to exist.

@@ -284,6 +284,22 @@ impl Cluster {
         self.driver().serve_issuer(issuer, socket)
     }
 
+    /// Whether the node's certificate was revoked, and it has enrolled again under another id or zone. Its files are
+    /// ready, but only a new handle can use them.
+    ///
+    /// Needs the feature `authority`.
+    ///
+    /// # Examples
+    /// ```
+    /// assert!(!phalanx::Cluster::new(phalanx::Config::default())?.needs_new_handle());
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    #[cfg(feature = "authority")]
+    #[must_use]
+    pub fn needs_new_handle(&self) -> bool {
+        self.driver().needs_restart()
+    }
+
     /// Replaces the certificate, trust roots and revocation lists without a restart.
     ///
     /// New handshakes use them at once, and peers that fail verification are disconnected. A trusted CA's current list

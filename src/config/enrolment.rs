@@ -40,16 +40,35 @@ impl Config {
         self
     }
 
-    pub(super) fn has_token(&self) -> bool {
+    pub(crate) fn has_token(&self) -> bool {
         self.token.is_some() || self.token_file.is_some()
     }
 
     /// The key and value under which faults of the token are reported.
-    pub(super) fn token_setting(&self) -> (&'static str, String) {
+    pub(crate) fn token_setting(&self) -> (&'static str, String) {
         match (&self.token, &self.token_file) {
             (None, Some(path)) => ("tls.token-file", crate::util::shown::path(path)),
             _ => (VARIABLE, "…".into()),
         }
+    }
+
+    #[cfg(feature = "authority")]
+    pub(crate) fn read_token(&self) -> Result<Token, Error> {
+        match (&self.token, &self.token_file) {
+            (None, Some(path)) => Token::read_file(path),
+            (text, _) => Token::parse(text.as_ref().map_or(&[], |text| text), "token"),
+        }
+    }
+
+    /// Says how a node whose certificate is of no use gets another.
+    #[cfg(feature = "authority")]
+    pub(crate) fn new_token_remedy(&self) -> String {
+        let place = match (&self.token, &self.token_file) {
+            (None, Some(path)) => format!("put it into {}", crate::util::shown::path(path)),
+            (Some(_), _) => format!("restart the node with it in {VARIABLE}"),
+            (None, None) => "restart the node with its file as tls.token-file or --token-file".into(),
+        };
+        format!("make a new token with phalanx token, and {place}")
     }
 
     /// Reads the token, if the node needs it.
@@ -58,10 +77,7 @@ impl Config {
         let now = clock::wall_now();
         let files = self.tls.files().filter(|_| self.enabled && self.identity.is_none() && self.has_token());
         let Some(files) = files.filter(|files| needs_token(&files.cert, now)) else { return Ok(None) };
-        let token = match (&self.token, &self.token_file) {
-            (None, Some(path)) => Token::read_file(path)?,
-            (text, _) => Token::parse(text.as_ref().map_or(&[], |text| text), "token")?,
-        };
+        let token = self.read_token()?;
         let (zone, newcomer) = (token.info().zone.clone(), Arc::new(Newcomer::new(token, files, now)?));
         Ok(Some(PendingEnrolment { node_id: newcomer.node_id(), zone, newcomer }))
     }

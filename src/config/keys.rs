@@ -153,13 +153,12 @@ impl ConfigField {
                 *field(config) = match text.as_str() {
                     "claims" => Sign::Claims,
                     "all" => Sign::All,
-                    _ => return Err(("there is no such setting".into(), self.remedy())),
+                    _ => return Err(("there is no such value".into(), self.remedy())),
                 };
             }
             (Self::Roles, Given::Text(text)) => {
-                let mut all = [Roles::Off, Roles::Report, Roles::Enforce].into_iter();
-                let named = all.find(|roles| roles.to_string() == text.as_str());
-                config.roles = named.ok_or_else(|| ("there is no such setting".to_owned(), self.remedy()))?;
+                config.roles = Roles::named(&text)
+                    .ok_or_else(|| ("there is no such value".to_owned(), self.remedy()))?;
             }
             (Self::Port(field), Given::Number(number)) => *field(config) = self.fit(number)?,
             (Self::Count(field), Given::Number(number)) => *field(config) = self.fit(number)?,

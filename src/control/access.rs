@@ -2,7 +2,10 @@
 //!
 //! The check precedes every handler, so that a refused order has no partial effect and never passes as "nothing to do".
 
-use super::protocol::{ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request};
+use super::{
+    protocol::{ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request},
+    roles,
+};
 use crate::{Cluster, StateType};
 
 const READ_ONLY: &str =
@@ -30,7 +33,9 @@ impl ClientAccess {
     pub(super) fn check_write(self, state_type: &str, cluster: &Cluster) -> Result<(), String> {
         match self {
             Self::Full => {
-                cluster.check_grant(&StateType::from(state_type)).map_err(|error| error.to_string())
+                cluster.check_grant(&StateType::from(state_type)).map_err(|error| error.to_string())?;
+                let is_order = [BACKENDS, DRAINS, LIMIT_RULES].contains(&state_type);
+                if is_order { roles::check_obeyed(cluster, state_type) } else { Ok(()) }
             }
             Self::ReadOnly => Err(READ_ONLY.into()),
         }

@@ -95,7 +95,7 @@ pub(super) async fn answer(
         Request::ShowLimit { key } => sent(limits::show(service, &key).await),
         Request::ResetLimit { key, rule, who } => sent(limits::reset(service, &key, rule.as_deref(), &who).await),
         Request::RemoveLimit { name, who } => sent(limits::remove(service, &name, &who)),
-        Request::Roles {} => sent(cluster.roles().map_err(Refusal::from)),
+        Request::Roles {} => sent(super::roles::status(cluster).map_err(Refusal::from)),
         Request::AdoptOrders { from } => sent(adopt_orders(cluster, &from)),
         Request::CheckWrite { state_type } => Ok(json!(WriteCheck { refusal: access.check_write(&state_type, cluster).err() })),
         Request::Export {} => apply::export(service, client).await?,

@@ -125,9 +125,10 @@ async fn apply(service: &Service, mut request: ApplyRequest) -> Result<ApplyRepo
     for (of, is_needed) in
         [(BACKENDS, !writes.is_empty()), (LIMIT_RULES, !rules.is_empty()), (usual, !report.changed)]
     {
-        match service.cluster().check_grant(&of.into()) {
-            Err(error) if is_needed && request.dry_run => report.notes.push(error.to_string()),
-            Err(error) if is_needed => return Err(error.into()),
+        let granted = service.cluster().check_grant(&of.into()).map_err(|error| error.to_string());
+        match granted.and_then(|()| super::roles::check_obeyed(service.cluster(), of)) {
+            Err(fault) if is_needed && request.dry_run => report.notes.push(fault),
+            Err(fault) if is_needed => return Err(fault.into()),
             _ => {}
         }
     }

@@ -25,6 +25,7 @@ mod answers;
 mod apply;
 mod backends;
 mod balancers;
+mod certificates;
 mod client;
 #[allow(missing_docs, reason = "docs/backend-list.md describes the declarations")]
 mod declared;
@@ -43,6 +44,7 @@ mod plan;
 #[doc(hidden)]
 pub mod protocol;
 mod refusal;
+mod roles;
 mod rows;
 mod signer;
 mod socket;

@@ -5,16 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     answers::{BalancerRow, Summary, SummaryLevel as Level},
     balancers::{self, no_backend_in},
-    sources,
+    certificates, roles, sources,
 };
 use crate::{
-    Cluster, ClusterView, NodeInfo, NodeStatus, Status,
+    Cluster, ClusterView, NodeId, NodeStatus, Status,
     lb::{BackendState, BalancerCondition, Fleet, HoldCause, external::UnusedCause, fleet::BalancerRecords},
-    util::{
-        clock,
-        shown::{self, listed},
-        utc::utc,
-    },
+    util::shown::{self, listed},
 };
 
 /// The characters of a balancer's cause.
@@ -34,7 +30,9 @@ struct Seen {
     /// The listed pools that no balancer has.
     unused_pools: BTreeSet<String>,
     troubled_sources: Vec<String>,
-    certificate: Option<(Level, String)>,
+    certificates: Vec<(Level, String)>,
+    /// The members that have roles off, while others enforce them.
+    unguarded: Vec<NodeId>,
     local: Local,
     reported: Reported,
 }
@@ -74,7 +72,8 @@ pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
     let mut seen = Seen {
         troubled_sources: sources::troubles(cluster),
         reached_through,
-        certificate: certificate(&cluster.local_node()),
+        certificates: certificates::findings(cluster),
+        unguarded: roles::unguarded(cluster),
         is_isolated: matches!(cluster.view(), ClusterView::Isolated(_)),
         nodes: nodes.map(|(id, node)| (id.to_string(), node.status, node.zone.unwrap_or_default())).collect(),
         lost_zones: zones.filter(|(_, zone)| zone.unreachable).map(|(name, _)| name).collect(),
@@ -85,16 +84,6 @@ pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
     }
     let (level, text) = seen.summary();
     Summary { level, text }
-}
-
-/// Judges this node's own certificate. Once that has expired, its peers look dead to the node.
-fn certificate(me: &NodeInfo) -> Option<(Level, String)> {
-    let (now, end) = (clock::wall_now(), me.certificate_end?);
-    if now >= end {
-        return Some((Level::Bad, "this node's certificate has expired, so no peer accepts it".into()));
-    }
-    (now >= me.renew_by?)
-        .then(|| (Level::Warn, format!("this node's certificate ends at {}: renew it", utc(end))))
 }
 
 impl Seen {
@@ -128,7 +117,7 @@ impl Seen {
         let all = self.nodes.len();
         let alive = self.nodes.iter().filter(|(_, status, _)| *status == NodeStatus::Alive).count();
         let mut line = SummaryLine::default();
-        if let Some((level, text)) = self.certificate.clone() {
+        for (level, text) in self.certificates.clone() {
             line.add(level, text);
         }
         if self.is_isolated {
@@ -148,6 +137,8 @@ impl Seen {
         line.add_named(Level::Bad, "node", "dead", nodes(NodeStatus::Dead));
         line.add_named(Level::Warn, "node", "suspected", nodes(NodeStatus::Suspect));
         self.report_indirect(&mut line);
+        let unguarded = self.unguarded.iter().map(NodeId::as_str);
+        line.add_named(Level::Bad, "node", "with roles off, which others enforce", unguarded);
         let in_state = |state| self.backends.iter().filter(move |(_, is)| *is == state).map(|(name, _)| name);
         line.add_named(Level::Bad, "backend", "down", in_state(BackendState::Down));
         line.add_named(Level::Bad, "backend", "broken", in_state(BackendState::Broken));
@@ -319,7 +310,8 @@ mod tests {
             reported: Reported::default(),
             balancers: Vec::new(),
             unused_pools: BTreeSet::new(),
-            certificate: None,
+            certificates: Vec::new(),
+            unguarded: Vec::new(),
             reached_through: BTreeMap::new(),
             nodes,
             lost_zones: lost.iter().map(ToString::to_string).collect(),

@@ -1,10 +1,7 @@
 //! Warns before and when the node's certificate or one of its CAs expires, and when a revocation list is overdue. Never
 //! stops the node: its peers close their connections themselves.
 
-use std::{
-    sync::Weak,
-    time::{Duration, SystemTime},
-};
+use std::{sync::Weak, time::Duration};
 
 use tokio::time::sleep;
 
@@ -37,7 +34,7 @@ pub(super) async fn watch(run: Weak<Running>) {
                 }
             }
             for (ending, _) in due.iter().filter(|notice| !warned.contains(notice)) {
-                warn(&driver, ending, now);
+                warn(&driver, ending, ending.explain(&identity, now));
             }
             warned = due;
         }
@@ -58,8 +55,7 @@ pub(super) async fn watch(run: Weak<Running>) {
     }
 }
 
-fn warn(driver: &Driver, ending: &Ending, now: SystemTime) {
-    let reason = ending.explain(now);
+fn warn(driver: &Driver, ending: &Ending, reason: String) {
     if ending.authority().is_some() {
         tracing::warn!(reason, "the node's certificate authority must be replaced");
     } else {

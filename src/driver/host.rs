@@ -84,6 +84,10 @@ impl TransportHost for RunHost {
                 at: clock::wall_now(),
             };
             run.remember(peer, |end| end.close = Some(close));
+            #[cfg(feature = "authority")]
+            if closed.by_peer {
+                run.note_refusal(closed.cause.number());
+            }
             run.step(|protocol, now| {
                 protocol.handle_disconnected(peer, closed.cause.code(), closed.by_peer, now);
             });
@@ -102,6 +106,10 @@ impl TransportHost for RunHost {
                 Error::Refused { code, .. } => Some(CloseCode(*code)),
                 _ => None,
             };
+            #[cfg(feature = "authority")]
+            if let Some(CloseCode(code)) = refused {
+                run.note_refusal(code);
+            }
             run.step(|protocol, now| protocol.handle_dial_failed(peer, refused, now));
         }
     }

@@ -28,10 +28,14 @@ pub(super) struct Renewals {
     taken: u64,
     pub(super) failed: u64,
     last: Option<SystemTime>,
+    /// The end of the issuer that the node serves.
+    pub(super) issuer_end: Option<SystemTime>,
     /// Cached, because finding the issuer of a long list is slow.
     lists: Vec<ListStats>,
     /// A list that revokes this node's own certificate, kept so that it is reported once.
     refused: Option<Bytes>,
+    /// The serial number of the node's certificate, if a list or an issuer has said that it is revoked.
+    revoked: Option<String>,
 }
 
 impl Renewals {
@@ -50,6 +54,18 @@ impl Settings {
     pub(super) fn set_identity(&mut self, identity: Identity) {
         self.renewals.lists = list_stats(&identity);
         self.identity = Some(identity);
+    }
+
+    pub(super) fn note_revoked(&mut self, identity: &Identity) {
+        self.renewals.revoked = Some(identity.serial().into());
+    }
+
+    /// A list that revokes this node never comes into force, so that fact is kept apart.
+    fn note_refused_lists(&mut self, refused: &Identity) {
+        let current = self.identity.clone().map(|current| current.with_lists_of(refused));
+        if let Some(revoked) = current.filter(|current| current.is_revoked(clock::wall_now())) {
+            self.note_revoked(&revoked);
+        }
     }
 }
 
@@ -74,6 +90,14 @@ impl Reloaded {
 impl Driver {
     pub(crate) fn reload_identity(&self, identity: Identity) -> Result<(), Error> {
         self.apply_identity(identity).inspect_err(|error| self.report_failed_reload(error))
+    }
+
+    /// Whether the certificate in use is known to be revoked.
+    #[cfg(any(feature = "authority", feature = "control"))]
+    pub(crate) fn is_revoked(&self) -> bool {
+        let settings = lock(&self.settings);
+        let in_use = settings.identity.as_ref().map(Identity::serial);
+        in_use.is_some() && in_use == settings.renewals.revoked.as_deref()
     }
 
     /// Validates a new identity and puts it in use.
@@ -129,7 +153,9 @@ impl Driver {
             Some(current) => new.clone().with_lists_of(current),
             None => new.clone(),
         };
-        identity.check_usable(policy, clock::wall_now())?;
+        identity
+            .check_usable(policy, clock::wall_now())
+            .inspect_err(|_| settings.note_refused_lists(&identity))?;
         let closed = self.run().map_or(Ok(0), |run| run.reload(&identity, policy))?;
         settings.given = Some(match &settings.given {
             Some(given) => new.with_lists_of(given),
@@ -144,7 +170,7 @@ impl Driver {
     pub(super) fn renewal_stats(&self, now: SystemTime) -> IdentityStats {
         let settings = lock(&self.settings);
         let end = settings.identity.as_ref().map(Identity::not_after);
-        let Renewals { taken, failed, last, lists, .. } = &settings.renewals;
+        let Renewals { taken, failed, last, lists, issuer_end, .. } = &settings.renewals;
         IdentityStats {
             not_after: end,
             renew_by: settings.identity.as_ref().map(Identity::renew_by),
@@ -153,6 +179,7 @@ impl Driver {
             renewals: *taken,
             failed_renewals: *failed,
             last_renewal: *last,
+            issuer_not_after: *issuer_end,
             revocation_lists: lists.iter().map(|list| list.at(now)).collect(),
         }
     }
@@ -161,6 +188,8 @@ impl Driver {
         lock(&self.settings).renewals.failed += 1;
         tracing::warn!(error = %OneLine(&error), "identity reload failed; keeping the old identity");
         self.publish_own(EventKind::IdentityReloadFailed, EventData::Reason(error.to_string()));
+        #[cfg(feature = "authority")]
+        self.enrolment.wake();
     }
 
     pub(super) fn learn(&self, shown: Vec<CertificateDer<'static>>) {
@@ -213,7 +242,10 @@ impl Driver {
                     (ListVerdict::News, None)
                 }
                 // The list revokes this node. All peers will refuse it, so report why.
-                Err(error) => (ListVerdict::Known, Some(error)),
+                Err(error) => {
+                    settings.note_refused_lists(&identity);
+                    (ListVerdict::Known, Some(error))
+                }
             },
         };
         let is_new = settings.renewals.refused.as_ref() != Some(&list.bytes);

@@ -11,7 +11,7 @@
 //! 4. `settings`
 //! 5. `Running::core`
 //! 6. The transport's locks; the maps of subscribers, watchers, providers and channels; `Threads`
-//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `contacts`, `last_seen`,
+//! 7. Leaves: the readers' queues, `lifecycle`, `setup`, `off`, `tables`, `peers`, `enrolment`, `last_seen`,
 //!    `transitions`, `keeper` and the other fields of `Running`
 
 mod advertise;
@@ -22,7 +22,7 @@ pub(crate) mod core_clock;
 mod crypto;
 mod direct;
 #[cfg(feature = "authority")]
-mod enrolment;
+pub(crate) mod enrolment;
 mod events;
 mod explain;
 mod fallback;
@@ -125,6 +125,9 @@ use crate::{
     util::{clock, sync::lock},
 };
 
+/// The type in which nodes with roles on publish their setting.
+#[cfg(feature = "control")]
+pub(crate) const ROLES_TYPE: &str = proto::role_rules::SETTING_TYPE;
 /// How long `start` waits for a seed to answer.
 const FIRST_ROUND: Duration = Duration::from_secs(2);
 const READ_MAX: Duration = Duration::from_secs(10);
@@ -162,9 +165,8 @@ pub(crate) struct Driver {
     /// The version clock, which also ticks while the node is stopped.
     versions: Lamport,
     made: SystemTime,
-    /// The issuers and seeds that an enrolled node has learnt.
     #[cfg(feature = "authority")]
-    contacts: Mutex<crate::identity::enrolment::contacts::Contacts>,
+    enrolment: enrolment::EnrolmentState,
     #[cfg(feature = "metrics")]
     reported: Mutex<report::Reported>,
 }
@@ -256,7 +258,7 @@ impl Driver {
             versions: Lamport::default(),
             made: clock::wall_now(),
             #[cfg(feature = "authority")]
-            contacts: Mutex::default(),
+            enrolment: enrolment::EnrolmentState::default(),
             #[cfg(feature = "metrics")]
             reported: Mutex::default(),
         }))
@@ -327,7 +329,7 @@ impl Driver {
         self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
         run.spawn(certificate_expiry::watch(Arc::downgrade(&run)));
         #[cfg(feature = "authority")]
-        run.spawn(enrolment::renew_in_time(Arc::downgrade(self)));
+        self.watch_enrolment(&run, saved.summary.epoch == 0);
         #[cfg(feature = "metrics")]
         run.spawn(report::report_periodically(Arc::downgrade(self)));
         self.providers.offer_if(|_| true);

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     net::SocketAddr,
     sync::{Arc, atomic::Ordering::SeqCst},
+    time::Duration,
 };
 
 use crate::{
@@ -62,8 +63,9 @@ impl Setup {
     /// Makes paths absolute, since a daemonising program may change its directory.
     pub(super) fn new(mut config: Config, checked: Checked) -> Self {
         config.zone.clone_from(&checked.zone);
-        let Config { seeds_file, state_dir, tls, .. } = &mut config;
-        let paths = [seeds_file, state_dir, &mut tls.ca, &mut tls.cert, &mut tls.key, &mut tls.crl];
+        let Config { seeds_file, state_dir, token_file, tls, .. } = &mut config;
+        let paths =
+            [seeds_file, state_dir, token_file, &mut tls.ca, &mut tls.cert, &mut tls.key, &mut tls.crl];
         for path in paths.into_iter().flatten() {
             if let Ok(absolute) = std::path::absolute(&*path) {
                 *path = absolute;
@@ -80,6 +82,10 @@ impl Driver {
 
     pub(super) fn setup(&self) -> Arc<Setup> {
         Arc::clone(&read(&self.setup))
+    }
+
+    pub(crate) fn dead_node_reclaim(&self) -> Duration {
+        self.setup().config.dead_node_reclaim
     }
 
     pub(crate) fn update_config(self: &Arc<Self>, config: Config) -> Result<Updated, Error> {
@@ -116,6 +122,8 @@ impl Driver {
         for change in &changes {
             tracing::info!(change = %OneLine(change), "a setting has changed");
         }
+        #[cfg(feature = "authority")]
+        self.enrolment.wake(); // there may be a new token
         Ok(Updated { changes })
     }
 

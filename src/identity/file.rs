@@ -21,7 +21,7 @@ pub(super) const PEM_LEN_MAX: u64 = 1 << 20;
 pub(super) const CRL_LEN_MAX: u64 = 16 << 20;
 
 /// An error about the certificate, key or list labelled `what`.
-pub(super) fn fault(what: impl Into<String>, fault: impl Into<String>, remedy: impl Into<String>) -> Error {
+pub(crate) fn fault(what: impl Into<String>, fault: impl Into<String>, remedy: impl Into<String>) -> Error {
     Error::Identity { what: what.into(), fault: fault.into(), remedy: remedy.into(), source: None }
 }
 

@@ -13,7 +13,7 @@ mod device;
 #[cfg(feature = "authority")]
 pub(crate) mod enrolment;
 pub(crate) mod examine;
-mod file;
+pub(crate) mod file;
 mod in_force;
 mod key;
 mod marks;
@@ -573,6 +573,11 @@ impl Identity {
             })?;
         }
         Ok(())
+    }
+
+    /// Whether one of its own lists revokes the certificate, or an authority above it.
+    pub(crate) fn is_revoked(&self, now: SystemTime) -> bool {
+        Trust::new(self, Policy::default()).is_ok_and(|trust| trust.has_revoked(self.chain(), now))
     }
 
     /// Names the authority at which the chain breaks off.

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::{
-    CHAIN_MAX,
+    CHAIN_MAX, Identity,
     x509::{self, Facts},
 };
 
@@ -72,8 +72,8 @@ impl Ending {
         self.authority.as_deref()
     }
 
-    /// The text of the expiry warning.
-    pub(crate) fn explain(&self, now: SystemTime) -> String {
+    /// The text of the expiry warning for a node.
+    pub(crate) fn explain(&self, identity: &Identity, now: SystemTime) -> String {
         let end = x509::written(self.term.end);
         let when = match self.term.end.duration_since(now).map(|left| left.as_secs() / 60) {
             Ok(minutes @ 120..) => format!("ends at {end}, in {} hours", minutes / 60),
@@ -81,12 +81,54 @@ impl Ending {
             Err(_) => format!("expired at {end}"),
         };
         match &self.authority {
-            None => format!("the certificate {when}, and peers refuse it from then on: renew it"),
+            None => format!("the certificate {when}, and peers refuse it from then on: {}", identity.cure()),
+            Some(name) if identity.ending_issuer().is_some() && self.term.end == identity.not_after() => {
+                format!(
+                    "the certificate authority {name} {when}, and with it this certificate: {}",
+                    identity.cure()
+                )
+            }
             Some(name) => format!(
                 "the certificate authority {name} {when}, and with it every certificate that it issued: renew it, or \
                  move to another authority"
             ),
         }
+    }
+}
+
+/// The yearly step for an issuer, which also renews the certificate of its agent.
+pub(super) fn issuer_cure(name: &str) -> String {
+    format!(
+        "run phalanx issuer renew {name} --out DIR at the CA, copy the files to the issuer, and restart it"
+    )
+}
+
+impl Identity {
+    /// Says how the node gets its next certificate.
+    pub(crate) fn cure(&self) -> String {
+        if let Some(issuer) = self.ending_issuer() {
+            return issuer_cure(&issuer);
+        }
+        if self.is_enrolled() {
+            return "an issuer must renew it, and the log says why none has".into();
+        }
+        let Some(node) = self.node_id() else { return "renew it".into() };
+        if let Some(issuer) = node.as_str().strip_prefix("issuer-") {
+            return issuer_cure(issuer);
+        }
+        let life = self.own.not_after.duration_since(self.own.not_before).unwrap_or_default();
+        // The authority shortens a lifetime by chance, and that must not add up over the years.
+        let days = life.as_secs() / DAY.as_secs();
+        let days = [90, 400].into_iter().find(|usual| days <= *usual).unwrap_or(days);
+        format!("renew it, with phalanx's own CA by phalanx node renew {node} --days {days} --out DIR")
+    }
+
+    /// The name of the node's issuer, if the certificate ends with it.
+    fn ending_issuer(&self) -> Option<String> {
+        let issuer = self.chain().get(1).filter(|_| self.is_enrolled())?;
+        let uri = x509::only_uri(issuer).ok()?;
+        let (_, name) = uri.split_once("/issuer/")?;
+        (x509::facts(issuer).ok()?.not_after <= self.own.not_after).then(|| name.escape_debug().to_string())
     }
 }
 

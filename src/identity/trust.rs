@@ -160,6 +160,12 @@ impl Trust {
         self.issuers.iter().any(|trusted| crl::is_part_of(issuer, *trusted))
     }
 
+    /// Whether a list revokes a certificate of `chain`, be it expired or not.
+    pub(crate) fn has_revoked(&self, chain: &[CertificateDer<'_>], now: SystemTime) -> bool {
+        let path = self.validate(chain, Role::Signer, x509::unix_time(now), None);
+        path.is_err_and(|rejection| rejection.kind == RejectionKind::Revoked)
+    }
+
     /// Validates `chain`, leaf first, for `role` at `now`.
     pub(crate) fn judge(
         &self,

@@ -143,6 +143,11 @@ impl Reporter {
                 identity.renew_by,
             ),
             (
+                "phalanx_issuer_expiry_timestamp_seconds",
+                "Expiry of the issuer that the node serves, or 0.",
+                identity.issuer_not_after,
+            ),
+            (
                 "phalanx_identity_last_renewal_timestamp_seconds",
                 "Time of the last identity reload, or 0.",
                 identity.last_renewal,

@@ -120,6 +120,12 @@ impl Closed {
     }
 }
 
+/// Whether the number of a close says that a certificate was refused, by TLS or after the handshake.
+#[cfg(feature = "authority")]
+pub(crate) fn is_of_certificate(number: u64) -> bool {
+    number == CloseCode::NO_LONGER_TRUSTED.0 || matches!(CloseCause::of_quic(number), CloseCause::Tls(_))
+}
+
 /// The code as QUIC's variable-length integer; all of ours fit.
 pub(crate) fn varint(code: CloseCode) -> VarInt {
     VarInt::from_u64(code.0).unwrap_or(VarInt::MAX)

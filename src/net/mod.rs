@@ -13,7 +13,7 @@
 
 mod budget;
 mod client_hello;
-mod close;
+pub(crate) mod close;
 mod conn;
 mod datagram;
 mod direct;

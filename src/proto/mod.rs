@@ -33,7 +33,7 @@ mod push_pull;
 mod reconfigure;
 mod records;
 pub(crate) mod revocation_lists;
-mod role_rules;
+pub(crate) mod role_rules;
 pub(crate) mod snapshot;
 pub(crate) mod store;
 mod sync_state;

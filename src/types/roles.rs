@@ -27,6 +27,12 @@ pub enum Roles {
     Enforce,
 }
 
+impl Roles {
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        [Self::Off, Self::Report, Self::Enforce].into_iter().find(|roles| roles.to_string() == name)
+    }
+}
+
 impl fmt::Display for Roles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
@@ -35,6 +41,14 @@ impl fmt::Display for Roles {
             Self::Enforce => "enforce",
         })
     }
+}
+
+/// The settings `roles` and `guard-types` of an issuer's node, which a new host takes.
+#[cfg(feature = "authority")]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FleetRoles {
+    pub(crate) mode: Roles,
+    pub(crate) guard_types: BTreeSet<String>,
 }
 
 /// The roles in a cluster, as one node knows them. [`Cluster::roles`](crate::Cluster::roles) returns it.

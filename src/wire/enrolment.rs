@@ -5,6 +5,8 @@ use std::{net::SocketAddr, time::Duration};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::types::roles::FleetRoles;
+
 pub(crate) const ALPN: &[u8] = b"phalanx-enrol/1";
 /// Ten times a signing request with an RSA key of 4,096 bits.
 pub(crate) const REQUEST_LEN_MAX: usize = 16 * 1024;
@@ -18,6 +20,17 @@ pub(crate) const REQUEST: Duration = Duration::from_secs(5);
 pub(crate) struct EnrolRequest {
     /// A signing request (PKCS #10) in DER. Empty in a renewal, whose key the handshake has proved.
     pub(crate) csr: Bytes,
+    /// The client only wants to know whether it would be refused, so the issuer logs nothing. The answer's chain
+    /// then lacks the client's certificate.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_trial: bool,
+}
+
+impl EnrolRequest {
+    /// A request that uses up no token, since it has no key.
+    pub(crate) fn trial() -> Self {
+        Self { csr: Bytes::new(), is_trial: true }
+    }
 }
 
 /// A certificate, or the reason why there is none. All certificates and lists are in DER.
@@ -33,18 +46,34 @@ pub(crate) struct EnrolAnswer {
     /// Only for a token. The client keeps the roots that its token pins.
     pub(crate) roots: Vec<Bytes>,
     pub(crate) lists: Vec<Bytes>,
+    /// Only for a token, and only if the issuer's node has roles on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) roles: Option<FleetRoles>,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::codec::{decode, encode};
+    use crate::{
+        Roles,
+        wire::codec::{decode, encode},
+    };
 
     #[test]
     fn the_bytes_of_version_1_stay() {
-        assert_eq!(encode(&EnrolRequest { csr: "r".into() }), b"\x91\xc4\x01r");
+        assert_eq!(encode(&EnrolRequest { csr: "r".into(), is_trial: false }), b"\x91\xc4\x01r");
         let refusal = EnrolAnswer { reason: "no".into(), is_final: true, ..EnrolAnswer::default() };
         assert_eq!(encode(&refusal), b"\x96\x90\xa2no\xc3\x90\x90\x90");
-        assert_eq!(decode::<EnrolRequest>(b"\x92\xc4\x01r\xa5later").unwrap().csr, "r");
+        assert_eq!(decode::<EnrolAnswer>(b"\x96\x90\xa2no\xc3\x90\x90\x90").unwrap(), refusal);
+        assert!(!decode::<EnrolRequest>(b"\x91\xc4\x01r").unwrap().is_trial);
+    }
+
+    #[test]
+    fn new_elements_come_last_where_every_reader_skips_them() {
+        assert_eq!(encode(&EnrolRequest::trial()), b"\x92\xc4\x00\xc3");
+        assert_eq!(decode::<EnrolRequest>(b"\x93\xc4\x01r\xc2\xa5later").unwrap().csr, "r");
+        let roles = FleetRoles { mode: Roles::Enforce, ..FleetRoles::default() };
+        let answer = EnrolAnswer { roles: Some(roles), ..EnrolAnswer::default() };
+        assert_eq!(encode(&answer), b"\x97\x90\xa0\xc2\x90\x90\x90\x92\xa7enforce\x90");
     }
 }

@@ -7,7 +7,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use phalanx::{Cluster, Config, Identity};
+use phalanx::{Cluster, Config};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, SanType};
 use rustls::pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 use serde_json::Value;
@@ -49,11 +49,6 @@ impl Desk {
         let Outcome { code, out, err } = self.run_line(&format!("{arguments} --json"));
         assert_eq!((code, err.as_str()), (Some(0), ""), "{arguments}\n{out}");
         one_object(&out)
-    }
-
-    fn identity(&self, node: &str) -> Identity {
-        let file = |name: &str| self.path(node).join(name);
-        Identity::from_pem_files(file("ca.pem"), file("cert.pem"), file("key.pem")).unwrap()
     }
 
     /// A node that uses the files in `node/`.

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use phalanx::{Cluster, Config, Identity};
+use phalanx::{Cluster, Config};
 
 use crate::support::{
     agents::{Agent, Desk},
@@ -22,11 +22,6 @@ async fn office(settings: &str) -> (Desk, Agent) {
     desk.line("ca init edge", 0);
     let issuer = desk.issuer("fra", &[], settings).await;
     (desk, issuer)
-}
-
-fn identity(desk: &Desk, dir: &str) -> Identity {
-    let [ca, cert, key] = ["ca", "cert", "key"].map(|name| desk.path(&format!("{dir}/{name}.pem")));
-    Identity::from_pem_files(ca, cert, key).unwrap()
 }
 
 fn assert_openssl_accepts(desk: &Desk, dir: &str) {
@@ -133,9 +128,9 @@ async fn a_program_enrols_and_renews_by_the_same_setting() {
     let node = Cluster::new(Config::load(desk.path("lb.toml")).unwrap()).unwrap();
     assert!(!desk.path("state").exists(), "nothing is written before the start");
     node.start().await.unwrap();
-    let first = identity(&desk, "state/tls");
+    let first = desk.identity("state/tls");
     assert_eq!(first.node_id(), Some(node.node_id()));
-    until("it renews its file", || identity(&desk, "state/tls").not_after() > first.not_after()).await;
+    until("it renews its file", || desk.identity("state/tls").not_after() > first.not_after()).await;
     assert_eq!(desk.status(&issuer, &[node.node_id().as_str()]), ["alive"]);
     node.stop().await.unwrap();
 
@@ -156,7 +151,7 @@ async fn fifty_hosts_enrol_at_once_from_one_group_token() {
         let ran = outcome(&child.wait_with_output().unwrap());
         assert_eq!(ran.code, Some(0), "{}", ran.err);
     }
-    let ids: BTreeSet<_> = hosts.iter().map(|host| identity(&desk, host).node_id().unwrap()).collect();
+    let ids: BTreeSet<_> = hosts.iter().map(|host| desk.identity(host).node_id().unwrap()).collect();
     assert_eq!(ids.len(), 50);
     assert!(desk.line("enrol --token-file token --out one-more", 3).contains("used up"));
     if require("openssl", "version") {
@@ -173,7 +168,10 @@ async fn a_revoked_id_stays_out_through_renewals_and_restarts_until_it_has_a_new
     desk.line("node revoke lb-2", 0);
     desk.publish_at(&issuer);
     until("it is shut out", || !is_in(&peer) && !is_in(&issuer)).await;
-    until("its renewal is refused", || desk.log("lb-2").contains("it was revoked (says the issuer")).await;
+    until("its renewal is refused", || {
+        desk.log("lb-2").contains("it was revoked, and the node cannot enrol")
+    })
+    .await;
 
     // The peer has the list only from gossip, and now nobody can send it again.
     issuer.kill();
@@ -181,7 +179,7 @@ async fn a_revoked_id_stays_out_through_renewals_and_restarts_until_it_has_a_new
     bad.kill();
     issuer = desk.start_in("fra", &[], &issuer.address).await;
     peer = desk.start_in("lb-1", &[], &peer.address).await;
-    until("its certificate expires", || SystemTime::now() > identity(&desk, "lb-2").not_after()).await;
+    until("its certificate expires", || SystemTime::now() > desk.identity("lb-2").not_after()).await;
     let ran = outcome(&desk.agent_in("lb-2", &[], "127.0.0.1:0").output().unwrap());
     assert!(ran.code == Some(3) && ran.err.contains("it was revoked"), "{}", ran.err);
 
@@ -215,9 +213,9 @@ async fn a_node_that_was_off_past_its_expiry_returns_through_an_issuer_that_is_y
     until("the node saves the new address", || issuers() == 2).await;
     node.kill();
     first.kill();
-    until("its certificate expires", || SystemTime::now() > identity(&desk, "lb-1").not_after()).await;
+    until("its certificate expires", || SystemTime::now() > desk.identity("lb-1").not_after()).await;
     let _node = desk.start_in("lb-1", &[], "127.0.0.1:0").await;
-    assert!(identity(&desk, "lb-1").not_after() > SystemTime::now() + Duration::from_secs(29 * 86_400));
+    assert!(desk.identity("lb-1").not_after() > SystemTime::now() + Duration::from_secs(29 * 86_400));
     until("it is back", || desk.status(&second, &["lb-1"]) == ["alive"]).await;
 }
 

@@ -85,7 +85,7 @@ async fn only_a_rule_with_debt_charges_a_cost_above_what_is_left() {
         }
         let shown = desk.ok(&agent, &["limits", "show", &format!("{domain}/x-user=ann"), "--json"]);
         let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
-        assert_eq!(shown["rules"][0]["used"], used, "{shown}");
+        assert_eq!(shown["rules"][0]["usage"]["used"], used, "{shown}");
     }
     assert!(desk.ok(&agent, &["export"]).contains("debt = true"));
     assert!(desk.fails(&agent, &["limits", "set", "free", "*", "unlimited", "--debt"], 2).contains("--debt"));

@@ -2,6 +2,8 @@
 
 use std::{fs, io::Write as _, process::Command};
 
+use phalanx::Identity;
+
 use crate::support::{
     agents::{Agent, Desk},
     ports::reserved_udp_port,
@@ -66,6 +68,32 @@ impl Desk {
     pub(crate) fn publish_at(&self, agent: &Agent) {
         self.line(&format!("crl publish --out {}/crl.pem", agent.name), 0);
         self.ok(agent, &["reload"]);
+    }
+
+    /// Adds lines to the table `[cluster]` of the agent in the directory `name`.
+    pub(crate) fn add_settings(&self, name: &str, lines: &str) {
+        let file = format!("{name}/agent.toml");
+        self.write(&file, self.read(&file).replace("[cluster]\n", &format!("[cluster]\n{lines}\n")));
+    }
+
+    /// Configures a host in the directory `name`, which enrols with the token in the file `token`.
+    pub(crate) fn joiner(&self, name: &str, token: &str) {
+        fs::create_dir_all(self.path(name)).unwrap();
+        let settings = format!(
+            "[cluster]\nenabled = true\nstate-dir = 'state'\ntls.token-file = '../{token}'\n[agent]\n"
+        );
+        self.write(&format!("{name}/agent.toml"), settings);
+    }
+
+    pub(crate) fn summary(&self, agent: &Agent) -> String {
+        let answer = agent.connect().ask(&serde_json::json!({ "command": "members" }));
+        answer["summary"]["text"].as_str().unwrap_or_else(|| panic!("{}", self.log(&agent.name))).into()
+    }
+
+    /// The identity in the directory `dir`.
+    pub(crate) fn identity(&self, dir: &str) -> Identity {
+        let [ca, cert, key] = ["ca", "cert", "key"].map(|name| self.path(&format!("{dir}/{name}.pem")));
+        Identity::from_pem_files(ca, cert, key).unwrap()
     }
 
     pub(crate) fn counter(&self, agent: &Agent, part: &str, name: &str) -> u64 {

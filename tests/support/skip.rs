@@ -44,3 +44,15 @@ pub(crate) fn find(program: &str) -> Option<PathBuf> {
     }
     found
 }
+
+/// The library that gives a process another wall clock. Skips the test if it is missing.
+pub(crate) fn faketime() -> Option<PathBuf> {
+    let folders = std::fs::read_dir("/usr/lib").into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut libraries =
+        folders.chain(["/usr/lib".into()]).map(|folder| folder.join("faketime/libfaketimeMT.so.1"));
+    let library = libraries.find(|library| library.exists());
+    if library.is_none() {
+        skip("libfaketime is not installed");
+    }
+    library
+}

@@ -17,3 +17,4 @@ mod sources;
 #[path = "../support/mod.rs"]
 mod support;
 mod vault;
+mod years;

@@ -119,6 +119,9 @@ fn run(options: Cli, name: &str) -> Result<ExitCode, Failure> {
             authority::publish(&home.dir, &out, with_issuers)
         }
         CliCommand::Issuer(IssuerCommand::Create(new)) => issuer::create(&new),
+        CliCommand::Issuer(IssuerCommand::Renew { name, out, days, home }) => {
+            issuer::renew(&home.dir, &name, &out, days)
+        }
         CliCommand::Issuer(IssuerCommand::List { home }) => issuer::list(&home.dir),
         CliCommand::Issuer(IssuerCommand::Revoke { what, revoking }) => issuer::revoke(&revoking, &what),
         CliCommand::Token(options) => token::run(&options),

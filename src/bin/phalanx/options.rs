@@ -337,6 +337,22 @@ pub(crate) enum IssuerCommand {
         after_help = "Example:\n  phalanx issuer create fra --address issuer.example:7947 --out issuer-fra"
     )]
     Create(NewIssuer),
+    /// Create an issuer's successor, with the same address and grants, and a new certificate for its agent
+    ///
+    /// Copy the files over those at the issuer's host, and restart its agent. Nodes move to it when they renew.
+    #[command(after_help = "Example:\n  phalanx issuer renew fra --out issuer-fra")]
+    Renew {
+        /// The issuer's name
+        name: String,
+        /// The directory for the files: a new one, or the issuer's own. An agent.toml there stays as it is
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+        /// Validity in days
+        #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..=3_650))]
+        days: u32,
+        #[command(flatten)]
+        home: Home,
+    },
     /// List the issuers with address, expiry and status
     List {
         #[command(flatten)]
@@ -346,7 +362,7 @@ pub(crate) enum IssuerCommand {
     ///
     /// To retire an issuer and keep its nodes, stop it first, and wait until they have renewed at another.
     Revoke {
-        /// Its name, which covers its predecessors too, or its serial number
+        /// Its serial number, or its name if no predecessor or successor shares that
         #[arg(value_name = "NAME|SERIAL")]
         what: String,
         #[command(flatten)]

@@ -76,6 +76,10 @@ impl Report {
         self
     }
 
+    pub(crate) fn next_if(self, applies: bool, next: &str) -> Self {
+        if applies { self.next(next) } else { self }
+    }
+
     /// Sets the command's product, so that redirecting the output yields a file with nothing else.
     pub(crate) fn product(mut self, product: String) -> Self {
         self.product = Some(product);

@@ -159,7 +159,7 @@ fn what_a_file_holds_wrongly_is_told_with_its_line() {
         ),
         (
             "sign = \"some\"",
-            "sign = \"some\": there is no such setting (line 2); use \"claims\" or \"all\", or leave it out and set sign-types",
+            "sign = \"some\": there is no such value (line 2); use \"claims\" or \"all\", or leave it out and set sign-types",
         ),
         (
             "sign = true",

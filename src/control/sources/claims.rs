@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    Cluster, NodeId, Options, Roles, StateType,
+    Cluster, NodeId, Options, Roles, RolesStatus, StateType,
     control::{
         Service,
         answers::{SourceList, SourceRow, SourceState},
@@ -102,7 +102,7 @@ impl SourceSeat {
             return rivals.is_empty();
         }
         // Any member can write a claim, but only one with the grant can act on it.
-        let may_write = |roles: &crate::RolesStatus, node: &NodeId| {
+        let may_write = |roles: &RolesStatus, node: &NodeId| {
             roles.members.get(node).is_some_and(|member| member.grants.may_write(BACKENDS))
         };
         cluster.roles().is_ok_and(|roles| !rivals.iter().any(|rival| may_write(&roles, &rival.node_id)))
@@ -141,4 +141,16 @@ pub(in crate::control) fn troubles(cluster: &Cluster) -> Vec<String> {
         best.entry(row.source).or_insert(row.why);
     }
     best.into_iter().filter(|(_, why)| !why.is_empty()).map(|(name, _)| name).collect()
+}
+
+/// The names of the sources that only nodes without the grants run.
+pub(in crate::control) fn without_grant(cluster: &Cluster, roles: &RolesStatus) -> BTreeSet<String> {
+    let mut names = running(cluster);
+    for row in rows(cluster, None) {
+        let grants = roles.members.get(&row.node_id).map(|member| &member.grants);
+        if grants.is_some_and(|grants| grants.may_write(BACKENDS) && grants.may_write(DRAINS)) {
+            names.remove(&row.source);
+        }
+    }
+    names
 }

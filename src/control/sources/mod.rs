@@ -5,7 +5,7 @@
 mod claims;
 mod follower;
 
-pub(super) use self::claims::{list, running, troubles};
+pub(super) use self::claims::{list, running, troubles, without_grant};
 pub use self::{claims::SourceSeat, follower::SourceFollower};
 use crate::lb::Order;
 

@@ -43,7 +43,7 @@ pub(super) fn inputs() -> Vec<Vec<u8>> {
         ..EnrolAnswer::default()
     };
     vec![
-        encode(&EnrolRequest { csr: csr.into() }),
+        encode(&EnrolRequest { csr: csr.into(), is_trial: false }),
         encode(&EnrolRequest::default()),
         encode(&granted),
         b"phalanx-token-1.lMQAxACQkA.00000000\n".into(),

@@ -10,11 +10,12 @@ use bytes::Bytes;
 use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
 
+use super::notice::{self, AwaitedHosts};
 use crate::{
-    Error, Issuer, NodeStatus,
+    Error, Issuer, NodeStatus, Roles,
     driver::{Driver, running::Running},
     identity::{
-        InForce,
+        InForce, Trust,
         enrolment::{
             decision::{Denied, Granted},
             uses::TokenUses,
@@ -22,7 +23,7 @@ use crate::{
     },
     net::enrolment::port::IssuerPort,
     proto::Protocol,
-    types::error::OneLine,
+    types::{error::OneLine, roles::FleetRoles},
     util::{clock, log_backoff::Faults, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
@@ -38,6 +39,7 @@ struct Issuing {
     uses: TokenUses,
     in_force: InForce,
     run: Weak<Running>,
+    awaited: Arc<AwaitedHosts>,
     /// The log's back-off, by whether the refusal was final.
     refusals: Mutex<Faults<bool>>,
 }
@@ -61,15 +63,28 @@ impl Driver {
             return Err(unfit("its node has no revocation list".into(), "set tls.crl"));
         }
         let key = issuer.server_key(credentials.identity.roots())?;
-        let remedy = "use the authority's current ca.pem, or make a new issuer: phalanx issuer create";
-        issuer.check_usable(&credentials.trust, now).map_err(|fault| unfit(fault, remedy))?;
+        let name = &issuer.info().name;
+        let remedy = format!(
+            "use the authority's current ca.pem, or run there: phalanx issuer renew {name} --out DIR"
+        );
+        issuer.check_usable(&credentials.trust, now).map_err(|fault| unfit(fault, &remedy))?;
         let uses = TokenUses::open(&dir.join("tokens"), now)?;
         let port = {
             let _context = run.runtime.enter();
             IssuerPort::new(socket, key, in_force.clone())?
         };
-        let issuing =
-            Issuing { issuer, uses, in_force, run: Arc::downgrade(&run), refusals: Mutex::default() };
+        lock(&self.settings).renewals.issuer_end = Some(issuer.info().not_after);
+        self.enrolment.doubt(); // it may have been revoked while it was off
+        let awaited = Arc::<AwaitedHosts>::default();
+        run.spawn(notice::announce(Arc::downgrade(&run), issuer.info().clone(), Arc::clone(&awaited)));
+        let issuing = Issuing {
+            issuer,
+            uses,
+            in_force,
+            run: Arc::downgrade(&run),
+            awaited,
+            refusals: Mutex::default(),
+        };
         let mut synced = run.synced();
         run.spawn(async move {
             drop(timeout(SYNC_WAIT, synced.wait_for(Option::is_some)).await.map(drop));
@@ -89,14 +104,9 @@ impl Issuing {
         request: &EnrolRequest,
     ) -> EnrolAnswer {
         let credentials = Arc::clone(&self.in_force.get());
-        let Granted { chain, node, token } = match self.issuer.decide(
-            &credentials.trust,
-            &self.uses,
-            (chain, &request.csr),
-            clock::wall_now(),
-        ) {
+        let Granted { chain, node, token } = match self.decide(&credentials.trust, chain, request) {
             Ok(granted) => granted,
-            Err(denied) => return self.refuse(remote, denied),
+            Err(denied) => return self.refuse(remote, request, denied),
         };
         let bytes =
             |ders: &[CertificateDer<'_>]| ders.iter().map(|der| Bytes::copy_from_slice(der)).collect();
@@ -105,22 +115,50 @@ impl Issuing {
             tracing::info!(%node, token_serial, %remote, "a token has enrolled a node");
             answer.roots = bytes(credentials.identity.roots());
             answer.lists = credentials.identity.lists().into_iter().map(|list| list.der).collect();
+            answer.roles = self.roles();
+            self.awaited.add(node, chain);
+        } else if request.is_trial {
+            answer.chain.remove(0); // no certificate leaves without a line in the log
         } else {
             tracing::info!(%node, %remote, "a node's certificate was renewed");
         }
         answer
     }
 
-    fn refuse(&self, remote: SocketAddr, denied: Denied) -> EnrolAnswer {
+    fn decide(
+        &self,
+        trust: &Trust,
+        chain: &[CertificateDer<'static>],
+        request: &EnrolRequest,
+    ) -> Result<Granted, Denied> {
+        // The list that says so is not in force here, so the decision would not notice it.
+        if self.driver().is_some_and(|driver| driver.is_revoked()) {
+            return Err(Denied::Failed("that issuer is revoked".into()));
+        }
+        self.issuer.decide(trust, &self.uses, (chain, &request.csr), clock::wall_now())
+    }
+
+    fn refuse(&self, remote: SocketAddr, request: &EnrolRequest, denied: Denied) -> EnrolAnswer {
         let (is_final, reason) = match denied {
             Denied::Final(reason) => (true, reason),
             Denied::Failed(reason) => (false, reason),
         };
-        let due = lock(&self.refusals).note(is_final, clock::monotonic());
+        let due =
+            if request.is_trial { None } else { lock(&self.refusals).note(is_final, clock::monotonic()) };
         if let Some(times) = due {
             tracing::warn!(times, %remote, reason = %OneLine(&reason), "the issuer has refused a token or certificate");
         }
         EnrolAnswer { reason, is_final, ..EnrolAnswer::default() }
+    }
+
+    fn driver(&self) -> Option<Arc<Driver>> {
+        self.run.upgrade()?.driver()
+    }
+
+    fn roles(&self) -> Option<FleetRoles> {
+        let setup = self.driver()?.setup();
+        let guard_types = setup.config.guard_types.iter().cloned().collect();
+        (setup.config.roles != Roles::Off).then_some(FleetRoles { mode: setup.config.roles, guard_types })
     }
 
     fn seeds(&self) -> Vec<SocketAddr> {

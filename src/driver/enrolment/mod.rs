@@ -1,19 +1,34 @@
-//! Gets a node's certificate from issuers: the first one with a token, and then each renewal. `issuing` is the other side.
+//! Gets a node's first certificate from an issuer, with a token.
+//!
+//! `renewal` gets the later ones, and `trial` asks for `doctor`. `issuing` is the other side, and `notice` tells the
+//! cluster what needs an operator there.
 
 mod issuing;
+pub(crate) mod notice;
+mod renewal;
+pub(crate) mod trial;
 
 use std::{
+    collections::BTreeSet,
     path::Path,
-    sync::{Arc, Weak},
-    time::{Duration, SystemTime},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
 };
 
-use tokio::{runtime, sync::oneshot, task::spawn_blocking, time::sleep};
+use tokio::{
+    runtime,
+    sync::{Notify, oneshot},
+    task::spawn_blocking,
+    time::sleep,
+};
 
 use crate::{
-    Error, EventData, EventKind, Identity, NodeStatus, Token,
+    Error, Identity, NodeStatus, Token,
     config::Seed,
-    driver::{Driver, seeds::SeedOrigin},
+    driver::{Driver, running::Running, seeds::SeedOrigin},
     identity::{
         FilePaths, Policy,
         enrolment::{
@@ -22,9 +37,13 @@ use crate::{
             newcomer::{Enrolment, NEW_TOKEN, Newcomer, enrolled_by},
         },
     },
-    net::enrolment::client::{Miss, ask},
+    net::{
+        close,
+        enrolment::client::{Miss, ask},
+    },
+    proto::Protocol,
     types::error::OneLine,
-    util::{clock, log_backoff::Repeats, sync::lock},
+    util::{clock, shown::listed, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -32,12 +51,47 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(9);
 /// The mean pause after the first failed attempt. It doubles for each further one.
 const PAUSE: Duration = Duration::from_millis(500);
-/// The longest pause between attempts to renew. Shorter certificates get at least six attempts in their last third.
-const PAUSE_MAX: Duration = Duration::from_secs(600);
-/// The longest time between checks: the wall clock may jump, and a reload changes the certificate.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The most issuers taken from members' tags, so that they leave room for the saved ones.
 const TAGGED_MAX: usize = 8;
+
+/// A handle's knowledge of its issuers and their answers.
+#[derive(Default)]
+pub(super) struct EnrolmentState {
+    contacts: Mutex<Contacts>,
+    /// A renewed identity whose certificate is in use, but not in its file.
+    unsaved: Mutex<Option<Identity>>,
+    /// The reason why the last attempt to get or save a certificate failed.
+    fault: Mutex<Option<String>>,
+    /// The files have a new certificate that only a new handle can use, since it has another id or zone.
+    needs_restart: AtomicBool,
+    /// The issuers are to be asked whether the certificate is revoked.
+    is_doubted: AtomicBool,
+    news: Arc<Notify>,
+}
+
+impl EnrolmentState {
+    /// Has the certificate looked at now, and not at the next interval.
+    pub(super) fn wake(&self) {
+        self.news.notify_one();
+    }
+
+    fn doubt(&self) {
+        if !self.is_doubted.swap(true, SeqCst) {
+            self.wake();
+        }
+    }
+}
+
+impl Running {
+    /// Takes note of the number with which a connection was refused or closed. A peer's word is only a reason to ask.
+    pub(super) fn note_refusal(&self, number: u64) {
+        if close::is_of_certificate(number)
+            && let Some(driver) = self.driver()
+        {
+            driver.enrolment.doubt();
+        }
+    }
+}
 
 impl Token {
     /// Gets a certificate from an issuer, and writes `ca.pem`, `cert.pem`, `key.pem`, `crl.pem` and `cert.contacts` into
@@ -57,24 +111,38 @@ impl Token {
             ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.as_ref().join(name));
         let (token, files) = (self.clone(), FilePaths { ca, cert, key, crl: Some(crl) });
         apart(move || async move {
-            match enrolled_by(&token, &files, clock::wall_now()) {
-                Some(identity) => Ok(identity),
-                None => enrol(&Newcomer::new(token, files, clock::wall_now())?, Policy::default()).await,
+            if let Some(identity) = enrolled_by(&token, &files, clock::wall_now()) {
+                return Ok(identity);
             }
+            let newcomer = Newcomer::new(token, files, clock::wall_now())?;
+            enrol(&newcomer, newcomer.issuers(), Policy::default()).await
         })
         .await
     }
 }
 
-async fn enrol(newcomer: &Newcomer, policy: Policy) -> Result<Identity, Error> {
-    let (applicant, request) = (Arc::new(newcomer.applicant()), EnrolRequest { csr: newcomer.request()? });
-    let complete = |EnrolAnswer { chain, roots, lists, seeds, .. }: &EnrolAnswer| {
-        newcomer.complete(&Enrolment { chain, roots, lists, seeds }, policy, clock::wall_now())
+/// The settings that a host takes from its issuer, as lines for its table `[cluster]`. `cert` is its certificate's file.
+#[must_use]
+pub fn settings_of_issuer(cert: &Path) -> String {
+    let Some(roles) = Contacts::beside(cert).roles else { return String::new() };
+    let mut lines = vec![format!("roles = \"{}\"\n", roles.mode)];
+    if !roles.guard_types.is_empty() {
+        lines.push(format!("guard-types = {}\n", toml::Value::from(Vec::from_iter(roles.guard_types))));
+    }
+    lines.concat()
+}
+
+async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Result<Identity, Error> {
+    let applicant = Arc::new(newcomer.applicant());
+    let request = EnrolRequest { csr: newcomer.request()?, is_trial: false };
+    let complete = |EnrolAnswer { chain, roots, lists, seeds, roles, .. }: &EnrolAnswer| {
+        let answer = Enrolment { chain, roots, lists, seeds, roles: roles.as_ref() };
+        newcomer.complete(&answer, policy, clock::wall_now())
     };
     let (made, begun) = (newcomer.store_key()?, clock::monotonic());
     let (mut may_be_recorded, mut pause) = (false, PAUSE);
     loop {
-        let misses = match ask(&applicant, newcomer.issuers(), &request, complete).await {
+        let misses = match ask(&applicant, issuers, &request, complete).await {
             Ok(identity) => return Ok(identity),
             Err(misses) => misses,
         };
@@ -94,82 +162,86 @@ async fn enrol(newcomer: &Newcomer, policy: Policy) -> Result<Identity, Error> {
 }
 
 impl Driver {
-    /// Before a start: enrols if the node has no certificate, and renews one that has expired.
+    /// Before a start: enrols if the node has no certificate, and replaces one that is of no use.
     pub(super) async fn get_certificate(self: &Arc<Self>) -> Result<(), Error> {
-        let (setup, policy) = (self.setup(), lock(&self.settings).policy);
+        let setup = self.setup();
+        let policy = lock(&self.settings).policy;
         if let (None, Some(pending)) = (self.identity(), &setup.checked.enrolment) {
             let newcomer = Arc::clone(&pending.newcomer);
-            let identity = apart(move || async move { enrol(&newcomer, policy).await }).await?;
+            let identity =
+                apart(move || async move { enrol(&newcomer, newcomer.issuers(), policy).await }).await?;
             tracing::info!(%identity, "the node has enrolled");
             let mut settings = lock(&self.settings);
             settings.given = Some(identity.clone());
             settings.set_identity(identity);
         }
-        let Some(identity) = self.identity().filter(Identity::is_enrolled) else { return Ok(()) };
+        let Some(identity) = self.identity() else { return Ok(()) };
         if let Some(cert) = setup.config.tls.cert.clone() {
-            let saved = spawn_blocking(move || Contacts::beside(&cert)).await;
-            *lock(&self.contacts) = saved.unwrap_or_default();
+            let saved = spawn_blocking(move || Contacts::beside(&cert)).await.unwrap_or_default();
+            saved.check_roles(setup.config.roles)?;
+            *lock(&self.enrolment.contacts) = saved;
         }
-        // With less left, it would expire during the start.
-        if identity.not_after() < clock::wall_now() + Duration::from_secs(1) {
-            self.renew_at_issuer().await?;
+        if !self.can_replace(&identity) {
+            return Ok(());
+        }
+        if identity.is_revoked(clock::wall_now()) {
+            lock(&self.settings).note_revoked(&identity);
+        }
+        if self.why_useless(&identity).is_some() {
+            self.replace_certificate().await?;
         }
         Ok(())
+    }
+
+    /// Starts the tasks of an enrolled node.
+    pub(super) fn watch_enrolment(self: &Arc<Self>, run: &Arc<Running>, is_first_run: bool) {
+        let identity = self.identity();
+        if identity.as_ref().is_some_and(|identity| self.can_replace(identity)) {
+            self.enrolment.doubt(); // it may have been revoked while it was off, or come from a revoked issuer
+        }
+        run.spawn(renewal::keep_certified(Arc::downgrade(self), Arc::clone(&self.enrolment.news)));
+        if is_first_run && identity.is_some_and(|identity| identity.is_enrolled()) {
+            run.spawn(warn_of_new_zone(Arc::downgrade(run)));
+        }
+    }
+
+    /// Whether the node gets its next certificate by itself.
+    fn can_replace(&self, identity: &Identity) -> bool {
+        identity.is_enrolled() || self.setup().config.has_token()
+    }
+
+    /// The reason why the node cannot get or save its next certificate.
+    #[cfg(feature = "control")]
+    pub(crate) fn renewal_fault(&self) -> Option<String> {
+        lock(&self.enrolment.fault).clone()
+    }
+
+    /// Whether the node has enrolled again under another id or zone, which needs a new handle.
+    pub(crate) fn needs_restart(&self) -> bool {
+        self.enrolment.needs_restart.load(SeqCst)
     }
 
     /// The members that the node's issuer has named, if the configuration has no seeds.
     pub(super) fn seeds_of_issuer(&self) -> Vec<SeedOrigin> {
         let config = &self.setup().config;
         let is_wanted = config.seeds.is_empty() && config.seeds_file.is_none();
-        let seeds = if is_wanted { lock(&self.contacts).seeds.clone() } else { Vec::new() };
+        let seeds = if is_wanted { lock(&self.enrolment.contacts).seeds.clone() } else { Vec::new() };
         seeds.into_iter().map(|seed| SeedOrigin::Seed(Seed::Address(seed))).collect()
-    }
-
-    /// Asks each known issuer once, until one renews the certificate.
-    async fn renew_at_issuer(self: &Arc<Self>) -> Result<(), Error> {
-        let Some(identity) = self.identity() else { return Ok(()) };
-        let driver = Arc::clone(self);
-        apart(move || async move {
-            let (applicant, issuers) = (Arc::new(identity.applicant()), driver.learn_contacts(&[]).issuers);
-            let renewed =
-                ask(&applicant, &issuers, &EnrolRequest::default(), |answer| driver.take_renewal(answer))
-                    .await;
-            let what = format!("certificate of {}", driver.node_id);
-            renewed.map_err(|misses| failure(what, misses, "enrol again with a new token: phalanx enrol"))
-        })
-        .await
-    }
-
-    /// Saves a renewed certificate and puts it in use. Blocks on the disk.
-    fn take_renewal(&self, answer: &EnrolAnswer) -> Result<(), Error> {
-        let (given, policy) = {
-            let settings = lock(&self.settings);
-            (settings.given.clone().ok_or(Error::NotRunning)?, settings.policy)
-        };
-        let renewed = given.with_chain(&answer.chain)?;
-        // With the lists in the files alone, as the next start will have them.
-        renewed.check_usable(policy, clock::wall_now())?;
-        self.apply_identity(renewed.clone())?;
-        let tls = &self.setup().config.tls;
-        let others = [&tls.ca, &tls.key, &tls.crl].map(Option::as_deref);
-        if let Some(Err(error)) = tls.cert.as_ref().map(|cert| renewed.write_chain(cert, others)) {
-            tracing::warn!(error = %OneLine(&error), "the renewed certificate cannot be saved");
-            self.note_failed_renewal(&error);
-        }
-        self.learn_contacts(&answer.seeds);
-        Ok(())
     }
 
     /// Adds the issuers among the members, and new `seeds`, to the contacts. Saves and returns them. Blocks on the disk.
     fn learn_contacts(&self, seeds: &[std::net::SocketAddr]) -> Contacts {
-        let members = self.read(crate::proto::Protocol::nodes).unwrap_or_default().into_values();
-        let tagged =
-            members.filter(|it| it.status == NodeStatus::Alive).filter_map(|mut it| it.tags.remove(TAG));
-        let (own, old) = (self.identity().and_then(|it| it.issuer_address()), lock(&self.contacts).clone());
-        let issuers = own.into_iter().chain(tagged.take(TAGGED_MAX)).chain(old.issuers.clone());
+        let mut members: Vec<_> = self.read(Protocol::nodes).unwrap_or_default().into_values().collect();
+        // To a node that is shut out, all members look dead.
+        members.retain(|member| member.status != NodeStatus::Left && member.node_id != self.node_id);
+        members.sort_by_key(|member| member.status != NodeStatus::Alive);
+        let tagged = members.into_iter().filter_map(|mut member| member.tags.remove(TAG)).take(TAGGED_MAX);
+        let own = self.identity().and_then(|identity| identity.issuer()).map(|issuer| issuer.address);
+        let old = lock(&self.enrolment.contacts).clone();
+        let issuers = own.into_iter().chain(tagged).chain(old.issuers.clone());
         let new = Contacts::new(issuers, if seeds.is_empty() { &old.seeds } else { seeds }.iter().copied());
         if new != old {
-            lock(&self.contacts).clone_from(&new);
+            lock(&self.enrolment.contacts).clone_from(&new);
             if let Some(Err(error)) = self.setup().config.tls.cert.as_ref().map(|cert| new.write_beside(cert))
             {
                 tracing::debug!(error = %OneLine(&error), "the addresses of issuers cannot be saved");
@@ -177,40 +249,24 @@ impl Driver {
         }
         new
     }
-
-    fn note_failed_renewal(&self, error: &Error) {
-        lock(&self.settings).renewals.failed += 1;
-        self.publish_own(EventKind::IdentityReloadFailed, EventData::Reason(error.to_string()));
-    }
 }
 
-/// Renews an enrolled node's certificate when it is due, and tries again until that succeeds.
-pub(super) async fn renew_in_time(driver: Weak<Driver>) {
-    #[expect(clippy::cast_possible_truncation, reason = "any bits will do")]
-    let chance = || clock::entropy() as u16;
-    let (mut drawn, mut received, mut pause, mut repeats) =
-        (chance(), None::<SystemTime>, PAUSE, Repeats::default());
-    loop {
-        let Some(driver) = driver.upgrade() else { return };
-        let mut wait = CHECK_INTERVAL;
-        if let Some(identity) = driver.identity().filter(Identity::is_enrolled) {
-            if let Ok(left) = identity.renewal_time(received, drawn).duration_since(clock::wall_now()) {
-                wait = wait.min(left).min(identity.lifetime() / 4).max(Duration::from_millis(10));
-                let driver = Arc::clone(&driver);
-                let _ = spawn_blocking(move || driver.learn_contacts(&[])).await; // fails only if the runtime ends
-            } else if let Err(error) = driver.renew_at_issuer().await {
-                driver.note_failed_renewal(&error);
-                if let Some(times) = repeats.note(clock::monotonic()) {
-                    tracing::warn!(times, error = %OneLine(&error), "no issuer has renewed the certificate");
-                }
-                (wait, pause) =
-                    (jittered(pause), (pause * 2).min((identity.lifetime() / 20).clamp(PAUSE, PAUSE_MAX)));
-            } else {
-                (drawn, received, pause, wait) = (chance(), Some(clock::wall_now()), PAUSE, PAUSE);
-            }
-        }
-        drop(driver); // do not keep it alive while waiting
-        sleep(wait).await;
+/// Warns if no other member has the zone that the node's token pins. It is then a new zone, or a mistyped one.
+async fn warn_of_new_zone(run: Weak<Running>) {
+    let Some(mut synced) = run.upgrade().map(|run| run.synced()) else { return };
+    if synced.wait_for(Option::is_some).await.is_err() {
+        return;
+    }
+    let Some(driver) = run.upgrade().and_then(|run| run.driver()) else { return };
+    let Some(zone) = driver.identity().and_then(|identity| identity.zone().map(str::to_owned)) else {
+        return;
+    };
+    let mut members = driver.read(Protocol::nodes).unwrap_or_default();
+    members.remove(&driver.node_id);
+    let zones: BTreeSet<_> = members.into_values().filter_map(|member| member.zone).collect();
+    if !zones.is_empty() && !zones.contains(&zone) {
+        let others = listed(&zones);
+        tracing::warn!(zone, others, "no other member has the zone of this node's token");
     }
 }
 

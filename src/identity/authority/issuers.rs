@@ -134,8 +134,12 @@ impl Authority {
 
     fn describe_issuer(&self, record: &OtherRecord) -> Option<IssuerInfo> {
         let (info, facts) = IssuerInfo::read(&record.der).ok()?;
-        let under_old_root = self.previous.as_ref().is_some_and(|old| old.is_named(&facts.issuer));
+        let under_old_root = self.is_under_old_root(&facts);
         Some(IssuerInfo { standing: self.standing_of(&facts), under_old_root, ..info })
+    }
+
+    fn is_under_old_root(&self, certificate: &Facts) -> bool {
+        self.previous.as_ref().is_some_and(|old| old.is_named(&certificate.issuer))
     }
 
     /// Revokes an issuer by its serial number, and with it every certificate that it made. To retire an issuer without
@@ -248,7 +252,8 @@ impl Authority {
     pub fn tokens(&self) -> Vec<TokenInfo> {
         let describe = |record: &OtherRecord| {
             let (info, facts) = TokenInfo::read(&record.der).ok()?;
-            Some(TokenInfo { standing: self.standing_of(&facts), ..info })
+            let under_old_root = self.is_under_old_root(&facts);
+            Some(TokenInfo { standing: self.standing_of(&facts), under_old_root, ..info })
         };
         let records = self.ledger().others(TOKENS);
         let mut tokens: Vec<_> = records.iter().filter_map(describe).collect();

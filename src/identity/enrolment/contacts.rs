@@ -1,5 +1,6 @@
 //! The addresses that an enrolled node saves beside its certificate: issuers to renew at, and members to join through.
-//! They need no trust, since whoever answers there must authenticate itself.
+//! They need no trust, since whoever answers there must authenticate itself. Until the node has started, the file also
+//! has the roles of its issuer.
 
 use std::{
     fmt::Write as _,
@@ -9,8 +10,9 @@ use std::{
 
 use super::issuer::address_fault;
 use crate::{
-    Error,
-    identity::file::{self, PEM_LEN_MAX},
+    Error, Roles,
+    identity::file::{self, PEM_LEN_MAX, fault},
+    types::roles::FleetRoles,
 };
 
 /// The most addresses of each kind. Members can advertise any, and each costs a dial while no issuer answers.
@@ -21,6 +23,7 @@ pub(crate) struct Contacts {
     /// `HOST:PORT`, in the order in which they are tried.
     pub(crate) issuers: Vec<String>,
     pub(crate) seeds: Vec<SocketAddr>,
+    pub(crate) roles: Option<FleetRoles>,
 }
 
 impl Contacts {
@@ -31,7 +34,7 @@ impl Contacts {
     ) -> Self {
         let issuers = issuers.into_iter().filter(|address| address_fault(address).is_none());
         let seeds = seeds.into_iter().filter(|seed| !seed.ip().is_unspecified() && seed.port() != 0);
-        Self { issuers: first_distinct(issuers), seeds: first_distinct(seeds) }
+        Self { issuers: first_distinct(issuers), seeds: first_distinct(seeds), roles: None }
     }
 
     /// Reads those beside a certificate file. Without them, a node still knows the issuer of its certificate.
@@ -39,15 +42,34 @@ impl Contacts {
         let bytes = file::read(&path_beside(cert), "contacts", PEM_LEN_MAX).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);
         let of = |kind| text.lines().filter_map(move |line| line.trim().strip_prefix(kind)).map(str::trim);
-        Self::new(of("issuer ").map(Into::into), of("seed ").filter_map(|seed| seed.parse().ok()))
+        let addresses =
+            Self::new(of("issuer ").map(Into::into), of("seed ").filter_map(|seed| seed.parse().ok()));
+        let mode = of("roles ").find_map(Roles::named);
+        let guard_types = of("guard-type ").map(Into::into).collect();
+        Self { roles: mode.map(|mode| FleetRoles { mode, guard_types }), ..addresses }
+    }
+
+    /// Refuses the first start of a node with roles off, if its issuer enforces them.
+    pub(crate) fn check_roles(&self, own: Roles) -> Result<(), Error> {
+        if own != Roles::Off || self.roles.as_ref().is_none_or(|fleet| fleet.mode != Roles::Enforce) {
+            return Ok(());
+        }
+        let text = "its cluster enforces roles, and this node would obey any member";
+        Err(fault("new node", text, "set roles = \"enforce\" under [cluster], and start it again"))
     }
 
     pub(crate) fn write_beside(&self, cert: &Path) -> Result<(), Error> {
         let mut text =
             "# phalanx writes this file: where the node renews, and where it joins if it has no seeds.\n"
                 .to_owned();
-        let issuers = self.issuers.iter().map(|address| format!("issuer {address}"));
-        for line in issuers.chain(self.seeds.iter().map(|address| format!("seed {address}"))) {
+        let mut lines: Vec<_> = self.issuers.iter().map(|address| format!("issuer {address}")).collect();
+        lines.extend(self.seeds.iter().map(|address| format!("seed {address}")));
+        if let Some(FleetRoles { mode, guard_types }) = &self.roles {
+            lines.push(format!("roles {mode}"));
+            let names = guard_types.iter().filter(|name| !name.contains(char::is_control));
+            lines.extend(names.map(|name| format!("guard-type {name}")));
+        }
+        for line in lines {
             let _ = writeln!(text, "{line}"); // writing to a `String` cannot fail
         }
         file::write(&path_beside(cert), "contacts", text.into(), false)

@@ -25,6 +25,11 @@ use crate::{
     },
 };
 
+/// The reason for refusing a revoked token or certificate. Clients of all versions act on these words.
+pub(crate) const REVOKED: &str = "it was revoked";
+/// Begins the reason for refusing a signing request. An issuer checks that last, so the token itself is good.
+pub(crate) const FAULTY_REQUEST: &str = "its signing request is faulty";
+
 /// A new certificate.
 pub(crate) struct Granted {
     pub(crate) chain: Vec<CertificateDer<'static>>,
@@ -93,7 +98,7 @@ impl Issuer {
     ) -> Result<Granted, Denied> {
         let path = trust.validate(chain, Role::Signer, unix_time(now), None).map_err(|rejection| {
             Denied::Final(if rejection.kind == RejectionKind::Revoked {
-                "it was revoked".into()
+                REVOKED.into()
             } else {
                 rejection.reason
             })
@@ -152,8 +157,7 @@ impl Issuer {
         csr: &[u8],
         now: SystemTime,
     ) -> Result<Granted, Denied> {
-        let key =
-            key_of(csr).map_err(|text| Denied::Final(format!("its signing request is faulty: {text}")))?;
+        let key = key_of(csr).map_err(|text| Denied::Final(format!("{FAULTY_REQUEST}: {text}")))?;
         let node = token.node_for(key.der_bytes());
         let enrolled = Enrolled { node: node.as_str(), token: &token.serial, since: seconds(token.since) };
         let name =

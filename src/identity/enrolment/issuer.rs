@@ -27,6 +27,7 @@ use crate::{
         marks::{Enrolled, SubjectMarks},
         pem,
         spiffe::SpiffeName,
+        term::issuer_cure,
         x509::{self, Facts},
     },
     util::human::is_mistyped_ip,
@@ -39,6 +40,8 @@ const LIFETIME: Duration = DAY.saturating_mul(30);
 /// Certificates count in seconds, and a renewal has a third of the lifetime for its retries.
 const LIFETIME_MIN: Duration = Duration::from_secs(6);
 const GRACE: Duration = DAY.saturating_mul(30);
+/// An issuer's end is announced for this long: 30 days to replace it, and 30 in which its nodes renew at the successor.
+const NOTICE: Duration = DAY.saturating_mul(60);
 
 /// An intermediate authority, with which a running node enrols and renews others: see
 /// [`Cluster::serve_issuer`](crate::Cluster::serve_issuer). [`Authority::create_issuer`](crate::Authority::create_issuer)
@@ -95,6 +98,29 @@ pub struct IssuerInfo {
 }
 
 impl IssuerInfo {
+    /// The warning, with its cure, if the issuer ends within 60 days of `now`.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, Validity};
+    /// let issuer = Authority::generate("edge")?.create_issuer("fra", "issuer.example:7947", Validity::days(20))?;
+    /// assert!(issuer.info().warning(std::time::SystemTime::now()).is_some());
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    #[must_use]
+    pub fn warning(&self, now: SystemTime) -> Option<String> {
+        if now + NOTICE < self.not_after {
+            return None;
+        }
+        let ends = if now > self.not_after { "ended" } else { "ends" };
+        let end = x509::written(self.not_after);
+        let cure = issuer_cure(&self.name);
+        Some(format!(
+            "the issuer {} {ends} at {end}, and with it every certificate that it made: {cure}",
+            self.name
+        ))
+    }
+
     /// Reads an issuer's certificate, without verifying it.
     pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
         let facts = x509::facts(der)?;

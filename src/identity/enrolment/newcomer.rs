@@ -30,6 +30,7 @@ use crate::{
         trust::Policy,
         x509::{self, Facts},
     },
+    types::roles::FleetRoles,
 };
 
 pub(crate) const NEW_TOKEN: &str = "make a new token: phalanx token";
@@ -47,6 +48,17 @@ pub(crate) struct Enrolment<'a> {
     pub(crate) roots: &'a [Bytes],
     pub(crate) lists: &'a [Bytes],
     pub(crate) seeds: &'a [SocketAddr],
+    pub(crate) roles: Option<&'a FleetRoles>,
+}
+
+/// The state of the certificate that a host has already.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OldCertificate {
+    /// It may be in use.
+    Unjudged,
+    /// The running node has let it expire.
+    Expired,
+    Revoked,
 }
 
 /// The files and directories that `store_key` has made, innermost first.
@@ -89,8 +101,17 @@ fn held(cert: &Path) -> Result<Option<(CertificateDer<'static>, Facts)>, Error> 
 }
 
 impl Newcomer {
-    /// Checks that the token may write these files, and chooses the key.
     pub(crate) fn new(token: Token, files: FilePaths, now: SystemTime) -> Result<Self, Error> {
+        Self::replacing(OldCertificate::Unjudged, token, files, now)
+    }
+
+    /// Checks that the token may write these files, and chooses the key.
+    pub(crate) fn replacing(
+        old: OldCertificate,
+        token: Token,
+        files: FilePaths,
+        now: SystemTime,
+    ) -> Result<Self, Error> {
         token.info().check_unexpired(now).map_err(|text| fault("token", text, NEW_TOKEN))?;
         if !files.are_distinct() {
             let remedy = "name a file each as tls.ca, tls.cert, tls.key and tls.crl";
@@ -103,8 +124,14 @@ impl Newcomer {
         let key = match &held {
             // The issuer has recorded that key for this token.
             Some((_, facts)) if is_same_token(facts) => read_key(&files.key)?,
+            // A node of a group keeps its id only with its key.
+            Some((_, facts)) if old == OldCertificate::Expired && is_of_its_group(&token, facts) => {
+                read_key(&files.key)?
+            }
             Some((der, facts)) => {
-                check_replaceable(&token, der, facts, &files.cert, now)?;
+                if old != OldCertificate::Revoked || !is_of_its_group(&token, facts) {
+                    check_replaceable(&token, der, facts, &files.cert, now)?;
+                }
                 // The old key may be the reason why the node was revoked.
                 pending_key(&files.key)?.filter(|key| key.der_bytes() != facts.key)
             }
@@ -191,7 +218,13 @@ impl Newcomer {
                 false,
             )?;
         }
-        Contacts::new(self.token.addresses.clone(), answer.seeds.iter().copied()).write_beside(cert)?;
+        let addresses = Contacts::new(self.token.addresses.clone(), answer.seeds.iter().copied());
+        Contacts { roles: answer.roles.cloned(), ..addresses }.write_beside(cert)?;
+        if held(cert)?.is_some_and(|(_, facts)| facts.key != self.key.der_bytes()) {
+            // After a crash, a certificate beside another key would fail every start. Without one, the node enrols.
+            fs::remove_file(cert)
+                .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
+        }
         file::write(key, "private key", self.key.serialize_pem().into(), true)?;
         file::write(cert, "certificate", pem::certificates_pem(identity.chain()), false)?;
         let _ = fs::remove_file(pending_path(key)); // a copy that is left is ignored
@@ -245,6 +278,12 @@ fn existing_roots(token: &Token, ca: &Path) -> Result<Option<Vec<CertificateDer<
         token.info().cluster
     );
     Err(fault("token", text, "use a token of this host's cluster, or a new directory"))
+}
+
+/// Whether a group token is for the group of a certificate's node.
+fn is_of_its_group(token: &Token, facts: &Facts) -> bool {
+    let node = token.info().node_for(&facts.key);
+    token.info().is_group && facts.marks.enrolled().is_some_and(|it| it.node == node.as_str())
 }
 
 /// Refuses to overwrite a valid certificate of another node.

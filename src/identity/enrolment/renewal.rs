@@ -22,6 +22,11 @@ use crate::{
     },
 };
 
+/// The end of the issuer that has signed a chain, without verifying it.
+pub(crate) fn issuers_end(chain: &[Bytes]) -> Option<SystemTime> {
+    Some(x509::facts(&CertificateDer::from(&chain.get(1)?[..])).ok()?.not_after)
+}
+
 impl Identity {
     /// The time to renew: between half and two thirds of the certificate's validity, as `chance` picks. A certificate that
     /// ends with its issuer is counted from `received`, or it would be renewed without pause.
@@ -35,9 +40,9 @@ impl Identity {
         self.own.not_after.duration_since(self.own.not_before).unwrap_or_default()
     }
 
-    /// The address of the issuer that signed the certificate.
-    pub(crate) fn issuer_address(&self) -> Option<String> {
-        Some(IssuerInfo::read(self.chain().get(1)?).ok()?.0.address)
+    /// The issuer that signed the certificate.
+    pub(crate) fn issuer(&self) -> Option<IssuerInfo> {
+        Some(IssuerInfo::read(self.chain().get(1)?).ok()?.0)
     }
 
     pub(crate) fn applicant(&self) -> Applicant {

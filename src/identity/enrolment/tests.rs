@@ -104,7 +104,7 @@ impl Office {
         let member = self.member();
         let (roots, lists) =
             (bytes(member.roots()), member.lists().into_iter().map(|list| list.der).collect::<Vec<_>>());
-        let answer = Enrolment { chain: &chain, roots: &roots, lists: &lists, seeds: &[] };
+        let answer = Enrolment { chain: &chain, roots: &roots, lists: &lists, seeds: &[], roles: None };
         Ok(newcomer.complete(&answer, Policy::default(), wall_now()).unwrap())
     }
 

@@ -99,8 +99,10 @@ pub struct TokenInfo {
     pub standing: Standing,
     /// The grants of its nodes.
     pub grants: Grants,
-    /// The serial number of the only issuer that takes it.
-    pub(in crate::identity) issuer: Option<String>,
+    /// The serial number of the only issuer that takes it; `None` for a group.
+    pub issuer: Option<String>,
+    /// Whether the root that signed it is the one that a rotation is about to drop. It then knows no issuer of the new root.
+    pub under_old_root: bool,
 }
 
 /// The terms for [`Authority::create_token`](crate::Authority::create_token). By default a token lasts an hour.
@@ -280,6 +282,7 @@ impl TokenInfo {
                 standing: Standing::Valid,
                 grants: facts.grants.clone(),
                 issuer,
+                under_old_root: false,
             })
         };
         Ok((read().ok_or("its certificate is not that of a token")?, facts))

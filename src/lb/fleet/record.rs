@@ -4,7 +4,10 @@
 //! These are a record, and not the answer to a query. So a command tests an order without a question, every summary line
 //! has them without waiting, and they outlast an agent whose balancer goes on serving.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,9 +15,12 @@ use super::{Fleet, gate::Exclusion};
 use crate::lb::external::{BalancerStatus, Unused, UnusedCause};
 use crate::lb::steering::{BackendCounts, SeatState, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::has_tables};
-use crate::{Cluster, NodeInfo, StateType, Value};
+use crate::{Cluster, NodeInfo, Options, StateType, SyncableState, Value, util::clock};
 
 pub(super) const TYPE: &str = "lb-balancers";
+/// The bounds of the time after which an unchanged record is written again.
+const REFRESH_MIN: Duration = Duration::from_secs(5);
+const REFRESH_MAX: Duration = Duration::from_secs(3_600);
 const KEY: &str = "all";
 /// With more exceptions, a command asks the node. Each change sends the whole record to all nodes.
 const EXCEPTIONS_MAX: usize = 1_000;
@@ -104,7 +110,7 @@ impl Fleet {
     pub(crate) fn share_record(&self, cluster: &Cluster) {
         let of = StateType::per_node(TYPE);
         let mut own = self.record(cluster);
-        let stored = cluster.get(&of, KEY).map(|record| record.value.decode::<BalancerRecord>().ok());
+        let stored = cluster.get(&of, KEY);
         if !has_tables(&cluster.local_node().tags) && own.balancers.is_empty() && own.save_fault.is_none() {
             if stored.is_some() {
                 let _ = cluster.remove(&of, KEY);
@@ -115,8 +121,16 @@ impl Fleet {
             own.exceptions = None;
             own.lacks.clear();
         }
-        if stored.flatten().as_ref() != Some(&own) {
-            let _ = cluster.broadcast(&of, KEY, &own);
+        // The record lasts for as long as a dead node is remembered, and expires soon after.
+        let remembered = cluster.driver().dead_node_reclaim();
+        let refresh = remembered.clamp(REFRESH_MIN, REFRESH_MAX);
+        let is_fresh = |record: &SyncableState| {
+            clock::wall_now().duration_since(record.timestamp).is_ok_and(|age| age < refresh)
+        };
+        let stored = stored.filter(is_fresh).and_then(|record| record.value.decode::<BalancerRecord>().ok());
+        if stored.as_ref() != Some(&own) {
+            let options = Options { ttl: Some(remembered.saturating_add(2 * refresh)), urgent: false };
+            let _ = cluster.broadcast_with(&of, KEY, &own, options);
         }
     }
 

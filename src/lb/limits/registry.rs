@@ -101,7 +101,7 @@ impl SeatRegistry {
         if stored == Some(record) && self.due.is_some_and(|due| now < due) {
             return;
         }
-        let ttl = driver.config().dead_node_reclaim.saturating_add(2 * REFRESH);
+        let ttl = driver.dead_node_reclaim().saturating_add(2 * REFRESH);
         let written = Value::encode(&record).and_then(|value| {
             let options = Options { ttl: Some(ttl), urgent: true };
             driver.command(|core, now| core.broadcast(&seat_type(), KEY, value, options, now)).transpose()

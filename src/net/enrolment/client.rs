@@ -1,5 +1,4 @@
-//! Asks issuers for a certificate. Dials them a moment apart, so that a dead one costs little, and asks one at a time,
-//! so that a token is spent only once.
+//! Asks issuers for a certificate: one at a time with a token, which must be spent only once, and all at once otherwise.
 
 use std::{
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -16,14 +15,17 @@ use rustls::{
 use tokio::{
     net::lookup_host,
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 
 use crate::{
     Error,
-    identity::{Role, enrolment::issuer_check::Applicant},
+    identity::{
+        Role,
+        enrolment::{decision::REVOKED, issuer_check::Applicant},
+    },
     net::tls::{self, HandshakeSide},
-    util::{shown::one_line, sync::lock},
+    util::{clock, shown::one_line, sync::lock},
     wire::{
         codec,
         enrolment::{ALPN, ANSWER_LEN_MAX, EnrolAnswer, EnrolRequest, REQUEST},
@@ -53,7 +55,58 @@ pub(crate) enum Miss {
     Unusable(Error),
 }
 
-/// Asks each issuer once, until `take` accepts a certificate. `Err` has each address with its reason.
+impl Miss {
+    pub(crate) fn is_revocation(&self) -> bool {
+        matches!(self, Self::Refused(reason) if reason == REVOKED)
+    }
+}
+
+/// The answers of several issuers, each with its address.
+#[derive(Debug, Default)]
+pub(crate) struct Round {
+    pub(crate) granted: Vec<(String, EnrolAnswer)>,
+    pub(crate) misses: Vec<(String, Miss)>,
+}
+
+impl Round {
+    /// One issuer's word is enough, since the others may lack the list.
+    pub(crate) fn says_revoked(&self) -> bool {
+        self.misses.iter().any(|(_, miss)| miss.is_revocation())
+    }
+}
+
+/// Asks all issuers at once. After the first certificate or revocation, the others have `patience` to answer.
+pub(crate) async fn ask_all(
+    applicant: &Arc<Applicant>,
+    issuers: &[String],
+    request: &EnrolRequest,
+    patience: Duration,
+) -> Round {
+    let mut asking = JoinSet::new();
+    for address in issuers.iter().cloned() {
+        let applicant = Arc::clone(applicant);
+        let request = request.clone();
+        asking.spawn(async move {
+            let answer = async { ask_once(dial_in_time(applicant, &address).await?, &request).await }.await;
+            (address, answer)
+        });
+    }
+    let mut round = Round::default();
+    let mut deadline: Instant = clock::monotonic() + 2 * (HANDSHAKE + REQUEST);
+    while let Ok(Some(Ok((address, answer)))) = timeout_at(deadline, asking.join_next()).await {
+        match answer {
+            Ok(answer) => round.granted.push((address, answer)),
+            Err(miss) => round.misses.push((address, miss)),
+        }
+        if !round.granted.is_empty() || round.says_revoked() {
+            deadline = deadline.min(clock::monotonic() + patience);
+        }
+    }
+    round
+}
+
+/// Asks each issuer once, until `take` accepts a certificate. `Err` has each address with its reason. The dials are a
+/// moment apart, so that a dead issuer costs little.
 pub(crate) async fn ask<T>(
     applicant: &Arc<Applicant>,
     issuers: &[String],
@@ -65,23 +118,13 @@ pub(crate) async fn ask<T>(
         let applicant = Arc::clone(applicant);
         dials.spawn(async move {
             sleep(STAGGER * turn).await;
-            let dialled = timeout(HANDSHAKE, dial(applicant, &address)).await;
-            (
-                address,
-                dialled.unwrap_or_else(|_| Err(Miss::Unavailable(format!("no answer within {HANDSHAKE:?}")))),
-            )
+            let dialled = dial_in_time(applicant, &address).await;
+            (address, dialled)
         });
     }
     while let Some(Ok((address, dialled))) = dials.join_next().await {
         let answer = match dialled {
-            Ok((endpoint, connection)) => {
-                let answer = timeout(REQUEST, exchange(&connection, request)).await;
-                connection.close(0_u32.into(), b"");
-                let _ = timeout(CLOSING, endpoint.wait_idle()).await; // draining takes longer, and helps nobody
-                answer.unwrap_or_else(|_| {
-                    Err(Miss::Lost(format!("no answer to the request within {REQUEST:?}")))
-                })
-            }
+            Ok(dialled) => ask_once(dialled, request).await,
             Err(miss) => Err(miss),
         };
         match answer.and_then(|answer| take(&answer).map_err(Miss::Unusable)) {
@@ -90,6 +133,21 @@ pub(crate) async fn ask<T>(
         }
     }
     Err(misses)
+}
+
+async fn ask_once(
+    (endpoint, connection): (Endpoint, Connection),
+    request: &EnrolRequest,
+) -> Result<EnrolAnswer, Miss> {
+    let answer = timeout(REQUEST, exchange(&connection, request)).await;
+    connection.close(0_u32.into(), b"");
+    let _ = timeout(CLOSING, endpoint.wait_idle()).await; // draining takes longer, and helps nobody
+    answer.unwrap_or_else(|_| Err(Miss::Lost(format!("no answer to the request within {REQUEST:?}"))))
+}
+
+async fn dial_in_time(applicant: Arc<Applicant>, address: &str) -> Result<(Endpoint, Connection), Miss> {
+    let dialled = timeout(HANDSHAKE, dial(applicant, address)).await;
+    dialled.unwrap_or_else(|_| Err(Miss::Unavailable(format!("no answer within {HANDSHAKE:?}"))))
 }
 
 /// Dials all addresses of a name at once, and returns the first connection.

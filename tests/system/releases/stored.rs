@@ -18,7 +18,7 @@ use crate::support::{
     agents::{Desk, PHALANX},
     namespaces::{Host, Net},
     process::{Process, outcome, without_settings},
-    skip::{find, skip},
+    skip::{faketime, find},
     wait::{Wait, until},
 };
 
@@ -55,7 +55,7 @@ fn an_answer_may_gain_fields_but_neither_lose_nor_change_one() {
 async fn replay(recording: &str) {
     let recording: Value = serde_json::from_str(recording).unwrap();
     let Some(mut net) = Net::new(&["ip"]) else { return };
-    let Some(faketime) = faketime() else { return skip("libfaketime is not installed") };
+    let Some(faketime) = faketime() else { return };
     let Some(haproxy) = find("haproxy") else { return };
     let age = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed()
         - recording["time"].as_i64().unwrap();
@@ -159,13 +159,6 @@ impl Past {
         let rows = reply.trim().lines().skip(2).map(|row| row.split(' ').collect::<Vec<_>>());
         rows.map(|row| [row[3], row[6], row[7], row[18]].join(" ")).collect()
     }
-}
-
-fn faketime() -> Option<PathBuf> {
-    let folders = fs::read_dir("/usr/lib").ok()?.flatten().map(|entry| entry.path());
-    let mut libraries =
-        folders.chain(["/usr/lib".into()]).map(|folder| folder.join("faketime/libfaketimeMT.so.1"));
-    libraries.find(|library| library.exists())
 }
 
 /// Writes a recorded file. A key is recorded as its private scalar, which is a small number, and its public point.

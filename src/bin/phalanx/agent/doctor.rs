@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use phalanx::{Config, control::ControlSocket};
+use phalanx::{Config, Issuer, control::ControlSocket};
 
 use super::{notify::ReadyFile, read_config, settings::AgentSettings};
 use crate::client::{self, protocol::default_sockets};
@@ -46,6 +46,13 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
         || default_sockets(0).iter().any(|other| *other != socket && client::runs_by(config, other));
     // The node's own faults are reported with its settings.
     found.faults.extend(Config::load(config).ok().and_then(|_| read_config(config, &settings).err()));
+    let issuer = settings.issuer.as_ref().zip(Config::load(config).ok());
+    let issuer = issuer.and_then(|(own, config)| own.load(&config).ok());
+    if let Some(info) = issuer.as_ref().map(Issuer::info) {
+        let now = super::clock::wall_now();
+        let findings = if now > info.not_after { &mut found.faults } else { &mut found.warnings };
+        findings.extend(info.warning(now));
+    }
     // Opening the socket creates its directory.
     let ready_file = settings.ready_file().filter(|path| path.parent() != socket.parent());
     found.faults.extend(ready_file.and_then(|path| ReadyFile::check(path).err()));

@@ -21,7 +21,10 @@ mod sync;
 mod web;
 
 use std::{
+    env,
+    os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
@@ -80,6 +83,33 @@ enum Order {
     Reload(oneshot::Sender<Result<Reloaded, String>>),
 }
 
+#[derive(Debug)]
+enum StopCause {
+    Signal,
+    /// A client waits for the node to have left.
+    Leave(oneshot::Sender<()>),
+    /// The node has enrolled again, under another id.
+    NewId,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ended {
+    ForGood,
+    ToRestart,
+}
+
+impl StopCause {
+    const fn ended(&self) -> Ended {
+        if matches!(self, Self::NewId) { Ended::ToRestart } else { Ended::ForGood }
+    }
+
+    fn confirm(self) {
+        if let Self::Leave(done) = self {
+            let _ = done.send(()); // the client may have gone
+        }
+    }
+}
+
 /// Sends an order to the main task and waits for the result.
 async fn ordered<T>(
     orders: mpsc::Sender<Order>,
@@ -100,10 +130,20 @@ pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(),
     let ended = runtime.block_on(serve(&start, &log));
     // A DNS lookup can block a thread for a long time.
     runtime.shutdown_timeout(Duration::from_secs(1));
-    ended
+    match ended? {
+        Ended::ForGood => Ok(()),
+        Ended::ToRestart => Err(restart()),
+    }
 }
 
-async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
+/// Replaces this process by a new run of its command. Returns only if that fails.
+fn restart() -> String {
+    let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
+    let error = env::current_exe().map_or_else(|error| error, exec);
+    format!("the node has enrolled again under a new id, and cannot restart itself ({error}); start it again")
+}
+
+async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
     let Start { options, settings, .. } = start;
     for warning in settings.warnings() {
         tracing::warn!("check the configuration: {warning}");
@@ -141,11 +181,14 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
         None => None,
     };
     let started = tokio::select! {
-        started = cluster.start() => started.map_err(|error| error.to_string())?,
+        started = cluster.start() => match started {
+            Err(_) if cluster.needs_new_handle() => return Ok(Ended::ToRestart),
+            started => started.map_err(|error| error.to_string())?,
+        },
         () = signals.end() => None,
     };
     let Some(started) = started else {
-        return cluster.stop().await.map_err(|error| error.to_string());
+        return cluster.stop().await.map(|()| Ended::ForGood).map_err(|error| error.to_string());
     };
 
     let serving = control.serve_at(socket);
@@ -176,44 +219,49 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<(), String> {
         Err(fault) => Err(fault.clone()),
     };
 
-    notify::systemd("STOPPING=1");
+    let how = outcome.as_ref().map_or(Ended::ForGood, StopCause::ended);
+    if how == Ended::ForGood {
+        notify::systemd("STOPPING=1");
+    }
     drop(ready);
     if let Ok(Some(mut tasks)) = limiting {
         tasks.shutdown().await; // first, because a node that has left owns no share
     }
     let stopped = cluster.stop().await.map_err(|error| error.to_string());
     drop(ordered);
-    let fault = outcome.map(|leaver| leaver.map(|leaver| leaver.send(()))).err();
+    let fault = outcome.map(StopCause::confirm).err();
     end.send_replace(true);
     let all_ended = async {
         serving.close().await;
         while services.join_next().await.is_some() {}
     };
     let _ = timeout(LAST_ANSWERS, all_ended).await; // remaining tasks end with the runtime
-    fault.map_or(stopped, Err)
+    fault.map_or(stopped, Err).map(|()| how)
 }
 
-/// Handles signals and orders until shutdown, and returns the client that asked for it. Fails if the node stops first.
+/// Handles signals and orders until shutdown, and returns its cause. Fails if the node stops first.
 async fn supervise(
     cluster: &Cluster,
     signals: &mut Signals,
     ordered: &mut mpsc::Receiver<Order>,
     reload: impl Fn() -> Result<Reloaded, String>,
-) -> Result<Option<oneshot::Sender<()>>, String> {
+) -> Result<StopCause, String> {
     let mut looks = interval(POLL);
     loop {
         tokio::select! {
             signal = signals.next() => match signal {
-                Signalled::End => return Ok(None),
+                Signalled::End => return Ok(StopCause::Signal),
                 Signalled::Reload => drop(reload()), // it is in the log
             },
             order = ordered.recv() => match order {
                 Some(Order::Reload(done)) => drop(done.send(reload())),
-                Some(Order::Leave(done)) => return Ok(Some(done)),
-                None => return Ok(None),
+                Some(Order::Leave(done)) => return Ok(StopCause::Leave(done)),
+                None => return Ok(StopCause::Signal),
             },
             _ = looks.tick() => if !cluster.is_running() {
                 return Err("the node stopped unexpectedly, which is a bug; please report it with the log".into());
+            } else if cluster.needs_new_handle() {
+                return Ok(StopCause::NewId);
             },
         }
     }

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use phalanx::{NodeId, Token};
+use phalanx::{NodeId, Token, for_command::settings_of_issuer};
 
 use crate::report::{Failure, Report, shell, utc};
 
@@ -34,7 +34,8 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
     let identity = runtime.block_on(token.enrol(dir))?;
     let is_new = !config.exists();
     if is_new {
-        write_new(config, &format!("{NODE_SETTINGS}\n[agent]\n"))?;
+        let of_issuer = settings_of_issuer(&dir.join("cert.pem"));
+        write_new(config, &format!("{NODE_SETTINGS}{of_issuer}\n[agent]\n"))?;
     }
     let (node, end) = (identity.node_id(), utc(identity.not_after()));
     let node = node.as_ref().map_or("", NodeId::as_str);

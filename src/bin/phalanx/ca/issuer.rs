@@ -1,13 +1,15 @@
-//! The `issuer` commands: create, list and revoke.
+//! The `issuer` commands: create, renew, list and revoke.
 
 use std::{net::SocketAddr, path::Path};
 
-use phalanx::{Authority, Grants, IssuerInfo, NodeId, Standing, Validity};
+use phalanx::{Authority, Grants, Identity, Issuer, IssuerInfo, NodeId, Standing, TokenInfo, Validity};
 use serde_json::{Value, json};
 
 use super::{
     enrol::{NODE_SETTINGS, write_new},
     grants::{OperatorsBefore, adoption, suffix},
+    node::refuse_foreign_key,
+    token,
 };
 use crate::{
     options::{NewIssuer, Revoking},
@@ -37,12 +39,7 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
     if new.operator {
         authority.grant_next(&node, &Grants::operator());
     }
-    // From the root, so that the only issuer can start after its nodes' certificates have expired.
-    let identity = authority.issue_for(&node, validity)?;
-    authority.write_to(&home.dir)?;
-    identity.write_to(out)?;
-    authority.write_crl_with_issuers(out.join("crl.pem"))?;
-    issuer.write_to(out)?;
+    let identity = write_files(&authority, &home.dir, &issuer, validity, out)?;
     write_new(&out.join("agent.toml"), &settings(address, seeds, identity.zone()))?;
     let info = issuer.info();
     let done = format!("made the issuer {name} at {address}, valid until {}", utc(info.not_after));
@@ -52,6 +49,7 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
         .line("  issuer.key  its key: whoever has it can be any node, so keep it away from the edge")
         .line("  agent.toml  the configuration of its agent, which uses the other files")
         .line(format!("  cert.pem    the certificate of that agent, {node}{}", suffix(&identity.grants())))
+        .lines(tokens_of_predecessors(&authority, info))
         .next(format!(
             "move {} to the issuer's host, and run there: phalanx agent --config agent.toml",
             shell(out)
@@ -59,6 +57,87 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
         .next(format!("phalanx token lb-1 --out token{}", dir_option(&home.dir)))
         .field("dir", out.display().to_string())
         .field("issuer", described(info)))
+}
+
+pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Report, Failure> {
+    let authority = Authority::load(dir)?;
+    let newest =
+        authority.issuers().into_iter().rfind(|it| it.name == name && it.standing != Standing::Revoked);
+    let Some(old) = newest else {
+        return Err(Failure::new(format!(
+            "issuer {}: none has that name, or it is revoked; see phalanx issuer list{}, or use phalanx issuer create",
+            crate::shown::quoted(name),
+            dir_option(dir)
+        )));
+    };
+    let node = node_of(name)?;
+    refuse_foreign_key(out, &node)?;
+    let mut of_agent = authority.issued();
+    of_agent.retain(|leaf| leaf.node_id.as_ref() == Some(&node));
+    let of_agent =
+        of_agent.into_iter().filter(|leaf| matches!(leaf.standing, Standing::Valid | Standing::Expired));
+    authority.grant_next(&node, &of_agent.map(|leaf| leaf.grants).collect());
+    let validity = Validity::days(days);
+    let issuer = authority.create_issuer_granted(name, &old.address, validity, &old.grants)?;
+    let identity = write_files(&authority, dir, &issuer, validity, out)?;
+    let info = issuer.info();
+    let done = format!("renewed the issuer {name} at {}, valid until {}", info.address, utc(info.not_after));
+    Ok(Report::new(done + &suffix(&info.grants))
+        .line(format!("  in {}", out.display()))
+        .line("  issuer.key  its key: whoever has it can be any node, so keep it away from the edge")
+        .line(format!("  cert.pem    the certificate of its agent, {node}{}", suffix(&identity.grants())))
+        .lines(tokens_of_predecessors(&authority, info))
+        .next(format!(
+            "copy the files in {} over those at the issuer's host, and restart its agent",
+            shell(out)
+        ))
+        .field("dir", out.display().to_string())
+        .field("issuer", described(info)))
+}
+
+/// Certifies a new issuer's agent, records both, and writes their files. Returns the agent's identity.
+fn write_files(
+    authority: &Authority,
+    home: &Path,
+    issuer: &Issuer,
+    validity: Validity,
+    out: &Path,
+) -> Result<Identity, Failure> {
+    // From the root, so that the only issuer can start after its nodes' certificates have expired.
+    let identity = authority.issue_for(&node_of(&issuer.info().name)?, validity)?;
+    authority.write_to(home)?;
+    identity.write_to(out)?;
+    authority.write_crl_with_issuers(out.join("crl.pem"))?;
+    issuer.write_to(out)?;
+    Ok(identity)
+}
+
+/// Names the tokens that end when a new issuer takes its predecessor's address.
+fn tokens_of_predecessors(authority: &Authority, new: &IssuerInfo) -> Vec<String> {
+    let mut replaced = authority.issuers();
+    replaced.retain(|old| old.address == new.address && old.serial != new.serial);
+    let ends = |token: &TokenInfo| token.under_old_root || is_bound_to(token, &replaced);
+    token::ending(authority, "these tokens do not work at the new issuer", ends)
+}
+
+fn is_bound_to(token: &TokenInfo, issuers: &[IssuerInfo]) -> bool {
+    issuers.iter().any(|issuer| token.issuer.as_ref() == Some(&issuer.serial))
+}
+
+/// Refuses a name that would end a valid issuer together with its predecessor or successor.
+fn refuse_ambiguous(name: &str, mut meant: Vec<IssuerInfo>, dir: &Path) -> Result<(), Failure> {
+    meant.retain(|issuer| matches!(issuer.standing, Standing::Valid | Standing::Expired));
+    if meant.len() < 2 || meant.iter().all(|issuer| issuer.standing == Standing::Expired) {
+        return Ok(());
+    }
+    let each = |issuer: &IssuerInfo| format!("{} (until {})", issuer.serial, utc(issuer.not_after));
+    let all: Vec<_> = meant.iter().map(each).collect();
+    Err(Failure::new(format!(
+        "issuer {name}: {} have that name: {}; choose one with phalanx issuer revoke SERIAL{}; nothing was revoked",
+        all.len(),
+        all.join(", "),
+        dir_option(dir)
+    )))
 }
 
 /// A warning if a predecessor has more grants. A refusal would force its revocation before its nodes have moved.
@@ -120,6 +199,7 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
             "issuer {what}: none has that name or serial number; see phalanx issuer list{dir}"
         )));
     }
+    refuse_ambiguous(what, meant(), dir)?;
     let mut grants: Vec<_> = meant().into_iter().map(|issuer| issuer.grants).collect();
     for issuer in meant() {
         authority.revoke_issuer(&issuer.serial)?;
@@ -136,11 +216,17 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
         }
     }
     operators.store(&authority, revoking)?;
-    let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, and must \
-                   enrol again with a new token";
+    let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, until it \
+                   enrols again with a valid token";
+    let has_issuer = |token: &TokenInfo| {
+        let is_left =
+            |issuer: &IssuerInfo| issuer.standing == Standing::Valid && issuer.grants.covers(&token.grants);
+        !is_bound_to(token, &meant()) && authority.issuers().iter().any(is_left)
+    };
     let adoption = adoption(&authority, grants.iter());
     Ok(Report::new(format!("revoked the issuer {what}, and its agent"))
         .lines(meant().iter().map(line))
+        .lines(token::ending(&authority, "these tokens have no issuer now", |token| !has_issuer(token)))
         .warning(Some(adoption.map_or_else(|| warning.into(), |adoption| format!("{warning}; {adoption}"))))
         .field("revoked", meant().iter().map(described).collect::<Vec<_>>())
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))

@@ -304,7 +304,7 @@ impl<'a> Fresh<'a> {
 }
 
 /// Refuses to overwrite a key, unless it belongs to `id`.
-fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure> {
+pub(super) fn refuse_foreign_key(out: &Path, id: &NodeId) -> Result<(), Failure> {
     let cert = out.join("cert.pem");
     if !cert.exists() {
         return Ok(());

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use phalanx::{Authority, NodeId, Rotation, Shown, Waiting};
+use phalanx::{Authority, NodeId, Rotation, Shown, Standing, Waiting};
 use serde_json::{Value, json};
 
 use crate::{
-    ca::ask,
+    ca::{ask, token},
     options::Seen,
     report::{Failure, Report, dir_option, shell, utc},
 };
@@ -17,11 +17,17 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
     authority.write_to(dir)?;
     let (bundle, end) = (dir.join("ca.pem"), utc(authority.not_after()));
     let waiting = authority.rotation(&Shown::default()).map_or(0, |rotation| rotation.waiting.len());
+    let has_issuers = authority.issuers().iter().any(|issuer| issuer.standing == Standing::Valid);
     Ok(Report::new(format!("made a second root for cluster {}", authority.cluster_name()))
         .line(format!("  {}  both roots, the new one first; it ends {end}", bundle.display()))
         .line(format!("  {waiting} certificates are under the old root; from now on the new one issues"))
+        .lines(old_tokens(&authority))
         .next(format!("copy {} to tls.ca of every node, and reload their identities", shell(&bundle)))
         .next("only then, for each node: phalanx node renew ID --out DIR, or node csr and node sign")
+        .next_if(
+            has_issuers,
+            "for each issuer: phalanx issuer renew NAME --out DIR; replace the group tokens before it starts",
+        )
         .next(format!("phalanx ca rotate status{}", dir_option(dir)))
         .field("ca", bundle.display().to_string())
         .field("waiting", waiting)
@@ -42,7 +48,7 @@ pub(crate) fn status(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
         many => format!("a rotation is under way; {many} certificates of the old root may be in use"),
     };
     let next = next_step(&rotation, seen, dir);
-    Ok(with_waiting(Report::new(done), &rotation, shown.len()).next(next))
+    Ok(with_waiting(Report::new(done), &rotation, shown.len()).lines(old_tokens(&authority)).next(next))
 }
 
 pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
@@ -56,16 +62,22 @@ pub(crate) fn finish(dir: &Path, seen: &Seen) -> Result<Report, Failure> {
         let next = next_step(&rotation, seen, dir);
         return Ok(with_waiting(Report::new(done), &rotation, shown.len()).next(next).no());
     }
+    let ended_tokens = old_tokens(&authority);
     authority.finish_rotation(&shown)?;
     authority.write_to(dir)?;
     let ca = dir.join("ca.pem");
     Ok(Report::new(format!("dropped the old root of cluster {}", authority.cluster_name()))
         .line(format!("  {}  the new root alone", ca.display()))
+        .lines(ended_tokens)
         .next(format!("copy {} to tls.ca of every node", shell(&ca)))
         .next(format!("phalanx crl publish --out crl.pem{}   (if nodes have a tls.crl)", dir_option(dir)))
         .field("ca", ca.display().to_string())
         .field("rotating", false)
         .field("waiting", Vec::<Value>::new()))
+}
+
+fn old_tokens(authority: &Authority) -> Vec<String> {
+    token::ending(authority, "these tokens work at no issuer of the new root", |token| token.under_old_root)
 }
 
 /// Collects the certificates given by `--shown` and `--ask`.
@@ -118,9 +130,10 @@ fn described(leaf: &Waiting) -> Value {
 fn next_step(rotation: &Rotation, seen: &Seen, dir: &Path) -> String {
     let option = dir_option(dir);
     match rotation.waiting.iter().find(|leaf| leaf.renewed_as.is_none()) {
-        Some(Waiting { node_id: Some(id), .. }) => {
-            format!("phalanx node renew {id} --out certs/{id}{option}")
-        }
+        Some(Waiting { node_id: Some(id), .. }) => match id.as_str().strip_prefix("issuer-") {
+            Some(issuer) => format!("phalanx issuer renew {issuer} --out {id}{option}"),
+            None => format!("phalanx node renew {id} --out certs/{id}{option}"),
+        },
         Some(Waiting { issuer: Some(_), serial, .. }) => {
             format!(
                 "phalanx issuer revoke {serial}{option}   (once its nodes have renewed at an issuer of the new root)"

@@ -1,8 +1,8 @@
 //! The `token` command: creates, lists and revokes tokens.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
-use phalanx::{Authority, NodeId, TokenInfo, TokenTerms};
+use phalanx::{Authority, NodeId, Standing, TokenInfo, TokenTerms};
 use serde_json::{Value, json};
 
 use super::grants::{OperatorsBefore, adoption, suffix};
@@ -30,10 +30,12 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     let terms = options.issuer.iter().fold(terms, TokenTerms::at_issuer);
     let terms = terms.with_grants(options.grant.iter().cloned().collect());
     let authority = Authority::load(&options.home.dir)?;
+    let doubt = options.zone.as_deref().and_then(|zone| unknown_zone(&authority, zone));
     let token = authority.create_token(&terms)?;
     authority.write_to(&options.home.dir)?; // on record before anybody has it, so that it can be revoked
     let info = token.info();
     let report = Report::new(format!("made a token for {}", for_whom(info)))
+        .warning(doubt)
         .line(format!("  serial number {}, valid until {}", info.serial, utc(info.not_after)))
         .next("phalanx agent --config /etc/phalanx/agent.toml --token-file FILE   (on the new host, with the token in FILE)")
         .next("install -m 640 -g phalanx FILE /etc/phalanx/token && systemctl start phalanx-agent   (instead, with the Debian package)")
@@ -49,6 +51,32 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
         }
         None => report.field("token", token.reveal()).product(token.reveal()),
     })
+}
+
+/// A warning if the authority has not met a zone before. An issuer is often named like its zone.
+fn unknown_zone(authority: &Authority, zone: &str) -> Option<String> {
+    let mut known: BTreeSet<_> = authority.issued().into_iter().filter_map(|leaf| leaf.zone).collect();
+    known.extend(authority.tokens().into_iter().filter_map(|token| token.zone));
+    known.extend(authority.issuers().into_iter().map(|issuer| issuer.name));
+    if known.contains(zone) {
+        return None;
+    }
+    let known = Vec::from_iter(known).join(", ");
+    Some(format!(
+        "no certificate, token or issuer on record has the zone {zone}, only {known}; check it unless it is new"
+    ))
+}
+
+/// The lines that name the valid tokens which another command ends, under a heading.
+pub(super) fn ending(authority: &Authority, heading: &str, ends: impl Fn(&TokenInfo) -> bool) -> Vec<String> {
+    let mut tokens = authority.tokens();
+    tokens.retain(|token| token.standing == Standing::Valid && ends(token));
+    if tokens.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = vec![format!("  {heading}; replace those that are still in use:")];
+    lines.extend(tokens.iter().map(|token| format!("  {}", line(token))));
+    lines
 }
 
 fn list(dir: &Path) -> Result<Report, Failure> {
@@ -85,7 +113,9 @@ fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, F
 }
 
 fn line(token: &TokenInfo) -> String {
-    format!("  {}  {:<7}  until {}  {}", token.serial, token.standing, utc(token.not_after), for_whom(token))
+    let TokenInfo { serial, standing, .. } = token;
+    let old = if token.under_old_root { "  under the old root" } else { "" };
+    format!("  {serial}  {standing:<7}  until {}  {}{old}", utc(token.not_after), for_whom(token))
 }
 
 fn for_whom(token: &TokenInfo) -> String {
@@ -107,6 +137,7 @@ fn described(token: &TokenInfo) -> Value {
         "uses": token.uses,
         "not_after": utc(token.not_after),
         "standing": token.standing.as_str(),
+        "under_old_root": token.under_old_root,
         "grants": token.grants,
     })
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::rights::{self, RightsCache};
 use super::{LISTED_MAX, orders::hold_to_signed_end, review_soon, reviewed, size_of_order};
 use crate::proto::records::signatures::{RecordFault, read_proof};
+use crate::proto::role_rules::AUTHOR_TYPE;
 use crate::proto::{CoreCrypto, Members, Now, Protocol, Store, Time, store::Precedence, time::millis};
 use crate::wire::{Dots, Packet, RecordBatch, WireRecord, codec, kind};
 use crate::{Error, NodeId, NodeStatus, ReviewedOrder, StateType};
@@ -44,7 +45,8 @@ impl RefusedOrders {
         let records =
             batch.records.iter().filter(|record| !of.is_per_node() && refused.contains(&record.seq));
         for record in records.filter(|record| store.precedence(&of, batch, record, now) == Precedence::Wins) {
-            self.is_visible |= !record.deleted || store.is_live(&of, &record.key, &batch.source);
+            let is_read = !record.deleted || store.is_live(&of, &record.key, &batch.source);
+            self.is_visible |= is_read && of.as_str() != AUTHOR_TYPE; // only the log reads that
             if self.len < OFFER_LEN_MAX {
                 self.len += size_of_order(record);
                 // Copied, or each would pin its frame.

@@ -11,8 +11,9 @@ use crate::wire::RecordBatch;
 use crate::{MemberRole, NodeId, NodeStatus, Options, Roles, RolesStatus, StateType, Value};
 
 const KEY: &str = "setting";
-/// The record expires, so that departed nodes leave nothing behind. It is renewed after a third of this time.
-const LASTS: Duration = Duration::from_secs(24 * 3_600);
+/// The record lasts as long as a dead node is remembered, within these bounds. It is renewed after a third of that.
+const LASTS_MIN: Duration = Duration::from_secs(30);
+const LASTS_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Setting {
@@ -41,12 +42,13 @@ impl OrderGuard {
         now: Now,
     ) -> Option<(StateType, &'static str, Value, Options)> {
         let orphans = self.orphans.count();
-        if self.setting.0.is_some_and(|(before, at)| before == orphans && now.time.since(at) < LASTS / 3) {
+        let lasts = config.dead_node_reclaim.clamp(LASTS_MIN, LASTS_MAX);
+        if self.setting.0.is_some_and(|(before, at)| before == orphans && now.time.since(at) < lasts / 3) {
             return None;
         }
         self.setting.0 = Some((orphans, now.time));
         let value = Value::encode(&self.own_setting(config)).ok()?;
-        Some((StateType::per_node(SETTING_TYPE), KEY, value, Options { ttl: Some(LASTS), urgent: false }))
+        Some((StateType::per_node(SETTING_TYPE), KEY, value, Options { ttl: Some(lasts), urgent: false }))
     }
 }
 

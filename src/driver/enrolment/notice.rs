@@ -1,0 +1,132 @@
+//! Tells the log and the cluster what needs an operator at an issuer: its end, and hosts that have enrolled but not joined.
+//!
+//! The record exists only while there is something to tell.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, Weak},
+    time::{Duration, SystemTime},
+};
+
+use rustls::pki_types::CertificateDer;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    IssuerInfo, NodeId, NodeStatus, Options, StateType, Value,
+    driver::{Driver, running::Running},
+    identity::Trust,
+    proto::time::wall_ms,
+    util::{clock, sync::lock},
+};
+
+pub(crate) const TYPE: &str = "lb-issuer";
+const KEY: &str = "notice";
+const EVERY: Duration = Duration::from_secs(1);
+/// The record expires, so that a departed issuer leaves nothing behind. A running one writes it again.
+const LASTS: Duration = Duration::from_secs(3_600);
+/// A host that enrols at its start is a member within this time.
+const JOINS_WITHIN: Duration = Duration::from_secs(10);
+/// The most hosts that are awaited, and named in the record.
+const AWAITED_MAX: usize = 1_024;
+const NAMED_MAX: usize = 16;
+/// The log repeats the warning of the end, since it stands for 60 days.
+const REMINDER: Duration = Duration::from_secs(24 * 3_600);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct IssuerNotice {
+    /// The warning of the issuer's end.
+    pub(crate) ending: Option<String>,
+    /// Hosts that have enrolled, and have not joined.
+    pub(crate) absent: Vec<NodeId>,
+}
+
+/// The hosts that have enrolled here, until they are members.
+#[derive(Default)]
+pub(super) struct AwaitedHosts(Mutex<BTreeMap<NodeId, AwaitedHost>>);
+
+#[derive(Clone)]
+struct AwaitedHost {
+    chain: Vec<CertificateDer<'static>>,
+    since: Instant,
+    since_wall: SystemTime,
+}
+
+impl AwaitedHosts {
+    pub(super) fn add(&self, node: NodeId, chain: Vec<CertificateDer<'static>>) {
+        let mut hosts = lock(&self.0);
+        if hosts.len() < AWAITED_MAX {
+            hosts.insert(
+                node,
+                AwaitedHost { chain, since: clock::monotonic(), since_wall: clock::wall_now() },
+            );
+        }
+    }
+
+    /// Drops the hosts that have joined, are revoked, or would be forgotten by now. Returns the first that are overdue.
+    fn overdue(&self, run: &Running, trust: &Trust, forgotten_after: Duration) -> Vec<NodeId> {
+        let mut overdue = Vec::new();
+        let hosts = lock(&self.0).clone();
+        for (node, host) in hosts {
+            let member = run.read(|protocol| protocol.node(&node)).flatten();
+            let has_joined = member
+                .is_some_and(|it| it.status == NodeStatus::Alive || it.epoch >= wall_ms(host.since_wall));
+            let waited = host.since.elapsed();
+            let is_named = waited >= JOINS_WITHIN && overdue.len() < NAMED_MAX;
+            let is_forgotten = waited >= forgotten_after.max(2 * JOINS_WITHIN);
+            if has_joined || is_forgotten || is_named && trust.has_revoked(&host.chain, clock::wall_now()) {
+                lock(&self.0).remove(&node);
+            } else if is_named {
+                overdue.push(node);
+            }
+        }
+        overdue
+    }
+}
+
+pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Arc<AwaitedHosts>) {
+    let mut last = IssuerNotice::default();
+    let mut next_reminder = SystemTime::UNIX_EPOCH;
+    let mut was_revoked = false;
+    loop {
+        let Some(run) = run.upgrade() else { return };
+        let Some(driver) = run.driver() else { return };
+        let now = clock::wall_now();
+        let credentials = Arc::clone(&run.crypto.in_force.get());
+        let absent = awaited.overdue(&run, &credentials.trust, driver.dead_node_reclaim());
+        let notice = IssuerNotice { ending: issuer.warning(now), absent };
+        if let Some(reason) = notice.ending.as_ref().filter(|_| now >= next_reminder) {
+            tracing::warn!(reason, "the issuer must be renewed");
+            next_reminder = now + REMINDER;
+        }
+        for node in notice.absent.iter().filter(|node| !last.absent.contains(node)) {
+            tracing::warn!(%node, "a host has enrolled, but has not joined");
+        }
+        let is_revoked = driver.is_revoked();
+        if is_revoked && !was_revoked {
+            tracing::warn!("the issuer's node is revoked, so it enrols and renews nobody");
+        }
+        was_revoked = is_revoked;
+        publish(&driver, &notice);
+        last = notice;
+        drop((run, driver)); // do not keep them alive while waiting
+        sleep(EVERY).await;
+    }
+}
+
+/// Writes or removes the record, unless it is up to date. A failure is repeated with the next call.
+fn publish(driver: &Driver, notice: &IssuerNotice) {
+    let of = StateType::per_node(TYPE);
+    let record = driver.read(|protocol| protocol.get(&of, KEY)).flatten();
+    let stored: IssuerNotice = record.and_then(|record| record.value.decode().ok()).unwrap_or_default();
+    if stored == *notice {
+        return;
+    }
+    if *notice == IssuerNotice::default() {
+        driver.command(|protocol, now| protocol.remove(&of, KEY, now));
+    } else if let Ok(value) = Value::encode(notice) {
+        let options = Options { ttl: Some(LASTS), urgent: false };
+        driver.command(|protocol, now| protocol.broadcast(&of, KEY, value, options, now));
+    }
+}
