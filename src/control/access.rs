@@ -26,6 +26,10 @@ impl ClientAccess {
             Action::Read => Ok(()),
             Action::Manage if self == Self::Full => Ok(()),
             Action::Manage => Err(READ_ONLY.into()),
+            Action::Write(state_type) if is_order(request) && state_type != FORGETS => {
+                self.check_write(state_type, cluster)?;
+                roles::check_obeyed(cluster, state_type)
+            }
             Action::Write(state_type) => self.check_write(state_type, cluster),
         }
     }
@@ -33,9 +37,7 @@ impl ClientAccess {
     pub(super) fn check_write(self, state_type: &str, cluster: &Cluster) -> Result<(), String> {
         match self {
             Self::Full => {
-                cluster.check_grant(&StateType::from(state_type)).map_err(|error| error.to_string())?;
-                let is_order = [BACKENDS, DRAINS, LIMIT_RULES].contains(&state_type);
-                if is_order { roles::check_obeyed(cluster, state_type) } else { Ok(()) }
+                cluster.check_grant(&StateType::from(state_type)).map_err(|error| error.to_string())
             }
             Self::ReadOnly => Err(READ_ONLY.into()),
         }

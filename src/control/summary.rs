@@ -359,7 +359,7 @@ mod tests {
             (Seen { balancers: vec![refusing], ..well() }, "lb-1/haproxy"),
             (Seen { unused_pools: ["wbe".into()].into(), ..well() }, "wbe"),
             (
-                Seen { certificate: Some((Level::Warn, "its certificate ends".into())), ..well() },
+                Seen { certificates: vec![(Level::Warn, "its certificate ends".into())], ..well() },
                 "certificate",
             ),
         ] {

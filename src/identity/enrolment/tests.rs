@@ -197,7 +197,8 @@ fn a_renewal_keeps_key_name_and_origin_at_any_issuer() {
     let office = Office::new();
     let node = office.enrol(0, &office.token("lb-4"), "a").unwrap();
     let renewed = office.renew(1, &node, Duration::ZERO).unwrap();
-    assert_eq!((renewed.zone(), renewed.issuer_address()), (Some("fra"), Some("lon.example:7947".into())));
+    assert_eq!(renewed.zone(), Some("fra"));
+    assert_eq!(renewed.issuer().unwrap().address, "lon.example:7947");
     assert!(office.admits(&renewed) && renewed.serial() != node.serial());
     let other = office.enrol(0, &office.token("lb-5"), "b").unwrap();
     assert!(node.with_chain(&bytes(other.chain())).is_err() && node.with_chain(&[]).is_err());
@@ -422,7 +423,7 @@ fn a_node_refuses_an_answer_that_drops_its_grants() {
     let chain = office.recertify(0, &node, &Grants::default());
     refused(node.with_chain(&chain).map_err(|error| error.to_string()), "changes the node's grants");
     let newcomer = Newcomer::new(token, files(&office.dir.join("ops")), wall_now()).unwrap();
-    let answer = Enrolment { chain: &chain, roots: &[], lists: &[], seeds: &[] };
+    let answer = Enrolment { chain: &chain, roots: &[], lists: &[], seeds: &[], roles: None };
     let completed = newcomer.complete(&answer, Policy::default(), wall_now());
     refused(completed.map_err(|error| error.to_string()), "other grants than the token");
 }

@@ -103,10 +103,11 @@ async fn no_order_address_or_failing_check_takes_a_pool_below_its_floor() {
     site.all_use(two).await;
     site.all_use(three).await;
 
-    site.backends.iter().for_each(|backend| backend.is_healthy.store(false, SeqCst));
+    // The held backend stays well: once it failed, its drain would need no room.
+    three.is_healthy.store(false, SeqCst);
     until("the verdicts are doubted", || summary(&site, LON).contains("failing, but kept by the floor"))
         .await;
-    site.backends.iter().for_each(|backend| backend.is_healthy.store(true, SeqCst));
+    three.is_healthy.store(true, SeqCst);
     site.all_use(two).await;
     site.all_use(three).await;
     site.load.iter().for_each(|load| drop(load.faults())); // HAProxy alone fails these too

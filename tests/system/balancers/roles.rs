@@ -189,9 +189,15 @@ async fn no_order_of_a_plain_member_changes_a_balancer() {
     for roles in ["enforce", "report", "off"] {
         let mut member = plain_member(&site, &format!("dmz-{roles}"), roles).await;
         let refused = [FRA, LON].map(|agent| counter(&site, agent, "orders_refused"));
+        until("it knows who enforces", || {
+            site.desk.ok(&member, &["roles"]).matches(" enforce ").count() >= 3
+        })
+        .await;
         for order in orders {
             let outcome = site.desk.run(&member, order, "");
-            assert_eq!(outcome.code == Some(0), roles != "enforce", "{roles}: {order:?}: {}", outcome.err);
+            // Its own agent refuses the orders, but writes raw records.
+            let is_written = roles != "enforce" && ["set", "remove"].contains(&order[0]);
+            assert_eq!(outcome.code == Some(0), is_written, "{roles}: {order:?}: {}", outcome.err);
             assert_eq!(
                 outcome.err.contains("at an operator: operator"),
                 roles == "enforce",
@@ -200,10 +206,8 @@ async fn no_order_of_a_plain_member_changes_a_balancer() {
             );
         }
         for agent in [FRA, LON].into_iter().filter(|_| roles != "enforce") {
-            until("the orders are refused", || {
-                counter(&site, agent, "orders_refused") >= refused[agent] + 13
-            })
-            .await;
+            until("the orders are refused", || counter(&site, agent, "orders_refused") >= refused[agent] + 3)
+                .await;
         }
         member.signal("TERM");
         member.ended().await;
