@@ -101,6 +101,9 @@ impl Diagnosis {
                 clock::wall_now()
             };
             let refusal = identity.check_usable(config.tls.policy(), now).err();
+            // A revoked node enrols again when it starts.
+            #[cfg(feature = "authority")]
+            let refusal = refusal.filter(|_| !(identity.is_revoked(now) && config.has_valid_token()));
             faults.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
             warnings.extend(expiry_warnings(identity));
             warnings
@@ -158,9 +161,7 @@ fn add_findings_of_issuers(
     let Some(refusal) = trial::refusal_of_certificate(identity, cert, &config.new_token_remedy()) else {
         return;
     };
-    let now = clock::wall_now();
-    let has_token = config.read_token().is_ok_and(|token| now < token.info().not_after);
-    if identity.not_after() < now && !has_token {
+    if identity.not_after() < clock::wall_now() && !config.has_valid_token() {
         faults.push(as_fault("tls.cert", &cert.display().to_string(), &refusal));
     } else {
         warnings.push(refusal.to_string());

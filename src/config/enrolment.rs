@@ -60,6 +60,11 @@ impl Config {
         }
     }
 
+    #[cfg(feature = "authority")]
+    pub(crate) fn has_valid_token(&self) -> bool {
+        self.read_token().is_ok_and(|token| clock::wall_now() < token.info().not_after)
+    }
+
     /// Says how a node whose certificate is of no use gets another.
     #[cfg(feature = "authority")]
     pub(crate) fn new_token_remedy(&self) -> String {

@@ -46,6 +46,7 @@ struct Years {
 }
 
 #[tokio::test]
+#[ignore = "keeps a core busy for two minutes; `.ci/release years` runs it"]
 async fn three_years_with_a_new_root_shut_no_node_out_lose_no_order_and_leave_nothing_behind() {
     let Some(faketime) = faketime().filter(|_| require("openssl", "version")) else { return };
     let mut years = Years::found(faketime).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, future::join_all};
-use phalanx::lb::{Charge, Limits, Rate};
+use phalanx::lb::{Charge, Decision, Limits, Rate};
 
 use super::fleet::{Balancers, pause};
 
@@ -62,7 +62,7 @@ async fn checks_that_do_not_wait_exceed_a_fair_limit_by_a_quarter_of_its_burst_a
                     pause(1).await;
                 }
             }
-            let passed = join_all(answers).await.into_iter().flatten().filter(|it| it.is_allowed()).count();
+            let passed = join_all(answers).await.into_iter().flatten().filter(Decision::is_allowed).count();
             assert!((burst..=burst + burst / 4).contains(&passed), "{key}: {passed} of {burst}");
         }
     }
@@ -114,7 +114,7 @@ mod slow {
     async fn use_one(fleet: &Balancers, clients: usize, rate: Rate) {
         for batch in (0..clients).collect::<Vec<_>>().chunks(1_000) {
             let asking = batch.iter().map(|client| fleet.ask(*client, &format!("client-{client}"), rate));
-            assert!(join_all(asking).await.iter().all(|decision| decision.is_allowed()));
+            assert!(join_all(asking).await.iter().all(Decision::is_allowed));
         }
         pause(1_000).await;
     }
