@@ -217,7 +217,7 @@ fn decoded(run: &[u8]) -> Vec<u8> {
 }
 
 /// The first five names, and the number of the others.
-#[cfg(feature = "control")]
+#[cfg(any(feature = "authority", feature = "control"))]
 pub(crate) fn listed(names: impl IntoIterator<Item: AsRef<str>>) -> String {
     let mut names = names.into_iter();
     let first: Vec<_> = names.by_ref().take(5).map(|name| name.as_ref().to_owned()).collect();
