@@ -24,8 +24,11 @@ def check_unconfigured(host: Host) -> None:
 
 
 def check_sample(host: Host) -> None:
-    """Root tries the unchanged sample by hand, and the service then continues with root's files. The host has the CA."""
-    host.sh("phalanx token by-hand --zone fra --out token; systemd-run --unit by-hand -d phalanx agent --token-file token")
+    """Root tries the sample by hand, and the service then continues with root's files. The host has the CA."""
+    host.sh("phalanx token by-hand --zone fra --out token")
+    expect("enforces roles" in host.sh("phalanx agent --token-file token 2>&1", 3), "it does not join with roles off")
+    host.sh("""sed -i 's/^# roles = "off"/roles = "enforce"/' /etc/phalanx/agent.toml""")
+    host.sh("systemd-run --unit by-hand -d phalanx agent --token-file token")
     until("the agent runs without --config", lambda: host.sh("phalanx set notes kept by-hand"))
     host.sh("systemctl stop by-hand; ip link set eth0 down; systemctl start phalanx-agent")
     expect("by-hand" in host.sh("phalanx get notes kept"), "the sample keeps its state without a peer")
