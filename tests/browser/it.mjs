@@ -166,7 +166,7 @@ async function steered(page, node) {
   await shows(page, "backend", /^Pool api/, /^api-1 ready/, /^api-2 ready/, /^both ready/, /^Pool web/);
   assert.equal(await api.getAttribute("aria-expanded"), "true");
   assert((await rowsOf(page, "backend"))[1].includes(`${address} 1`), "a server of haproxy.cfg has its address and weight");
-  assert.match(await page.title(), /^✖ 1 balancer refusing · 5 of 5 alive/);
+  await until("the title has the outage", async () => /^✖ 1 balancer refusing · 5 of 5 alive/.test(await page.title()));
   await tell(front.replace(/front$/, "admin"), "set server api/api-2 state maint");
   // The refusing balancer gives no answer, so it does not count as one that uses the backend.
   await shows(page, "backend", /^Pool api/, /^api-2 ready.*at 0 of 2; lb-2.haproxy: it is in maintenance by hand/, /by hand/, /^api-1/, /^both/, /^Pool web/);
