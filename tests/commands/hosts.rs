@@ -108,8 +108,8 @@ async fn a_revoked_host_enrols_again_with_a_new_token_and_a_new_key_while_it_run
     desk.line("node revoke lb-1", 0);
     desk.publish_at(&issuer);
     until("it says what to do", || desk.log("lb-1").contains("phalanx token, and put it into")).await;
-    assert!(desk.summary(&node).contains("certificate is revoked"));
-    assert!(!is_alive(&desk, &issuer, "lb-1"), "its old token does not readmit it");
+    until("its summary says why", || desk.summary(&node).contains("certificate is revoked")).await;
+    until("its old token leaves it outside", || !is_alive(&desk, &issuer, "lb-1")).await;
 
     desk.line("token lb-1 --out lb-1.token", 0);
     until("it is back", || is_alive(&desk, &issuer, "lb-1") && desk.summary(&node) == "All 2 nodes alive")
@@ -183,7 +183,8 @@ async fn an_ending_issuer_quotes_its_cure_and_nodes_renew_at_the_one_that_lasts_
     let cure = "phalanx issuer renew old --out DIR";
     until("every summary has it", || desk.summary(&old).contains(cure) && desk.summary(&new).contains(cure))
         .await;
-    assert!(desk.log("old").contains(cure) && desk.line("doctor --config old/agent.toml", 0).contains(cure));
+    until("the log has it", || desk.log("old").contains(cure)).await;
+    assert!(desk.line("doctor --config old/agent.toml", 0).contains(cure));
 
     desk.line("token lb-1 --issuer old --out token", 0);
     let _node = desk.start_in("lb-1", &["--token-file", "token"], ANY_PORT).await;
@@ -267,7 +268,8 @@ async fn a_renewal_that_cannot_be_saved_is_a_failure_until_it_is_saved() {
     fs::remove_file(&cert).unwrap();
     fs::create_dir(&cert).unwrap();
     until("it tries again", || desk.counter(&node, "identity", "failed_renewals") >= 2).await;
-    assert!(desk.log("lb-1").contains("cannot be saved") && desk.summary(&node).contains("cert.pem"));
+    until("the log says why", || desk.log("lb-1").contains("cannot be saved")).await;
+    until("the summary names the file", || desk.summary(&node).contains("cert.pem")).await;
 
     fs::remove_dir(&cert).unwrap();
     until("it is saved", || cert.is_file() && desk.summary(&node) == "All 2 nodes alive").await;
