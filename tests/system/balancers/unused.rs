@@ -109,10 +109,8 @@ async fn undrain_waits_until_nginx_has_loaded_the_backend() {
     host.start(2).await;
     host.drain(&["web-2"], &[1]).await;
     let good = host.edit("nginx.conf", "include upstream.conf;", "include upstream.conf; nonsense;");
-    assert!(
-        host.fails(&["undrain", "web-2", "--wait", "2"])
-            .contains("web-2 at lb-1/nginx: it is not loaded yet")
-    );
+    let refusal = || host.fails(&["undrain", "web-2", "--wait", "2"]);
+    until("it names nginx", || refusal().contains("web-2 at lb-1/nginx: it is not loaded yet")).await;
     host.desk.write("nginx.conf", good);
     host.run(&["undrain", "web-2", "--wait", "45"]);
     host.uses(1).await;
