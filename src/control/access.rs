@@ -3,7 +3,7 @@
 //! The check precedes every handler, so that a refused order has no partial effect and never passes as "nothing to do".
 
 use super::{
-    protocol::{ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request},
+    protocol::{ApplyRequest, BACKENDS, DRAINS, FORGETS, LIMIT_RULES, Request, RollStep},
     roles,
 };
 use crate::{Cluster, StateType};
@@ -82,19 +82,26 @@ impl<'a> Action<'a> {
             | Request::Roles {}
             | Request::Export {}
             | Request::Sources {}
+            | Request::PlanRoll(_)
             // Further parts would let a reader fill the agent's memory.
             | Request::Apply(ApplyRequest { dry_run: true, more: false, .. })
             | Request::CheckWrite { .. } => Self::Read,
+            Request::Drain { .. }
+            | Request::Undrain { .. }
+            | Request::ClaimRoll(_)
+            | Request::RollStep { step: RollStep::Drain | RollStep::Undrain | RollStep::Withdraw, .. } => {
+                Self::Write(DRAINS)
+            }
             Request::Apply(_) // its handler checks the grants for the types that change
             | Request::Join { .. }
             | Request::Leave {}
             | Request::Reload {}
             | Request::Freeze {}
             | Request::Thaw {}
+            | Request::RollStep { .. }
             | Request::AdoptOrders { .. } => Self::Manage,
             Request::Set { state_type, .. } | Request::Remove { state_type, .. } => Self::Write(state_type),
             Request::Forget { .. } => Self::Write(FORGETS),
-            Request::Drain { .. } | Request::Undrain { .. } => Self::Write(DRAINS),
             Request::AddBackend { .. }
             | Request::RemoveBackend { .. }
             | Request::Enable { .. }

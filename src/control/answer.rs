@@ -1,4 +1,4 @@
-//! Handlers for control requests about members and records. They keep no state between requests.
+//! Handlers for control requests about members and records. The others are passed on.
 
 use std::{collections::BTreeSet, io, time::Duration};
 
@@ -17,6 +17,7 @@ use super::{
     limits,
     protocol::{ApplyRequest, BACKENDS, Request},
     refusal::{Refusal, sent},
+    roll::{self, ClaimedRoll},
     sources,
 };
 use crate::{
@@ -27,14 +28,21 @@ use crate::{
 /// Records buffered for a slow client before the table scan blocks. As JSON, a record can grow thirtyfold.
 const AHEAD: usize = 4;
 
-/// Answers one request. `unapplied` has the parts of an `apply` that this client has sent so far.
-/// Fails if writing to the client fails.
+/// The state that lasts from one request of a client to the next, and ends with its connection.
+#[derive(Default)]
+pub(super) struct ClientState {
+    /// The parts of an `apply` that the client has sent so far.
+    unapplied: Option<ApplyRequest>,
+    roll: Option<ClaimedRoll>,
+}
+
+/// Answers one request. Fails if writing to the client fails.
 pub(super) async fn answer(
     request: Request,
     access: ClientAccess,
     service: &Service,
     client: &mut ControlClient,
-    unapplied: &mut Option<ApplyRequest>,
+    state: &mut ClientState,
 ) -> io::Result<()> {
     let cluster = service.cluster();
     if let Err(fault) = access.check(&request, cluster) {
@@ -99,8 +107,11 @@ pub(super) async fn answer(
         Request::AdoptOrders { from } => sent(adopt_orders(cluster, &from)),
         Request::CheckWrite { state_type } => Ok(json!(WriteCheck { refusal: access.check_write(&state_type, cluster).err() })),
         Request::Export {} => apply::export(service, client).await?,
-        Request::Apply(part) => apply::receive(service, part, unapplied).await,
+        Request::Apply(part) => apply::receive(service, part, &mut state.unapplied).await,
         Request::Sources {} => Ok(json!(sources::list(cluster))),
+        Request::PlanRoll(terms) => sent(roll::plan(service, &terms).await),
+        Request::ClaimRoll(terms) => sent(roll::claim(service, terms, &mut state.roll).await),
+        Request::RollStep { step, backend } => sent(roll::step(state.roll.as_mut(), step, &backend).await),
         of_backends => match backends::answer(of_backends, service, client).await? {
             Some(answered) => answered,
             None => return Ok(()), // the client has gone

@@ -10,7 +10,7 @@ use crate::{
     NodeId,
     lb::{
         Backend, BackendState, BalancerCondition, DrainAnswer, DrainState, Hold, PoolMargin, PoolServer,
-        external::Unused,
+        external::Unused, roll_claim::RollClaim,
     },
 };
 
@@ -54,6 +54,9 @@ pub struct BackendList {
     pub current: bool,
     pub frozen: bool,
     pub observing: bool,
+    /// The rolls that are under way.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rolls: Vec<RollClaim>,
 }
 
 /// A [`BackendView`](crate::lb::BackendView) with readable times, and the balancers that have the backend.
@@ -304,6 +307,29 @@ pub struct DrainProgress {
     /// The nodes whose confirmation proves less than usual, each with the reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub caveats: BTreeMap<NodeId, String>,
+}
+
+impl DrainProgress {
+    /// Says how much is open, and whom the drain waits for.
+    #[must_use]
+    pub fn still_open(&self) -> String {
+        let nodes: Vec<_> = self.waiting_for.iter().map(NodeId::as_str).collect();
+        let awaited = if !nodes.is_empty() {
+            nodes.join(", ")
+        } else if self.unknown.is_empty() {
+            "the cluster to confirm".into()
+        } else {
+            "old workers to exit".into()
+        };
+        let ending = if self.open == 1 { "" } else { "s" };
+        let text = format!("{} connection{ending} open; waiting for {awaited}", self.open);
+        self.held_by.iter().fold(text, |text, (node, why)| format!("{text}; at {node}, {why}"))
+    }
+
+    /// The ways in which the nodes' confirmations prove less than usual.
+    pub fn notes(&self) -> impl Iterator<Item = String> {
+        self.old_workers.iter().chain(&self.caveats).map(|(node, note)| format!("{node}/{note}"))
+    }
 }
 
 /// The answer to `drain`.

@@ -14,7 +14,7 @@ use super::{
     answers::{EntryChange, ForEach, FreezeState, MarginList},
     balancers,
     client::{ControlClient, next},
-    drains::{self, DrainRequest},
+    drains::{self, DrainRequest, Strictness},
     entries::{self, EntryEdit, EntryOrder},
     floor,
     json::moment,
@@ -87,6 +87,7 @@ pub(super) async fn answer(
             let [deadline, wait, close_after] =
                 [lasts, wait, then_close].map(|millis| millis.map(Duration::from_millis));
             let drain = Drain { who, why, deadline, below_floor, close_after, ..Drain::default() };
+            let strict = Strictness { of_lost_nodes: strict, of_old_workers: strict };
             let request = DrainRequest { named: Named::new(backend, also, zone), drain, wait, force, strict };
             return Ok(drains::drain(service, &request, client).await?.map(sent));
         }

@@ -39,7 +39,14 @@ pub(super) struct DrainRequest {
     pub(super) drain: Drain,
     pub(super) wait: Option<Duration>,
     pub(super) force: bool,
-    pub(super) strict: bool,
+    pub(super) strict: Strictness,
+}
+
+/// The doubts that keep a drain from succeeding, instead of only being named.
+#[derive(Clone, Copy)]
+pub(super) struct Strictness {
+    pub(super) of_lost_nodes: bool,
+    pub(super) of_old_workers: bool,
 }
 
 /// The ways in which a request ends without a report.
@@ -92,7 +99,7 @@ async fn carry_out(
     let known = BalancerRecords::of(service.cluster(), fleet);
     let mut reports = Vec::new();
     for (target, view) in targets.iter().zip(&views) {
-        let mut report = report(service, request, target, view, seen.as_ref()).await;
+        let mut report = report(service, request.strict, target, view, seen.as_ref()).await;
         // The order has not reached these nodes yet, but their records say that they will not obey.
         for (node, _) in view.nodes.iter().filter(|(_, at)| at.serves && at.open.is_none()) {
             report.progress.held_by.extend(known.why_ignoring(node).map(|why| (node.clone(), why)));
@@ -171,7 +178,7 @@ pub(super) fn for_each<T: Default>(fleet: &Fleet, answers: Vec<T>, passed: Passe
 /// Whether the wait for one target goes on.
 fn is_pending(view: &DrainView, request: &DrainRequest) -> bool {
     let has_old_worker = || view.nodes.values().any(|node| node.old_worker.is_some());
-    view.state == DrainState::Draining || (request.strict && has_old_worker())
+    view.state == DrainState::Draining || (request.strict.of_old_workers && has_old_worker())
 }
 
 /// The targets of a request that have its order, and the consequences of those orders.
@@ -275,9 +282,9 @@ fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress
     }
 }
 
-async fn report(
+pub(super) async fn report(
     service: &Service,
-    request: &DrainRequest,
+    strict: Strictness,
     target: &OrderTarget,
     view: &DrainView,
     seen: Option<&BalancerReports>,
@@ -290,12 +297,12 @@ async fn report(
             progress.unknown.entry(node.clone()).or_insert_with(|| "it does not answer".into());
         }
     }
-    if request.strict {
+    if strict.of_old_workers {
         progress.unknown.append(&mut progress.old_workers);
     }
     let unknown = match progress.unknown.first_key_value() {
         Some((node, why)) => Some(format!("at {node}, {why}")),
-        None if view.state == DrainState::Drained => doubt(service, request, target, view).await,
+        None if view.state == DrainState::Drained => doubt(service, strict, target, view).await,
         None => None,
     };
     let answer = match unknown {
@@ -328,13 +335,13 @@ async fn report(
 /// The reason why a drain that waits for nobody is no success.
 async fn doubt(
     service: &Service,
-    request: &DrainRequest,
+    strict: Strictness,
     target: &OrderTarget,
     view: &DrainView,
 ) -> Option<String> {
     let lost: Vec<_> = view.unconfirmed.iter().map(NodeId::as_str).collect();
     let is_isolated = service.cluster().view() != ClusterView::Connected;
-    if lost.is_empty() || !(request.strict || is_isolated) {
+    if lost.is_empty() || !(strict.of_lost_nodes || is_isolated) {
         return targets::blind_balancer(service, target).await;
     }
     let cause = if is_isolated { "this node is cut off from most of its cluster, and " } else { "" };

@@ -45,6 +45,7 @@ mod plan;
 pub mod protocol;
 mod refusal;
 mod roles;
+mod roll;
 mod rows;
 mod signer;
 mod socket;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub use super::{answers::*, declared::*};
+pub use super::{answers::*, declared::*, roll::messages::*};
 use crate::lb::Rate;
 pub use crate::{
     config::located,
@@ -267,6 +267,16 @@ pub enum Request {
     Export {},
     Apply(ApplyRequest),
     Sources {},
+    /// Asks for the turns of a roll, in their order.
+    PlanRoll(RollTerms),
+    /// Plans a roll, and tries to claim its pools for this connection.
+    ClaimRoll(RollTerms),
+    /// Takes a step of the roll that this connection has claimed.
+    RollStep {
+        step: RollStep,
+        #[serde(default)]
+        backend: String,
+    },
 }
 
 fn limit() -> usize {

@@ -56,6 +56,20 @@ pub(super) fn sent(answer: Result<impl Serialize, Refusal>) -> Result<Value, Ref
 }
 
 impl Refusal {
+    /// The refusal for a command that has no `--force`.
+    pub(super) fn without_force(self) -> Self {
+        match self {
+            Self::Unknown { backend, near, .. } => Self::Unknown { backend, near, can_force: false },
+            Self::Ambiguous { backend, choices, .. } => {
+                Self::Ambiguous { backend, choices, can_force: false }
+            }
+            Self::Unanswered(nodes) => {
+                Self::Fault(format!("no answer from {}; try again", listed(nodes.iter().map(NodeId::as_str))))
+            }
+            other => other,
+        }
+    }
+
     /// Names come from peers and may end up on a terminal, so each is cleaned.
     pub(super) fn to_json(&self) -> Value {
         match self {

@@ -10,7 +10,7 @@ use super::{
     balancers,
     json::{millis, moment, plain, readable_as},
     refusal::Refusal,
-    targets,
+    roll, targets,
 };
 use crate::lb::{
     BackendState, BackendView,
@@ -78,6 +78,7 @@ pub(super) async fn all(service: &Service, only: Option<&str>) -> Result<Backend
         current: fleet.is_current(),
         frozen: fleet.is_frozen(),
         observing: fleet.is_observing(),
+        rolls: roll::running(service.cluster()),
     })
 }
 

@@ -26,7 +26,7 @@ use tokio::{
 use super::{
     Service,
     access::ClientAccess,
-    answer,
+    answer::{self, ClientState},
     client::{ControlClient, failure, line},
     path_lock::PathLock,
     protocol::me,
@@ -284,7 +284,7 @@ async fn refuse(stream: UnixStream, fault: String) {
 
 /// Answers a client's requests in order, until it disconnects or the service stops.
 async fn serve_client(mut client: ControlClient, access: ClientAccess, service: &Service) -> io::Result<()> {
-    let mut unapplied = None;
+    let mut state = ClientState::default();
     loop {
         let read = tokio::select! {
             read = timeout(REQUEST_WITHIN, client.read()) => read,
@@ -296,7 +296,7 @@ async fn serve_client(mut client: ControlClient, access: ClientAccess, service: 
         };
         match request? {
             Ok(request) => {
-                for_operator(answer::answer(request, access, service, &mut client, &mut unapplied)).await?;
+                for_operator(answer::answer(request, access, service, &mut client, &mut state)).await?;
             }
             Err(fault) => client.send(&failure(&fault)).await?,
         }

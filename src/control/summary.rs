@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     answers::{BalancerRow, Summary, SummaryLevel as Level},
     balancers::{self, no_backend_in},
-    certificates, roles, sources,
+    certificates, roles, roll, sources,
 };
 use crate::{
     Cluster, ClusterView, NodeId, NodeStatus, Status,
-    lb::{BackendState, BalancerCondition, Fleet, HoldCause, external::UnusedCause, fleet::BalancerRecords},
+    lb::{
+        BackendState, BalancerCondition, Fleet, HoldCause, external::UnusedCause, fleet::BalancerRecords,
+        roll_claim::RollClaim,
+    },
     util::shown::{self, listed},
 };
 
@@ -30,6 +33,8 @@ struct Seen {
     /// The listed pools that no balancer has.
     unused_pools: BTreeSet<String>,
     troubled_sources: Vec<String>,
+    /// The progress of each roll that is under way.
+    rolls: Vec<String>,
     certificates: Vec<(Level, String)>,
     /// The members that have roles off, while others enforce them.
     unguarded: Vec<NodeId>,
@@ -71,6 +76,7 @@ pub(super) fn of(cluster: &Cluster, fleet: Option<&Fleet>) -> Summary {
     let zones = cluster.stats().membership.zones.into_iter();
     let mut seen = Seen {
         troubled_sources: sources::troubles(cluster),
+        rolls: roll::running(cluster).iter().map(RollClaim::progress).collect(),
         reached_through,
         certificates: certificates::findings(cluster),
         unguarded: roles::unguarded(cluster),
@@ -169,6 +175,9 @@ impl Seen {
         }
         line.add(Level::Ok, well);
         line.add_named(Level::Ok, "backend", "set aside", self.reported.set_aside.iter());
+        if !self.rolls.is_empty() {
+            line.add(Level::Ok, listed(&self.rolls));
+        }
         let text = line.parts.join("; ");
         let first = text.chars().next().map(|first| first.to_uppercase().to_string()).unwrap_or_default();
         (line.level, first + text.get(1..).unwrap_or_default())
@@ -305,6 +314,7 @@ mod tests {
 
         let seen = |nodes, lost: &[&str], backends: &[(&str, BackendState)]| Seen {
             troubled_sources: Vec::new(),
+            rolls: Vec::new(),
             is_isolated: false,
             local: Local::default(),
             reported: Reported::default(),

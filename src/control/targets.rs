@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The most words of one order. Each is compared with every server.
-const WORDS_MAX: usize = 1_000;
+pub(super) const WORDS_MAX: usize = 1_000;
 
 /// The backends as a request names them.
 pub(super) struct Named {
@@ -156,7 +156,7 @@ fn twins(fleet: &Fleet, names: &BTreeSet<String>) -> Vec<String> {
 }
 
 /// The names of the listed backends of a zone.
-fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
+pub(super) fn of_zone(fleet: &Fleet, zone: &str) -> Result<Vec<String>, Refusal> {
     let names =
         fleet.backends().select(|name, it| (it.entry.zone.as_deref() == Some(zone)).then(|| name.into()));
     if !names.is_empty() {
@@ -283,7 +283,7 @@ fn targets_of(
     Ok(targets.into_iter().map(|(key, servers)| OrderTarget { key, servers }).collect())
 }
 
-fn are_several_machines(servers: &[&PoolServer]) -> bool {
+pub(super) fn are_several_machines(servers: &[&PoolServer]) -> bool {
     servers.iter().any(|one| servers.iter().any(|other| !is_one_machine(one, other)))
 }
 

@@ -57,6 +57,8 @@ mod network;
 pub(crate) mod observations;
 mod pool;
 pub(crate) mod registers;
+#[cfg(all(feature = "control", unix))]
+pub(crate) mod roll_claim;
 mod sharded;
 mod small_map;
 pub(crate) mod steering;

@@ -27,6 +27,7 @@ mod network;
 mod orders;
 mod readers;
 mod roles;
+mod roll;
 mod rolling;
 #[path = "../support/mod.rs"]
 mod support;

@@ -19,5 +19,7 @@ pub(crate) mod nodes;
 pub(crate) mod openssl;
 pub(crate) mod ports;
 pub(crate) mod process;
+#[cfg(all(unix, feature = "agent"))]
+pub(crate) mod rolls;
 pub(crate) mod skip;
 pub(crate) mod wait;

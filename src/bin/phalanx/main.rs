@@ -11,6 +11,8 @@ mod doctor;
 mod manual;
 mod options;
 mod report;
+#[cfg(feature = "agent")]
+mod shell;
 #[cfg(test)]
 #[path = "../../../tests/support/skip.rs"]
 mod skip;

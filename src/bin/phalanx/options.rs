@@ -16,12 +16,14 @@ use crate::default_config::SYSTEM_CONFIG;
 Exit codes:
   0  done
   1  the answer is no: doctor found faults, a rotation cannot be finished yet, there is no such record, node or backend,
-     nobody answered join, some nodes do not have a record yet (set --wait), a backend is not drained yet (drain --wait)
+     nobody answered join, some nodes do not have a record yet (set --wait), a backend is not drained yet (drain --wait),
+     a roll has stopped with every backend as it was or done
   2  wrong arguments
   3  it failed; the message says why, what to do, and what was left behind
   4  no agent answers, or it has ended
+  5  a roll has left a backend out of use
 
-With --json there is one JSON object on the standard output, also when it fails (exit codes 1, 3 and 4):
+With --json there is one JSON object on the standard output, also when it fails (exit codes 1, 3, 4 and 5):
 \"command\", \"ok\", \"message\", \"next\" (commands), \"error\" (when it failed), and what the command adds.
 Times are in UTC (RFC 3339). Error messages go to standard error."
 )]

@@ -20,6 +20,9 @@ const FAILED: u8 = 3;
 /// Exit code if no agent answers.
 #[cfg(feature = "agent")]
 const UNHEARD: u8 = 4;
+/// Exit code of a roll that has left a backend out of use.
+#[cfg(feature = "agent")]
+const LEFT_OUT: u8 = 5;
 
 /// The output of a command that ran to its end.
 pub(crate) struct Report {
@@ -138,15 +141,18 @@ impl Report {
 }
 
 /// A command that failed.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     message: String,
     code: u8,
+    /// The command that goes on from where this one has stopped.
+    next: Option<String>,
+    fields: Map<String, Value>,
 }
 
 impl Failure {
     pub(crate) fn new(error: impl Display) -> Self {
-        Self { message: error.to_string(), code: FAILED }
+        Self { message: error.to_string(), code: FAILED, next: None, fields: Map::new() }
     }
 
     /// A negative answer (exit code 1).
@@ -169,10 +175,17 @@ impl Failure {
 
     pub(crate) fn print(self, command: &str, json: bool) -> ExitCode {
         let _ = writeln!(io::stderr(), "error: {}", self.message); // nowhere else to report it
+        if let Some(next) = &self.next {
+            let _ = writeln!(io::stderr(), "next: {next}");
+        }
         if json {
-            let object = json!({
-                "command": command, "ok": false, "message": "failed", "error": self.message, "next": [],
+            let next = Vec::from_iter(self.next);
+            let mut object = json!({
+                "command": command, "ok": false, "message": "failed", "error": self.message, "next": next,
             });
+            for (name, value) in self.fields {
+                object[name] = value;
+            }
             let _ = writeln!(stdout(), "{object}"); // the exit code still reports the failure
         }
         ExitCode::from(self.code)
@@ -181,6 +194,36 @@ impl Failure {
 
 #[cfg(feature = "agent")]
 impl Failure {
+    /// A roll has left a backend out of use (exit code 5).
+    pub(crate) fn left_out(error: impl Display) -> Self {
+        Self { code: LEFT_OUT, ..Self::new(error) }
+    }
+
+    /// A failure with this one's exit code.
+    pub(crate) fn reworded(&self, error: impl Display) -> Self {
+        Self { code: self.code, ..Self::new(error) }
+    }
+
+    pub(crate) fn next(self, command: String) -> Self {
+        Self { next: Some(command), ..self }
+    }
+
+    /// Adds the fields of a JSON object.
+    pub(crate) fn fields(mut self, object: Value) -> Self {
+        if let Value::Object(fields) = object {
+            self.fields.extend(fields);
+        }
+        self
+    }
+
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
+    pub(crate) const fn is_unheard(&self) -> bool {
+        self.code == UNHEARD
+    }
+
     /// Prints the failure, but gives up after `limit`, so that a full pipe cannot keep a service from exiting.
     pub(crate) fn print_within(self, limit: Duration, command: &str, json: bool) -> ExitCode {
         let (code, (done, printed)) = (self.code, sync_channel(1));

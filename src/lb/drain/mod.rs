@@ -123,7 +123,7 @@ impl Drain {
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.repeats?))
     }
 
-    fn check(&self) -> Result<(), Error> {
+    pub(crate) fn check(&self) -> Result<(), Error> {
         check::text("the proxy's name", &self.proxy_name)?;
         check::text("who orders it", &self.who)?;
         check::text("the reason", &self.why)?;
@@ -339,12 +339,18 @@ impl Drains {
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::TypeDisabled`]; [`Error::Forbidden`].
     pub fn cancel(&self, target: impl AsRef<str>) -> Result<bool, Error> {
-        let driver = self.sharing_driver()?;
         let keys = self.0.table.look(|logic| logic.keys(target.as_ref()));
+        self.end(&keys)?;
+        Ok(!keys.is_empty())
+    }
+
+    /// Cancels the orders with these keys. Their targets' other orders stay.
+    pub(crate) fn end(&self, keys: &[String]) -> Result<(), Error> {
+        let driver = self.sharing_driver()?;
         if keys.is_empty() {
             driver.command(|protocol, now| protocol.check_grant(&StateType::DRAIN, now)).transpose()?;
         }
-        for key in &keys {
+        for key in keys {
             let _silence = self.0.table.pause_feeder();
             let removed = driver.command(|protocol, now| {
                 protocol
@@ -355,7 +361,7 @@ impl Drains {
                 self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
             }
         }
-        Ok(!keys.is_empty())
+        Ok(())
     }
 
     /// The node's driver, unless orders cannot be shared.

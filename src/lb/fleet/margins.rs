@@ -66,6 +66,16 @@ impl Fleet {
         cluster: &Cluster,
         change: &PoolChange,
     ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
+        let (margins, silent) = self.margins_at_each(cluster, change).await;
+        (tightest(margins), silent)
+    }
+
+    /// The margins of the pools at every node after an order, and the live nodes whose answer is missing.
+    pub(crate) async fn margins_at_each(
+        &self,
+        cluster: &Cluster,
+        change: &PoolChange,
+    ) -> (Vec<PoolMargin>, BTreeSet<NodeId>) {
         if change.losses().next().is_none() {
             return Default::default();
         }
@@ -103,7 +113,7 @@ impl Fleet {
             own.retain(|own| all.iter().all(|margin| margin.pool != own.pool));
         }
         all.append(&mut own);
-        (tightest(all.into_iter().map(|margin| with_gains(margin, &gained))), silent)
+        (all.into_iter().map(|margin| with_gains(margin, &gained)).collect(), silent)
     }
 
     /// The servers that these words mean at any balancer, with all others of the same names. Also returns the nodes that
@@ -245,8 +255,7 @@ fn with_gains(mut margin: PoolMargin, gained: &BTreeMap<&str, usize>) -> PoolMar
     margin
 }
 
-fn tightest(margins: impl Iterator<Item = PoolMargin>) -> Vec<PoolMargin> {
-    let mut all: Vec<_> = margins.collect();
+fn tightest(mut all: Vec<PoolMargin>) -> Vec<PoolMargin> {
     all.sort_by_key(|it| (it.crosses_floor, it.is_last, it.floor, std::cmp::Reverse(it.remaining)));
     let by_pool: BTreeMap<_, _> = all.into_iter().map(|margin| (margin.pool.clone(), margin)).collect();
     by_pool.into_values().collect()

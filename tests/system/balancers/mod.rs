@@ -9,6 +9,8 @@ mod limits;
 mod own_files;
 mod renewal;
 mod roles;
+#[cfg(feature = "tower")]
+mod roll;
 mod slots;
 mod stick_tables;
 mod story;

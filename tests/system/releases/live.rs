@@ -236,6 +236,34 @@ async fn orders_outlast_an_upgrade_and_reach_the_other_version() {
 }
 
 #[tokio::test]
+async fn a_released_node_carries_the_claim_of_a_roll_and_obeys_its_drains() {
+    let Some([old, new]) = programs() else { return };
+    let desk = Desk::new();
+    let released = start(&desk, &old, "lb-1", None).await;
+    let agent = start(&desk, &new, "lb-2", None).await;
+    desk.ok(&agent, &["join", &released.address]);
+    for name in ["1", "2"] {
+        desk.ok(
+            &agent,
+            &["backends", "add", &format!("web-{name}"), &format!("10.0.0.{name}:80"), "--pool", "web"],
+        );
+    }
+    desk.write("hold", "");
+    let hold = "while [ -e hold ]; do sleep 0.05; done";
+    let roll = ["--pool", "web", "--run", hold, "--ready", "true", "--steady", "0"];
+    let rolling = desk.roll("alice", &agent, &roll);
+    let stores = |state_type| desk.run(&released, &["get", state_type, "--json"], "").out.contains("alice");
+    until("the release has the claim and the drain", || stores("lb-roll") && stores("drain")).await;
+    if knows(&desk, &old, "backends") {
+        until("it obeys", || run(&desk, &old, "backends", 0).contains("1 drained")).await;
+    }
+    assert!(desk.fails(&released, &[&["roll"], &roll[..]].concat(), 3).contains("the agent is older"));
+    fs::remove_file(desk.path("hold")).unwrap();
+    rolling.ends(0, "rolled 2 of 2").await;
+    until("both have ended there", || !stores("lb-roll") && !stores("drain")).await;
+}
+
+#[tokio::test]
 async fn orders_of_both_versions_on_both_sides_of_a_cut_take_effect() {
     let Some([old, new]) = programs() else { return };
     let orders = ["disable web-1 --why disk", "weight web-1 7", "backends add web-1 10.0.0.2:80"];

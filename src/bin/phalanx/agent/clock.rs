@@ -1,11 +1,11 @@
-//! The agent's clock, for dealing with other programs. Unlike the protocol core, the agent is never simulated.
+//! The program's clock, for dealing with other programs. Unlike the protocol core, it is never simulated.
 
 use std::time::SystemTime;
 
 use tokio::time::Instant;
 
 #[expect(clippy::disallowed_methods, reason = "the library's clock is its own")]
-pub(super) fn now() -> Instant {
+pub(crate) fn now() -> Instant {
     Instant::now()
 }
 

@@ -2,7 +2,7 @@
 
 mod balancers;
 mod checks;
-mod clock;
+pub(crate) mod clock;
 mod doctor;
 mod group;
 mod http_client;
@@ -14,7 +14,6 @@ mod notify;
 mod policy;
 mod reload;
 mod settings;
-mod shell;
 mod sources;
 mod stick_tables;
 mod sync;

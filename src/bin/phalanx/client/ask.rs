@@ -13,10 +13,10 @@ use crate::{
         apply, backends, balancers, confirm,
         connection::{Agent, typed},
         limits,
-        options::{Ask, BackendsCommand, Floor, Which},
+        options::{Ask, BackendsCommand, DEFAULT_WAIT, Floor, Which},
         orders,
         protocol::{FORGETS, LIMIT, REQUEST_LEN_MAX, Request},
-        returning, roles,
+        returning, roles, roll,
         show::{
             MEMBER, ago, array, clean, counted, counters, happening, has_colours, member, painted, plural,
             report_of, shortened, table, value,
@@ -95,6 +95,7 @@ pub(super) fn request(ask: &Ask, json: bool) -> Result<Request, Failure> {
         Ask::Export => Request::Export {},
         Ask::Apply(options) => Request::Apply(apply::request(&options)),
         Ask::Sources => Request::Sources {},
+        Ask::Roll(options) => roll::request(&options),
         Ask::Drain { which, why, wait, then_close, strict, lasts, force, floor: Floor { below_floor } } => {
             let [wait, lasts, then_close] =
                 [waited(wait, then_close), lasts, then_close].map(|span| span.as_ref().map(millis));
@@ -168,7 +169,7 @@ fn about_backend(command: BackendsCommand, who: String) -> Request {
 /// The time limit of a drain's `--wait`. Without a value it outlasts `--then-close`.
 #[expect(clippy::option_option, reason = "clap's type of an option whose value may be left out")]
 fn waited(wait: Option<Option<Duration>>, then_close: Option<Duration>) -> Option<Duration> {
-    wait.map(|limit| limit.unwrap_or(Duration::from_secs(600) + then_close.unwrap_or_default()))
+    wait.map(|limit| limit.unwrap_or(DEFAULT_WAIT + then_close.unwrap_or_default()))
 }
 
 /// Reads the last word of `weight`; `None` stands for `default`.
@@ -243,7 +244,7 @@ pub(super) fn report(
         }
         Ask::Leave => Report::new("the node has left, and its agent ends"),
         Ask::Reload => reloaded(answer),
-        Ask::Watch { .. } => Report::new("it is shown as it happens"),
+        Ask::Watch { .. } | Ask::Roll(_) => Report::new("it is shown as it happens"),
         Ask::Events { .. } => events(answer["events"].take()),
         Ask::Backends { about: None, .. } => backends::list(&typed(answer)?),
         Ask::Backends { about: Some(BackendsCommand::Show { .. }), .. } => backends::one(typed(answer)?),

@@ -153,8 +153,9 @@ pub(super) fn standing(at: &AtBalancer) -> String {
     clean(&text)
 }
 
-/// Adds warnings if the answer may be incomplete or stale.
+/// Adds the rolls that are under way, and warnings if the answer may be incomplete or stale.
 fn noted(mut report: Report, answer: &BackendList) -> Report {
+    report = report.lines(answer.rolls.iter().map(|roll| clean(&format!("  {}", roll.progress()))));
     let silent: Vec<_> = answer.silent.iter().map(ToString::to_string).collect();
     if !silent.is_empty() {
         report =

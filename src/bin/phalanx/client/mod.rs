@@ -12,6 +12,7 @@ pub(crate) mod options;
 mod orders;
 mod returning;
 mod roles;
+mod roll;
 mod screen;
 mod show;
 mod socket_owner;
@@ -65,6 +66,7 @@ async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Re
         (Ask::Top { filter }, _) if !json => top::top(socket, filter.clone()).await?,
         (Ask::Watch { .. }, _) => watch::watch(ask::request(ask, json)?, socket, json).await?,
         (Ask::Apply(options), _) => return Ok(apply::apply(options, socket).await?.print(name, json)),
+        (Ask::Roll(options), _) => return Ok(roll::roll(options, socket, json).await?.print(name, json)),
         (_, Some(every)) => watch::refresh(ask, name, every, socket, json).await?,
         (_, None) => return Ok(ask::once(ask, socket, json).await?.print(name, json)),
     }

@@ -3,9 +3,12 @@
 use std::{net::SocketAddr, path::PathBuf};
 
 use clap::{Args, Subcommand};
-use phalanx::lb::Rate;
+use phalanx::lb::{MinReady, Rate};
 
 use crate::client::protocol::{LIMIT, duration};
+
+/// The limit of a wait for which the user has named none.
+pub(crate) const DEFAULT_WAIT: std::time::Duration = std::time::Duration::from_secs(600);
 
 #[derive(Debug, Args)]
 pub(crate) struct AgentOptions {
@@ -185,6 +188,15 @@ Examples:
         #[expect(clippy::option_option, reason = "clap's type of an option whose value may be left out")]
         wait: Option<Option<std::time::Duration>>,
     },
+    /// Deploy to one backend after the other, without losing a request
+    ///
+    /// For each backend: wait for room above the floor, drain it, run --run, wait until --ready passes, undrain it, and
+    /// wait until every balancer uses it. The commands run here, and get `BACKEND`, `BACKEND_HOST` and `BACKEND_ADDRESS`.
+    /// The first failure stops the roll. The exit code is 5 if that leaves a backend out of use.
+    #[command(after_help = "\
+Example:
+  phalanx roll --pool web --run 'ssh \"$BACKEND_HOST\" deploy v2' --ready 'curl -fs \"http://$BACKEND_ADDRESS/health\"'")]
+    Roll(RollOptions),
     /// Switch a backend on again
     #[command(after_help = "Example:\n  phalanx enable web-1")]
     Enable {
@@ -463,6 +475,49 @@ pub(crate) struct ApplyOptions {
     pub(crate) allow_empty: bool,
     #[command(flatten)]
     pub(crate) floor: Floor,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RollOptions {
+    /// Backends: NAME, POOL/NAME or HOST:PORT. A host or an IP address takes all its backends together
+    #[arg(value_name = "BACKEND", required_unless_present_any = ["pool", "zone"])]
+    pub(crate) backends: Vec<String>,
+    /// All backends of this pool; with backends or --zone, only those
+    #[arg(long, value_name = "NAME")]
+    pub(crate) pool: Option<String>,
+    /// All listed backends of this zone
+    #[arg(long)]
+    pub(crate) zone: Option<String>,
+    /// The shell command that deploys to a drained backend
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) run: String,
+    /// The shell command that succeeds while the backend can take requests; it runs every second
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) ready: String,
+    /// How long --ready must pass without a failure. Default: 10s
+    #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
+    pub(crate) steady: Option<std::time::Duration>,
+    /// The backends that must keep working at every balancer, as a number or a share. Default: 50%
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) min_ready: Option<MinReady>,
+    /// How many backends may be out at once; the first always goes alone. Default: 1
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) at_once: Option<u16>,
+    /// The limit of each step. Default: 10m
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    pub(crate) wait: Option<std::time::Duration>,
+    /// End the connections that are still open after this long of a drain, where the balancer can
+    #[arg(long, value_name = "SECONDS", value_parser = seconds_from_zero)]
+    pub(crate) then_close: Option<std::time::Duration>,
+    /// Wait until a balancer's old workers have exited, even if they leave the backend alone
+    #[arg(long)]
+    pub(crate) strict: bool,
+    /// The reason, shown wherever the roll and its backends are listed
+    #[arg(long)]
+    pub(crate) why: Option<String>,
+    /// Show the order of the backends and the commands, and change nothing
+    #[arg(long)]
+    pub(crate) dry_run: bool,
 }
 
 fn label(text: &str) -> Result<(String, String), &'static str> {

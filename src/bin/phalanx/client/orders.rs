@@ -19,7 +19,7 @@ use crate::{
         protocol::{
             DrainProgress, DrainReport, EntryChange, EntryRemoval, ForEach, FreezeState, OrderPart, Undrained,
         },
-        show::{clean, plural, report_of},
+        show::{clean, report_of},
     },
     report::{Report, shell},
 };
@@ -119,24 +119,8 @@ pub(super) fn show_progress(item: Value, json: bool) {
     let progress: DrainProgress = serde_json::from_value(item).unwrap_or_default();
     if !json && stderr().is_terminal() && progress.state == DrainState::Draining {
         let unknown = progress.unknown.iter().map(|(node, why)| format!("; at {node}, {why}"));
-        eprintln!("{}", clean(&(still_open(&progress) + &unknown.collect::<String>())));
+        eprintln!("{}", clean(&(progress.still_open() + &unknown.collect::<String>())));
     }
-}
-
-fn still_open(progress: &DrainProgress) -> String {
-    let nodes: Vec<_> = progress.waiting_for.iter().map(NodeId::as_str).collect();
-    let awaited = if !nodes.is_empty() {
-        nodes.join(", ")
-    } else if progress.unknown.is_empty() {
-        "the cluster to confirm".into()
-    } else {
-        "old workers to exit".into()
-    };
-    let text = format!(
-        "{} open; waiting for {awaited}",
-        plural(usize::try_from(progress.open).unwrap_or(usize::MAX), "connection")
-    );
-    progress.held_by.iter().fold(text, |text, (node, why)| format!("{text}; at {node}, {why}"))
 }
 
 /// With a wait, the exit code is 0 only if the answer on every backend is *drained*.
@@ -185,11 +169,10 @@ fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
         (_, None) => format!("{backend} is ordered to drain, but not every balancer obeys"),
     }];
     if answer != DrainAnswer::Drained {
-        lines.push(format!("  {}", still_open(progress)));
+        lines.push(format!("  {}", progress.still_open()));
     }
     lines.extend(one.other_orders.iter().map(|order| format!("  it also has {}", order_text(order))));
-    let notes = progress.old_workers.iter().chain(&progress.caveats);
-    lines.extend(notes.map(|(node, note)| clean(&format!("  {node}/{note}"))));
+    lines.extend(progress.notes().map(|note| clean(&format!("  {note}"))));
     let balancers = || one.balancers.iter().flatten();
     lines.extend(balancers().map(standing));
     let unnamed =

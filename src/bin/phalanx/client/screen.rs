@@ -21,8 +21,7 @@ pub(super) struct Screen {
 
 impl Screen {
     pub(super) fn open() -> Self {
-        let is_dumb = std::env::var_os("TERM").is_none_or(|term| term.is_empty() || term == "dumb");
-        let is_terminal = stdout().is_terminal() && !is_dumb;
+        let is_terminal = Self::is_usable();
         let mut screen = Self { is_terminal, keyboard: None, has_drawn: false };
         if is_terminal {
             screen.keyboard = quiet_keyboard();
@@ -30,6 +29,12 @@ impl Screen {
             write("\x1b[?1049h\x1b[?25l");
         }
         screen
+    }
+
+    /// Whether standard output is a terminal that can move its cursor.
+    pub(super) fn is_usable() -> bool {
+        let is_dumb = std::env::var_os("TERM").is_none_or(|term| term.is_empty() || term == "dumb");
+        stdout().is_terminal() && !is_dumb
     }
 
     pub(super) fn is_terminal(&self) -> bool {
@@ -99,7 +104,7 @@ fn quiet_keyboard() -> Option<Termios> {
 }
 
 /// Clips a line to `columns`, keeping all its colour codes.
-fn fitted(line: &str, columns: usize) -> String {
+pub(super) fn fitted(line: &str, columns: usize) -> String {
     let (mut fitted, mut width, mut is_colour) = (String::with_capacity(line.len()), 0, false);
     for c in line.chars() {
         is_colour |= c == '\x1b';

@@ -129,6 +129,15 @@ pub(super) fn ago(millis: &Value) -> String {
     }
 }
 
+/// Formats a time exactly, as an option takes it: `10m`, `90s`, `500ms`.
+pub(super) fn span(time: Duration) -> String {
+    match time.as_millis() {
+        millis if millis % 1_000 != 0 => format!("{millis}ms"),
+        millis if millis == 0 || millis % 60_000 != 0 => format!("{}s", millis / 1_000),
+        millis => format!("{}m", millis / 60_000),
+    }
+}
+
 /// Formats a replication latency. Timestamps have millisecond resolution.
 pub(super) fn latency(millis: &Value) -> String {
     match millis.as_f64().unwrap_or_default() {

@@ -38,7 +38,7 @@ const PART_ROWS: usize = 8;
 /// Rows needed to start another section.
 const ROWS_MIN: usize = 4;
 /// Types of records that the table of backends shows, or that are internal.
-const OF_BACKENDS: [&str; 11] = [
+const OF_BACKENDS: [&str; 12] = [
     "backend",
     "health",
     "circuit-breaker",
@@ -48,6 +48,7 @@ const OF_BACKENDS: [&str; 11] = [
     "lb-order",
     "lb-slots",
     "lb-source",
+    "lb-roll",
     "lb-roles",
     "lb-forget",
 ];

@@ -22,6 +22,8 @@ mod paths;
 mod renewal;
 mod restarts;
 mod roles;
+#[cfg(all(feature = "control", unix))]
+mod rolls;
 mod signatures;
 mod slow_links;
 mod state;

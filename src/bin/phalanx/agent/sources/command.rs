@@ -8,7 +8,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{agent::shell::ShellCommand, shown};
+use crate::{shell::ShellCommand, shown};
 
 /// The longest output, in bytes: 400 for each backend of a full list.
 const OUTPUT_MAX: usize = 8 << 20;

@@ -18,13 +18,15 @@ use tokio::time::Instant;
 
 pub(in crate::agent) use self::settings::TemplateSettings;
 use self::{finder::Finder, load::FileLoad, source::TemplateSource, trials::Trials};
-use crate::agent::{
-    balancers::{
-        bridge::{Bridge, polling_pause},
-        file::{FileStatus, GeneratedFile, beside},
-        target::DesiredBackend,
+use crate::{
+    agent::{
+        balancers::{
+            bridge::{Bridge, polling_pause},
+            file::{FileStatus, GeneratedFile, beside},
+            target::DesiredBackend,
+        },
+        clock,
     },
-    clock,
     shell::run_into_file,
 };
 

@@ -1,0 +1,166 @@
+//! Shows a roll's steps: on a terminal as a line that grows, and elsewhere as a line or an object for each.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, IsTerminal as _, Read as _, Write as _, stderr, stdout},
+    os::unix::fs::OpenOptionsExt as _,
+    process::{self, Stdio},
+    time::Duration,
+};
+
+use serde_json::json;
+
+use super::steps::{FinishedStep, Roll, Stage, Turn};
+use crate::client::{
+    protocol::RollStep,
+    screen::{Screen, fitted},
+    show::clean,
+};
+
+const CLEAR_LINE: &str = "\r\x1b[K";
+
+/// A write that fails is ignored: the loss of its reader must not end a roll with a backend half deployed.
+pub(super) struct Console {
+    json: bool,
+    terminal: Option<Terminal>,
+}
+
+struct Terminal {
+    /// The commands write into a file, from which their output is shown above the status. A pipe would end them, and the
+    /// daemons that they start, together with the roll.
+    output: File,
+    unread: File,
+    /// The finished steps of the current turns.
+    parts: BTreeMap<usize, Vec<FinishedStep>>,
+    status: String,
+}
+
+impl Console {
+    pub(super) fn open(json: bool) -> Self {
+        let is_terminal = !json && Screen::is_usable() && stderr().is_terminal();
+        Self { json, terminal: if is_terminal { Terminal::open().ok() } else { None } }
+    }
+
+    /// The destination for one stream of a command.
+    pub(super) fn command_output(&self) -> io::Result<Stdio> {
+        match &self.terminal {
+            Some(terminal) => terminal.output.try_clone().map(Stdio::from),
+            None => Ok(stderr().into()),
+        }
+    }
+
+    /// Shows what the roll waits for before its first turn.
+    pub(super) fn show_wait(&mut self, why: &str, time: Duration) {
+        if let Some(terminal) = &mut self.terminal {
+            terminal.set_status(&format!("waiting for {} s: {why}", time.as_secs()));
+        }
+    }
+
+    /// Takes the roll's finished steps, and shows them with its current ones.
+    pub(super) fn show(&mut self, roll: &mut Roll, now: Duration) {
+        let finished = std::mem::take(&mut roll.finished);
+        if let Some(terminal) = &mut self.terminal {
+            terminal.show(roll, finished, now);
+            return;
+        }
+        for step in finished {
+            let line = if self.json { object(roll, &step) } else { lines(roll, step.turn, &[step]) };
+            let _ = writeln!(stdout(), "{line}");
+        }
+    }
+}
+
+impl Terminal {
+    fn open() -> io::Result<Self> {
+        let path = std::env::temp_dir().join(format!("phalanx-roll-{}", process::id()));
+        let output = File::options().append(true).create_new(true).mode(0o600).open(&path)?;
+        let unread = File::open(&path);
+        fs::remove_file(&path)?;
+        Ok(Self { output, unread: unread?, parts: BTreeMap::new(), status: String::new() })
+    }
+
+    fn show(&mut self, roll: &Roll, finished: Vec<FinishedStep>, now: Duration) {
+        self.show_output();
+        for step in finished {
+            self.parts.entry(step.turn).or_default().push(step);
+        }
+        for (at, steps) in std::mem::take(&mut self.parts) {
+            if roll.turns[at].is_active() {
+                self.parts.insert(at, steps);
+            } else {
+                self.set_status("");
+                let _ = writeln!(stdout(), "{}", lines(roll, at, &steps));
+            }
+        }
+        let current = roll.turns.iter().enumerate().filter(|(_, turn)| turn.is_active());
+        let status: Vec<_> =
+            current.map(|(at, turn)| format!("{}: {}", head(roll, at), doing(turn, now))).collect();
+        self.set_status(&status.join(" | "));
+    }
+
+    fn show_output(&mut self) {
+        let mut output = Vec::new();
+        let _ = self.unread.read_to_end(&mut output);
+        if output.is_empty() {
+            return;
+        }
+        if !output.ends_with(b"\n") {
+            output.push(b'\n'); // the status would erase an unfinished line
+        }
+        self.set_status("");
+        let _ = stderr().write_all(&output);
+    }
+
+    fn set_status(&mut self, status: &str) {
+        let status = fitted(&clean(status), Screen::size().0.saturating_sub(1));
+        if status != self.status {
+            let _ = write!(stderr(), "{CLEAR_LINE}{status}");
+            self.status = status;
+        }
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        self.set_status("");
+    }
+}
+
+fn head(roll: &Roll, at: usize) -> String {
+    format!("{} ({} of {})", roll.turns[at].backend, at + 1, roll.turns.len())
+}
+
+/// The line with some steps of a turn, and their notes below it.
+fn lines(roll: &Roll, at: usize, steps: &[FinishedStep]) -> String {
+    let texts: Vec<_> = steps.iter().map(|step| step.text.as_str()).collect();
+    let mut lines = vec![clean(&format!("{}: {}", head(roll, at), texts.join(", ")))];
+    lines.extend(steps.iter().flat_map(|step| &step.notes).map(|note| format!("  {}", clean(note))));
+    lines.join("\n")
+}
+
+fn object(roll: &Roll, step: &FinishedStep) -> String {
+    let object = json!({
+        "backend": roll.turns[step.turn].backend,
+        "number": step.turn + 1,
+        "total": roll.turns.len(),
+        "step": step.name,
+        "took": u64::try_from(step.took.as_millis()).unwrap_or(u64::MAX),
+        "message": step.text,
+        "notes": step.notes,
+    });
+    object.to_string()
+}
+
+/// The current step of a turn, with its time.
+fn doing(turn: &Turn, now: Duration) -> String {
+    let step = match turn.stage {
+        Stage::Asking(RollStep::Room) => "waiting for room",
+        Stage::Asking(RollStep::Drain | RollStep::Drained) => "draining",
+        Stage::Run => "running",
+        Stage::Ready => "waiting until ready",
+        _ => "returning",
+    };
+    let obstacle = if turn.obstacle.is_empty() { String::new() } else { format!(" ({})", turn.obstacle) };
+    format!("{step}, {} s{obstacle}", turn.time_in_step(now).as_secs())
+}

@@ -1,0 +1,241 @@
+//! `phalanx roll`: drains each backend, runs a command on it, and puts it back once it is ready.
+//!
+//! `steps` decides, `console` shows its steps, and `outcome` its end. This file asks the agent and runs the commands.
+
+mod console;
+mod outcome;
+mod steps;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    pin::pin,
+    time::Duration,
+};
+
+use rustix::process::Signal;
+use tokio::{
+    signal::unix::{self, SignalKind, signal},
+    time::{Instant, sleep},
+};
+
+use self::{
+    console::Console,
+    steps::{Action, Pace, Roll},
+};
+use crate::{
+    agent::clock,
+    client::{
+        connection::Agent,
+        options::{DEFAULT_WAIT, RollOptions},
+        orders,
+        protocol::{Request, RollAnswer, RollEndpoint, RollStep, RollTerms, RollTurn, RollVerdict},
+        show::{clean, span},
+    },
+    report::{Failure, Report},
+    shell::{self, ShellCommand},
+};
+
+const DEFAULT_STEADY: Duration = Duration::from_secs(10);
+/// The interval at which commands are looked after.
+const TICK: Duration = Duration::from_millis(25);
+/// The longest wait before the first turn. The claim of a roll whose agent is lost has expired by then.
+const BEGINS_WITHIN: Duration = Duration::from_secs(45);
+
+pub(super) async fn roll(
+    options: &RollOptions,
+    socket: Option<PathBuf>,
+    json: bool,
+) -> Result<Report, Failure> {
+    for (option, line) in [("--run", &options.run), ("--ready", &options.ready)] {
+        let checked = shell::check(line).await;
+        checked.map_err(|fault| Failure::usage(format!("{option}: {fault}; nothing was changed")))?;
+    }
+    let mut common = Vec::new();
+    if let Some(socket) = &socket {
+        common.extend(["--socket".into(), socket.display().to_string()]);
+    }
+    if json {
+        common.push("--json".into());
+    }
+    let mut runner = Runner {
+        agent: Agent::connect(socket).await?,
+        lost: None,
+        commands: Commands::new()
+            .map_err(|error| Failure::new(format!("{error}; raise this user's limits")))?,
+        console: Console::open(json),
+        began: clock::now(),
+    };
+    let pace = Pace {
+        at_once: options.at_once.map_or(1, usize::from),
+        steady: options.steady.unwrap_or(DEFAULT_STEADY),
+        limit: options.wait.unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
+    };
+    if pace.steady >= pace.limit {
+        return Err(Failure::usage("--wait must be longer than --steady, or no backend can become ready"));
+    }
+    let turns = runner.begin(&request(options)).await?;
+    if options.dry_run {
+        return Ok(outcome::plan(&turns, options));
+    }
+    let mut roll = Roll::new(turns.into_iter().map(|turn| turn.backend), pace);
+    runner.drive(&mut roll, options).await;
+    outcome::of(&roll, options, &common)
+}
+
+/// The first request of a roll.
+pub(super) fn request(options: &RollOptions) -> Request {
+    let terms = RollTerms {
+        pool: options.pool.clone(),
+        backends: options.backends.clone(),
+        zone: options.zone.clone(),
+        min_ready: options.min_ready,
+        strict: options.strict,
+        then_close: options.then_close.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
+        why: options.why.clone().unwrap_or_default(),
+        who: orders::who(),
+    };
+    if options.dry_run { Request::PlanRoll(terms) } else { Request::ClaimRoll(terms) }
+}
+
+struct Runner {
+    agent: Agent,
+    /// The failure of the connection. The claim has ended with it, so another connection would be of no use.
+    lost: Option<Failure>,
+    commands: Commands,
+    console: Console,
+    began: Instant,
+}
+
+impl Runner {
+    /// Repeats the first request until it passes, and returns the turns.
+    async fn begin(&mut self, request: &Request) -> Result<Vec<RollTurn>, Failure> {
+        loop {
+            let answer = self.ask(request).await?;
+            let why = clean(&answer.why);
+            match answer.verdict {
+                _ if self.commands.is_interrupted => {
+                    return Err(Failure::no("interrupted; nothing was changed"));
+                }
+                RollVerdict::Passed => return Ok(answer.turns),
+                RollVerdict::Waiting if self.began.elapsed() < BEGINS_WITHIN => {
+                    self.console.show_wait(&why, self.began.elapsed());
+                    self.commands.passing_signals(sleep(TICK * 4)).await;
+                }
+                RollVerdict::Waiting => {
+                    let limit = span(BEGINS_WITHIN);
+                    return Err(Failure::no(format!(
+                        "the roll cannot begin within {limit}: {why}; nothing was changed"
+                    )));
+                }
+                RollVerdict::Skipped | RollVerdict::Stopped => return Err(Failure::no(why)),
+            }
+        }
+    }
+
+    async fn drive(&mut self, roll: &mut Roll, options: &RollOptions) {
+        loop {
+            let now = self.began.elapsed();
+            if self.commands.is_interrupted {
+                roll.halt(Failure::no("the roll was interrupted"), now);
+            }
+            for (at, result) in self.commands.take_ended() {
+                roll.on_exit(at, result, now);
+            }
+            let action = roll.next(now);
+            self.commands.running.retain(|at, _| roll.turns[*at].is_busy);
+            self.console.show(roll, now);
+            match action {
+                Action::Ask(at, step) => {
+                    let answer =
+                        self.ask(&Request::RollStep { step, backend: roll.turns[at].backend.clone() }).await;
+                    roll.on_answer(at, answer, self.began.elapsed());
+                }
+                Action::Renew => {
+                    let answer =
+                        self.ask(&Request::RollStep { step: RollStep::Renew, backend: String::new() }).await;
+                    roll.on_renewal(answer, self.began.elapsed());
+                }
+                Action::Run(at, endpoint) => self.start(roll, at, &options.run, &endpoint),
+                Action::Check(at, endpoint) => self.start(roll, at, &options.ready, &endpoint),
+                Action::Pause => self.commands.passing_signals(sleep(TICK)).await,
+                Action::End => return,
+            }
+        }
+    }
+
+    async fn ask(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
+        if let Some(failure) = &self.lost {
+            return Err(failure.clone());
+        }
+        let answer = self.commands.passing_signals(self.agent.ask_for(request)).await;
+        self.lost = answer.as_ref().err().filter(|failure| failure.is_unheard()).cloned();
+        answer
+    }
+
+    fn start(&mut self, roll: &mut Roll, at: usize, line: &str, endpoint: &RollEndpoint) {
+        match self.spawn(line, endpoint) {
+            Ok(command) => _ = self.commands.running.insert(at, command),
+            Err(error) => roll.on_exit(at, Err(format!("cannot be started ({error})")), self.began.elapsed()),
+        }
+    }
+
+    fn spawn(&self, line: &str, endpoint: &RollEndpoint) -> io::Result<ShellCommand> {
+        let stdout = self.console.command_output()?;
+        let stderr = self.console.command_output()?;
+        ShellCommand::start_with(line, Path::new("."), &outcome::variables(endpoint), stdout, stderr)
+    }
+}
+
+/// The running commands by turn, and the signals that are passed on to them.
+struct Commands {
+    running: BTreeMap<usize, ShellCommand>,
+    interrupt: unix::Signal,
+    terminate: unix::Signal,
+    is_interrupted: bool,
+}
+
+impl Commands {
+    fn new() -> io::Result<Self> {
+        Ok(Self {
+            running: BTreeMap::new(),
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+            is_interrupted: false,
+        })
+    }
+
+    /// Awaits `work`, and passes the signals that come meanwhile to the commands.
+    async fn passing_signals<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            let signal = tokio::select! {
+                biased;
+                _ = self.interrupt.recv() => Signal::INT,
+                _ = self.terminate.recv() => Signal::TERM,
+                done = &mut work => return done,
+            };
+            self.is_interrupted = true;
+            for command in self.running.values() {
+                command.signal(signal);
+            }
+        }
+    }
+
+    fn take_ended(&mut self) -> Vec<(usize, Result<(), String>)> {
+        let mut ended = Vec::new();
+        for (at, command) in &mut self.running {
+            match command.child.try_wait() {
+                Ok(None) => {}
+                Ok(Some(status)) if status.success() => ended.push((*at, Ok(()))),
+                Ok(Some(status)) => ended.push((*at, Err(format!("ended with {status}")))),
+                Err(error) => ended.push((*at, Err(format!("cannot be awaited ({error})")))),
+            }
+        }
+        for (at, _) in &ended {
+            self.running.remove(at);
+        }
+        ended
+    }
+}

@@ -1,0 +1,115 @@
+//! The last words of a roll: its plan, its success, or what it has left and the command that goes on.
+
+use std::path::Path;
+
+use super::steps::{Roll, Stage};
+use crate::{
+    client::{
+        options::RollOptions,
+        protocol::{RollEndpoint, RollTurn, TurnStanding},
+        show::{clean, plural, report_of, span},
+    },
+    report::{Failure, Report, shell},
+};
+
+/// The report of `--dry-run`.
+pub(super) fn plan(turns: &[RollTurn], options: &RollOptions) -> Report {
+    let mut lines =
+        vec![format!("a roll would take {} in this order; nothing was changed", plural(turns.len(), "turn"))];
+    for (number, turn) in (1..).zip(turns) {
+        let head = format!("{} ({number} of {})", turn.backend, turns.len());
+        lines.push(match &turn.standing {
+            TurnStanding::Skipped(why) => {
+                lines.push(format!("{head}: skipped, because {why}"));
+                continue;
+            }
+            TurnStanding::Inherited => format!("{head}: an earlier roll has left it drained"),
+            TurnStanding::Down => format!("{head}: it is down, and needs no room"),
+            TurnStanding::Working => head,
+        });
+        let shown = |hook: &str, line: &str, endpoint: &RollEndpoint| {
+            let variables = variables(endpoint).map(|(name, value)| format!("{name}={}", quoted(value)));
+            format!("  {hook:<5} {} sh -c {}", variables.join(" "), quoted(line))
+        };
+        lines.extend(turn.endpoints.first().map(|endpoint| shown("run", &options.run, endpoint)));
+        lines.extend(turn.endpoints.iter().map(|endpoint| shown("ready", &options.ready, endpoint)));
+    }
+    let report = report_of(lines).field("dry_run", true).field("turns", serde_json::json!(turns));
+    report.field("run", options.run.as_str()).field("ready", options.ready.as_str())
+}
+
+/// The environment of a command.
+pub(super) fn variables(endpoint: &RollEndpoint) -> [(&'static str, &str); 3] {
+    [("BACKEND", &endpoint.name), ("BACKEND_HOST", &endpoint.host), ("BACKEND_ADDRESS", &endpoint.address)]
+}
+
+/// `common` has the options that any command takes, as the user gave them.
+pub(super) fn of(roll: &Roll, options: &RollOptions, common: &[String]) -> Result<Report, Failure> {
+    let named = |stage| {
+        let turns = roll.turns.iter().filter(|turn| turn.stage == stage);
+        turns.map(|turn| turn.backend.as_str()).collect::<Vec<_>>()
+    };
+    let [done, skipped, out, untouched] =
+        [Stage::Done, Stage::Skipped, Stage::Out, Stage::Untouched].map(named);
+    let fields =
+        serde_json::json!({ "done": done, "skipped": skipped, "left_out": out, "untouched": untouched });
+    let rest = [out.as_slice(), untouched.as_slice()].concat();
+    // A signal in the last step has come too late to stop anything.
+    if rest.is_empty() {
+        let skipped =
+            if skipped.is_empty() { String::new() } else { format!("; skipped {}", and_list(&skipped)) };
+        return Ok(
+            report_of([format!("rolled {} of {}{skipped}", done.len(), roll.turns.len())]).fields(&fields)
+        );
+    }
+    let mut parts: Vec<_> = roll.failures.iter().map(|failure| failure.message().to_owned()).collect();
+    match untouched.len() {
+        0 => {}
+        1 => parts.push(format!("{} is untouched", untouched[0])),
+        _ => parts.push(format!("{} are untouched", and_list(&untouched))),
+    }
+    let message = clean(&parts.join("; "));
+    let failure = match roll.failures.first() {
+        Some(first) if out.is_empty() => first.reworded(message),
+        _ => Failure::left_out(message),
+    };
+    Err(failure.next(command(&rest, options, common)).fields(fields))
+}
+
+/// The command that rolls these backends as the options say.
+fn command(backends: &[&str], options: &RollOptions, common: &[String]) -> String {
+    let mut words = vec!["phalanx".to_owned(), "roll".to_owned()];
+    words.extend(backends.iter().map(|backend| quoted(backend)));
+    let min_ready = options.min_ready.map(|floor| serde_json::json!(floor).to_string().replace('"', ""));
+    for (option, value) in [
+        ("--pool", options.pool.clone()),
+        ("--run", Some(options.run.clone())),
+        ("--ready", Some(options.ready.clone())),
+        ("--steady", options.steady.map(span)),
+        ("--min-ready", min_ready),
+        ("--at-once", options.at_once.map(|count| count.to_string())),
+        ("--wait", options.wait.map(span)),
+        ("--then-close", options.then_close.map(span)),
+        ("--why", options.why.clone()),
+    ] {
+        let Some(value) = value else { continue };
+        let separator = if value.starts_with('-') { '=' } else { ' ' };
+        words.push(format!("{option}{separator}{}", quoted(&value)));
+    }
+    if options.strict {
+        words.push("--strict".into());
+    }
+    words.extend(common.iter().map(|word| quoted(word)));
+    words.join(" ")
+}
+
+fn quoted(text: &str) -> String {
+    shell(Path::new(text))
+}
+
+fn and_list(names: &[&str]) -> String {
+    match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => names.concat(),
+    }
+}

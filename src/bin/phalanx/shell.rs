@@ -1,0 +1,113 @@
+//! Runs the shell commands of the agent's configuration and of a roll. No value from the cluster enters their text.
+
+use std::{
+    fs::File,
+    io::{self, Read as _, Seek as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+    process::{ExitStatus, Stdio},
+    time::Duration,
+};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::{Child, Command};
+
+use crate::shown;
+
+const LIMIT: Duration = Duration::from_secs(30);
+/// The bytes of a failed command's output that are logged.
+const OUTPUT_MAX: u64 = 1_000;
+
+/// A running command. Dropping it ends all its processes, unless the command has ended by itself.
+pub(crate) struct ShellCommand {
+    pub(crate) child: Child,
+}
+
+impl ShellCommand {
+    pub(crate) fn start(line: &str, dir: &Path, stdout: Stdio, stderr: Stdio) -> io::Result<Self> {
+        Self::start_with(line, dir, &[], stdout, stderr)
+    }
+
+    /// Starts a command with further variables in its environment.
+    pub(crate) fn start_with(
+        line: &str,
+        dir: &Path,
+        variables: &[(&str, &str)],
+        stdout: Stdio,
+        stderr: Stdio,
+    ) -> io::Result<Self> {
+        let mut command = Command::new("sh");
+        command.args(["-c", line]).current_dir(Path::new(".").join(dir)).envs(variables.iter().copied());
+        command.env_remove(crate::ca::enrol::VARIABLE); // the command's output is logged
+        command.process_group(0).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
+        Ok(Self { child: command.spawn()? })
+    }
+
+    pub(crate) async fn wait(mut self) -> io::Result<ExitStatus> {
+        self.child.wait().await
+    }
+
+    /// Sends a signal to all processes of the command, unless its end has been awaited.
+    pub(crate) fn signal(&self, signal: Signal) {
+        if let Some(group) = self.child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            let _ = kill_process_group(group, signal); // it may have just ended
+            // A command that has tried to read the terminal is stopped, and would not act on the signal.
+            let _ = kill_process_group(group, Signal::CONT);
+        }
+    }
+}
+
+impl Drop for ShellCommand {
+    fn drop(&mut self) {
+        self.signal(Signal::KILL);
+    }
+}
+
+/// Checks a command's syntax, and that its first program exists. Runs none of it.
+pub(crate) async fn check(line: &str) -> Result<(), String> {
+    let Some(program) = line.split_whitespace().next() else {
+        return Err("it is empty; give a shell command".into());
+    };
+    if !holds(r#"sh -n -c "$TEXT""#, line).await? {
+        return Err("the shell cannot read it; check its quotes and brackets".into());
+    }
+    // Any other first word may be an assignment, or may be expanded.
+    let is_plain = program.chars().all(|c| c.is_ascii_alphanumeric() || "./_-".contains(c));
+    let lookup = if program.contains('/') { r#"test -x "$TEXT""# } else { r#"command -v -- "$TEXT""# };
+    if is_plain && !holds(lookup, program).await? {
+        return Err(format!(
+            "there is no program {}; check its name, its mode and the PATH",
+            shown::quoted(program)
+        ));
+    }
+    Ok(())
+}
+
+/// Whether a command succeeds that has `text` in the variable `TEXT`.
+async fn holds(line: &str, text: &str) -> Result<bool, String> {
+    let fault = |error| format!("sh cannot be run ({error})");
+    let command =
+        ShellCommand::start_with(line, Path::new("."), &[("TEXT", text)], Stdio::null(), Stdio::null());
+    Ok(command.map_err(fault)?.wait().await.map_err(fault)?.success())
+}
+
+/// Runs a command in `dir`. Its output goes to the file `output`, not to a pipe: a daemon that it starts would keep a pipe
+/// open, and die of it when the agent ends.
+pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Result<(), String> {
+    let ran = async {
+        let _ = std::fs::remove_file(output); // an earlier daemon may still write there
+        let mut file = File::options().read(true).append(true).create_new(true).mode(0o600).open(output)?;
+        let command = ShellCommand::start(line, dir, file.try_clone()?.into(), file.try_clone()?.into())?;
+        let Ok(status) = tokio::time::timeout(LIMIT, command.wait()).await else {
+            return Ok(Err(format!("took longer than {} s", LIMIT.as_secs())));
+        };
+        let status = status?;
+        let mut said = Vec::new();
+        file.rewind()?;
+        file.take(OUTPUT_MAX).read_to_end(&mut said)?;
+        let failure = || format!("ended with {status}: {}", String::from_utf8_lossy(&said).trim());
+        io::Result::Ok(if status.success() { Ok(()) } else { Err(failure()) })
+    };
+    let ran = ran.await.unwrap_or_else(|error| Err(format!("cannot be run: {error}")));
+    ran.map_err(|why| format!("{line:?} {why}"))
+}

@@ -1,0 +1,128 @@
+//! Keeps a roll's claim for as long as its client is connected and asks.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    Cluster, Error, NodeId, Roles, RolesStatus,
+    lb::roll_claim::{Contest, LASTS, OPTIONS, RENEW_AFTER, RollClaim},
+    util::clock,
+};
+
+/// A node that takes longer to confirm a claim is probably about to be declared dead.
+const CONFIRMS_WITHIN: Duration = Duration::from_secs(3);
+/// The longest pause between attempts, besides the round trips.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// A claim that this node has written. Dropping it withdraws the claim.
+pub(super) struct OwnClaim {
+    cluster: Cluster,
+    written: RollClaim,
+    written_at: Instant,
+}
+
+impl OwnClaim {
+    /// Writes a claim under a new id.
+    pub(super) fn write(cluster: &Cluster, mut claim: RollClaim) -> Result<Self, Error> {
+        claim.id = format!("{:08x}", clock::entropy() >> 32);
+        claim.node_id = cluster.node_id().to_string();
+        let mut own =
+            Self { cluster: cluster.clone(), written: claim.clone(), written_at: clock::monotonic() };
+        own.replace(claim)?;
+        Ok(own)
+    }
+
+    pub(super) const fn get(&self) -> &RollClaim {
+        &self.written
+    }
+
+    /// Waits until the live nodes have the claim, and then looks for rivals.
+    pub(super) async fn contest(&self) -> Result<Contest, Error> {
+        let holders =
+            self.cluster.holders(RollClaim::state_type(), &self.written.id, CONFIRMS_WITHIN).await?;
+        Ok(self.written.contest(&holders, &standing(&self.cluster)))
+    }
+
+    /// Withdraws the claim, and pauses for a random time, so that two contenders do not meet again.
+    pub(super) async fn back_off(self) {
+        let longest = PAUSE + self.written_at.elapsed().min(PAUSE * 4) * 4;
+        drop(self);
+        sleep(longest.mul_f64(fastrand::Rng::with_seed(clock::entropy()).f64())).await;
+    }
+
+    /// Says why the claim no longer stands, if it does not.
+    pub(super) fn why_lost(&self) -> Option<String> {
+        if self.written_at.elapsed() >= LASTS {
+            return Some(format!(
+                "the claim has expired, because the roll or its agent stood still for {LASTS:?}"
+            ));
+        }
+        let claims = standing(&self.cluster);
+        let rival = self.written.running_rival(&claims)?;
+        Some(format!("the claim is lost: {}", rival.progress()))
+    }
+
+    /// Writes the claim again, if it has changed or is due.
+    pub(super) fn renew(&mut self, claim: RollClaim) -> Result<(), Error> {
+        if claim == self.written && self.written_at.elapsed() < RENEW_AFTER {
+            return Ok(());
+        }
+        self.replace(claim)
+    }
+
+    fn replace(&mut self, mut claim: RollClaim) -> Result<(), Error> {
+        claim.epoch = self.cluster.local_node().epoch;
+        let record = self.cluster.broadcast_with(RollClaim::state_type(), &claim.id, &claim, OPTIONS)?;
+        record.ok_or(Error::NotRunning)?;
+        self.written = claim;
+        self.written_at = clock::monotonic();
+        Ok(())
+    }
+}
+
+impl Drop for OwnClaim {
+    fn drop(&mut self) {
+        let _ = self.cluster.remove(RollClaim::state_type(), &self.written.id); // otherwise it expires
+    }
+}
+
+/// The rolls that are under way.
+pub(in crate::control) fn running(cluster: &Cluster) -> Vec<RollClaim> {
+    standing(cluster).into_iter().filter(|claim| claim.is_running).collect()
+}
+
+/// Refuses a roll at a node that enforces roles, and is no operator.
+pub(super) fn check_operator(cluster: &Cluster) -> Result<(), String> {
+    match enforced_roles(cluster) {
+        Some(roles) if !is_operator(&roles, cluster.node_id().as_str()) => {
+            Err("only an operator may roll; run the command at one; nothing was changed".into())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn standing(cluster: &Cluster) -> Vec<RollClaim> {
+    let records = cluster.states(&RollClaim::state_type());
+    if records.is_empty() {
+        return Vec::new();
+    }
+    let mut claims = RollClaim::standing(records, &cluster.all_nodes());
+    // Any member can write a claim, but only an operator can act on it.
+    let is_foreign = |claim: &RollClaim| claim.node_id != cluster.node_id().as_str();
+    if claims.iter().any(is_foreign)
+        && let Some(roles) = enforced_roles(cluster)
+    {
+        claims.retain(|claim| is_operator(&roles, &claim.node_id));
+    }
+    claims
+}
+
+fn enforced_roles(cluster: &Cluster) -> Option<RolesStatus> {
+    if cluster.config().roles == Roles::Enforce { cluster.roles().ok() } else { None }
+}
+
+fn is_operator(roles: &RolesStatus, node: &str) -> bool {
+    let member = NodeId::new(node).ok().and_then(|node| roles.members.get(&node));
+    member.is_some_and(|member| member.grants.is_operator())
+}

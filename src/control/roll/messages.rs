@@ -1,0 +1,122 @@
+//! The requests of a roll, and their answer.
+
+#![expect(
+    clippy::exhaustive_structs,
+    clippy::exhaustive_enums,
+    reason = "only the command uses these types, and it must handle every case"
+)]
+
+use serde::{Deserialize, Serialize};
+
+use crate::lb::MinReady;
+pub use crate::lb::roll_claim::RollClaim;
+
+/// The backends of a roll, and the terms of their drains.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RollTerms {
+    /// With `backends` or `zone`, only those of this pool.
+    pub pool: Option<String>,
+    pub backends: Vec<String>,
+    pub zone: Option<String>,
+    /// `None` means half.
+    pub min_ready: Option<MinReady>,
+    /// Drains also wait for quiet old workers.
+    pub strict: bool,
+    /// Milliseconds after which open connections are ended.
+    pub then_close: Option<u64>,
+    pub why: String,
+    pub who: String,
+}
+
+/// A step of a backend's turn, as far as the agent has a part in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RollStep {
+    /// Asks whether the floor has room for the backend.
+    Room,
+    Drain,
+    /// Asks whether the backend is drained everywhere.
+    Drained,
+    Undrain,
+    /// Asks whether every balancer uses the backend.
+    InUse,
+    /// Ends the drain before the command has run, unless an earlier roll has left it.
+    Withdraw,
+    /// Only keeps the claim, and names no backend.
+    Renew,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RollVerdict {
+    Passed,
+    /// The request may pass if it is repeated.
+    Waiting,
+    /// The backend stays as it is.
+    Skipped,
+    /// The roll must not go on.
+    #[default]
+    Stopped,
+}
+
+/// The answer to `plan-roll`, `claim-roll` and `roll-step`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RollAnswer {
+    pub verdict: RollVerdict,
+    /// The reason for any verdict but `passed`.
+    pub why: String,
+    /// All turns in their order, or for the step `room` that backend's.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub turns: Vec<RollTurn>,
+    /// The number of balancers that use the backend, for the step `in-use`.
+    pub balancers: usize,
+    /// The ways in which a step that has passed proves less than usual.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+impl RollAnswer {
+    #[must_use]
+    pub fn new(verdict: RollVerdict, why: impl Into<String>) -> Self {
+        Self { verdict, why: why.into(), ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn passed() -> Self {
+        Self::new(RollVerdict::Passed, "")
+    }
+}
+
+/// A backend, or the backends of a host, which a roll takes out together.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RollTurn {
+    /// The word by which steps and commands name the turn.
+    pub backend: String,
+    /// At least one. None has a character that a shell would interpret.
+    pub endpoints: Vec<RollEndpoint>,
+    pub standing: TurnStanding,
+}
+
+/// The state of a turn's backends before the roll takes them out. Turns come in this order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TurnStanding {
+    /// Somebody has taken a backend out, for this reason.
+    Skipped(String),
+    /// An earlier roll has left its drain.
+    Inherited,
+    Down,
+    #[default]
+    Working,
+}
+
+/// The values that a roll's commands get.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RollEndpoint {
+    pub name: String,
+    pub host: String,
+    pub address: String,
+}

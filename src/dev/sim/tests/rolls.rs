@@ -1,0 +1,203 @@
+//! Tests the claims of rolls: among connected nodes, at most one roll of a pool runs.
+
+use std::time::Duration;
+
+use super::{ms, secs, settled};
+use crate::{
+    Holders, NodeId, Value,
+    dev::sim::{World, clock::micros, process::Pid, seeds},
+    lb::roll_claim::{Contest, OPTIONS, RENEW_AFTER, RollClaim},
+};
+
+const TICK: Duration = ms(20);
+/// After a partition, the halves have met and exchanged their records within this time.
+const HEALS_WITHIN: Duration = secs(20);
+
+/// A client that rolls again and again, with the requests of the real one.
+struct Client {
+    node: NodeId,
+    /// The process to which it is connected.
+    pid: Pid,
+    claim: RollClaim,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy)]
+enum Phase {
+    Idle { until: u64 },
+    Confirming { ticket: u64 },
+    Running { until: u64, renewed: u64 },
+}
+
+struct Deploys {
+    clients: Vec<Client>,
+    /// Clients look for rivals only once their claim is confirmed.
+    waits: bool,
+    attempts: u64,
+    started: u64,
+    /// The last moment at which two rolls of one pool ran.
+    overlap: Option<u64>,
+}
+
+impl Deploys {
+    /// Five nodes that are far apart and lose packets. Two of the four clients share a node.
+    fn new(world: &mut World) -> Self {
+        world.link.delay = ms(40);
+        let nodes = settled(world, 5);
+        world.link.loss = 0.05;
+        let client = |(node, pools): (usize, &[&str])| Client {
+            node: nodes[node].clone(),
+            pid: world.pid_of(&nodes[node]),
+            claim: RollClaim {
+                pools: pools.iter().map(|pool| (*pool).into()).collect(),
+                ..RollClaim::default()
+            },
+            phase: Phase::Idle { until: 0 },
+        };
+        let clients = [(0, &["web"][..]), (0, &["web"]), (2, &["web", "api"]), (4, &["web"])].map(client);
+        Self { clients: clients.into(), waits: true, attempts: 0, started: 0, overlap: None }
+    }
+
+    fn run(&mut self, world: &mut World, span: Duration) {
+        let end = world.now + micros(span);
+        while world.now < end {
+            world.run(TICK);
+            for at in 0..self.clients.len() {
+                self.clients[at].phase = self.advance(world, at);
+            }
+            if self.running() > 1 {
+                self.overlap = Some(world.now);
+            }
+        }
+    }
+
+    fn running(&self) -> usize {
+        self.clients.iter().filter(|client| matches!(client.phase, Phase::Running { .. })).count()
+    }
+
+    fn advance(&mut self, world: &mut World, at: usize) -> Phase {
+        let client = &mut self.clients[at];
+        if !world.procs[client.pid].running {
+            client.pid = world.pid_of(&client.node);
+            return Phase::Idle { until: world.now };
+        }
+        match client.phase {
+            Phase::Idle { until } if world.now >= until && world.procs[client.pid].core.is_synced() => {
+                self.attempts += 1;
+                client.begin(world, self.attempts)
+            }
+            Phase::Confirming { ticket } => {
+                let confirmed = world.procs[client.pid].record.holders.get(&ticket).cloned();
+                let Some(holders) = confirmed.or_else(|| (!self.waits).then(Holders::default)) else {
+                    return client.phase;
+                };
+                if client.claim.contest(&holders, &client.claims(world)) != Contest::Won {
+                    return client.withdraw(world);
+                }
+                self.started += 1;
+                client.claim.is_running = true;
+                client.write(world);
+                Phase::Running { until: world.now + world.rng.u64(..micros(secs(40))), renewed: world.now }
+            }
+            Phase::Running { until, renewed } => client.go_on(world, until, renewed),
+            Phase::Idle { .. } => client.phase,
+        }
+    }
+}
+
+impl Client {
+    fn begin(&mut self, world: &mut World, ticket: u64) -> Phase {
+        self.claim.id = ticket.to_string();
+        self.claim.is_running = false;
+        self.write(world);
+        let of = RollClaim::state_type();
+        world.command(self.pid, |core, now| core.confirm(&of, &self.claim.id, secs(3), ticket, now));
+        Phase::Confirming { ticket }
+    }
+
+    fn go_on(&mut self, world: &mut World, until: u64, renewed: u64) -> Phase {
+        if world.now >= until || self.claim.running_rival(&self.claims(world)).is_some() {
+            return self.withdraw(world);
+        }
+        if world.now - renewed < micros(RENEW_AFTER) {
+            return self.phase;
+        }
+        self.write(world);
+        Phase::Running { until, renewed: world.now }
+    }
+
+    fn write(&mut self, world: &mut World) {
+        self.claim.epoch = world.procs[self.pid].core.local_node().epoch;
+        let value = Value::encode(&self.claim).unwrap();
+        world.broadcast_with(&self.node, &RollClaim::state_type(), &self.claim.id, value, OPTIONS);
+    }
+
+    fn withdraw(&self, world: &mut World) -> Phase {
+        world.remove(&self.node, &RollClaim::state_type(), &self.claim.id);
+        Phase::Idle { until: world.now + world.rng.u64(..micros(secs(4))) }
+    }
+
+    fn claims(&self, world: &World) -> Vec<RollClaim> {
+        let core = &world.procs[self.pid].core;
+        RollClaim::standing(core.states(&RollClaim::state_type()), &core.nodes())
+    }
+}
+
+#[test]
+fn of_rolls_that_claim_a_pool_at_once_one_starts() {
+    seeds(0..20, |world| {
+        let mut deploys = Deploys::new(world);
+        deploys.run(world, secs(15));
+        assert!(deploys.started > 0);
+        assert_eq!(deploys.overlap, None);
+    });
+}
+
+#[test]
+fn rolls_that_look_for_rivals_before_their_claim_is_confirmed_both_start() {
+    seeds(0..2, |world| {
+        let mut deploys = Deploys::new(world);
+        deploys.waits = false;
+        deploys.clients.remove(0);
+        deploys.run(world, secs(1));
+        assert!(deploys.overlap.is_some());
+    });
+}
+
+#[test]
+fn no_two_rolls_of_a_pool_run_while_nodes_crash_and_restart() {
+    seeds(0..20, |world| {
+        let mut deploys = Deploys::new(world);
+        for _ in 0..6 {
+            let node = world.names[world.rng.usize(..5)].clone();
+            world.crash(&node);
+            let outage = ms(world.rng.u64(..40_000));
+            deploys.run(world, outage);
+            world.restart(&node);
+            deploys.run(world, secs(5));
+        }
+        assert!(deploys.started > 1, "the claims of crashed nodes end");
+        assert_eq!(deploys.overlap, None);
+    });
+}
+
+#[test]
+fn at_most_one_roll_of_a_pool_goes_on_after_a_partition() {
+    seeds(0..20, |world| {
+        let mut deploys = Deploys::new(world);
+        for _ in 0..3 {
+            let mut nodes = world.names.clone();
+            world.rng.shuffle(&mut nodes);
+            let (one, other) = nodes.split_at(world.rng.usize(1..5));
+            world.partition(&[one, other]);
+            let outage = ms(world.rng.u64(..60_000));
+            deploys.run(world, outage);
+            world.heal();
+            deploys.run(world, HEALS_WITHIN);
+            deploys.overlap = None;
+            deploys.run(world, secs(20));
+            assert_eq!(deploys.overlap, None);
+        }
+        assert!(deploys.started > 1);
+    });
+}

@@ -1,0 +1,131 @@
+//! The claim of a rolling deploy on its pools, and the rule by which at most one of two rolls starts.
+//!
+//! A roll writes its claim, waits until every live node has it, and only then looks for rivals. Of two rolls, the one that
+//! looks later therefore sees the other. Whoever sees a rival withdraws. A rank cannot decide instead: the roll that
+//! looked first may have seen nobody, and is running already.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Holders, NodeId, NodeInfo, NodeStatus, Options, StateType, SyncableState,
+    util::shown::{bare, listed},
+};
+
+const TYPE: &str = "lb-roll";
+/// A claim expires, so that a roll whose agent is gone does not keep its pools for ever.
+pub(crate) const LASTS: Duration = Duration::from_secs(30);
+pub(crate) const RENEW_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const OPTIONS: Options = Options { ttl: Some(LASTS), urgent: true };
+
+/// A roll's claim on its pools, with its progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct RollClaim {
+    /// The key of the record.
+    pub id: String,
+    /// The node through which the roll runs.
+    pub node_id: String,
+    /// That node's epoch. The claim ends with it, because the connection to the client does.
+    pub epoch: u64,
+    /// The pools of all backends that the roll takes out.
+    pub pools: BTreeSet<String>,
+    /// The user who runs the roll.
+    pub who: String,
+    /// The user's reason.
+    pub why: String,
+    /// The roll has won its pools.
+    pub is_running: bool,
+    /// The backends that have their turn now.
+    pub backends: Vec<String>,
+    /// The number of turns that have begun.
+    pub begun: usize,
+    /// The number of all turns.
+    pub total: usize,
+}
+
+/// The result of one attempt to claim pools.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Contest {
+    Won,
+    /// The roll must withdraw its claim, and may try again after a random pause.
+    Undecided(String),
+    /// This roll runs.
+    Lost(RollClaim),
+}
+
+impl RollClaim {
+    pub(crate) fn state_type() -> StateType {
+        StateType::per_node(TYPE)
+    }
+
+    /// The claims among these records whose node has neither left nor restarted.
+    pub(crate) fn standing(records: Vec<SyncableState>, nodes: &BTreeMap<NodeId, NodeInfo>) -> Vec<Self> {
+        let mut claims = Vec::new();
+        for record in records {
+            let Ok(claim) = record.value.decode::<Self>() else { continue };
+            let has_ended = |node: &NodeInfo| {
+                node.epoch > claim.epoch || (node.epoch == claim.epoch && node.status == NodeStatus::Left)
+            };
+            if !nodes.get(&record.source_node).is_some_and(has_ended) {
+                claims.push(Self { id: record.key, node_id: record.source_node.to_string(), ..claim });
+            }
+        }
+        claims
+    }
+
+    /// Decides an attempt. `claims` must have been read after the `holders` of this claim were known.
+    pub(crate) fn contest(&self, holders: &Holders, claims: &[Self]) -> Contest {
+        let is_alive = |rival: &Self| holders.confirmed.iter().any(|node| node.as_str() == rival.node_id);
+        if let Some(rival) = self.rivals(claims).find(|rival| rival.is_running && is_alive(rival)) {
+            return Contest::Lost(rival.clone());
+        }
+        if let Some(rival) = self.rivals(claims).next() {
+            let why = format!("{rival} has a claim, which ends within {LASTS:?} unless that roll runs");
+            return Contest::Undecided(why);
+        }
+        let missing: Vec<_> = holders.lacking.union(&holders.silent).map(NodeId::as_str).collect();
+        if missing.is_empty() {
+            Contest::Won
+        } else {
+            Contest::Undecided(format!("{} has not confirmed the claim", listed(missing)))
+        }
+    }
+
+    /// The roll that stops this running one. It can have started only while their nodes were cut off from each other.
+    pub(crate) fn running_rival<'a>(&'a self, claims: &'a [Self]) -> Option<&'a Self> {
+        self.rivals(claims).find(|rival| rival.is_running)
+    }
+
+    fn rivals<'a>(&'a self, claims: &'a [Self]) -> impl Iterator<Item = &'a Self> {
+        claims.iter().filter(|other| other.id != self.id && !other.pools.is_disjoint(&self.pools))
+    }
+
+    /// Names the roll with its progress: `roll 3fa2c1d0 of alice at ops-1 is at web-2 in pool web (2 of 4): v2`.
+    #[must_use]
+    pub fn progress(&self) -> String {
+        let Self { begun, total, .. } = self;
+        let backends = listed(self.backends.iter().map(|name| bare(name)));
+        let place = if backends.is_empty() { "under way".into() } else { format!("at {backends}") };
+        let pools = listed(self.pools.iter().filter(|pool| !pool.is_empty()).map(|pool| bare(pool)));
+        let pools = if pools.is_empty() { pools } else { format!(" in pool {pools}") };
+        let why = if self.why.is_empty() { String::new() } else { format!(": {}", bare(&self.why)) };
+        format!("{self} is {place}{pools} ({begun} of {total}){why}")
+    }
+}
+
+impl fmt::Display for RollClaim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "roll {}", bare(&self.id))?;
+        if !self.who.is_empty() {
+            write!(f, " of {}", bare(&self.who))?;
+        }
+        write!(f, " at {}", self.node_id)
+    }
+}
