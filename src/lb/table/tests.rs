@@ -163,6 +163,7 @@ mod slow {
         let cluster = fleet(1).await.remove(0);
         let drains = Drains::attach(&cluster).unwrap();
         let over = AtomicBool::new(false);
+        let rounds = if crate::dev::cases::all() { 2_000 } else { 250 };
         std::thread::scope(|scope| {
             let looker = scope.spawn(|| {
                 while !over.load(SeqCst) {
@@ -170,7 +171,7 @@ mod slow {
                     assert_eq!(here, stored);
                 }
             });
-            for _ in 0..2_000 {
+            for _ in 0..rounds {
                 drains.start("b", Drain::new("web", "alice", "")).unwrap();
                 drains.cancel("b").unwrap();
             }

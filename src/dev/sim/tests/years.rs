@@ -1,7 +1,10 @@
 //! Tests of clusters that outlive their tombstones and their memory of dead members.
 
 use super::secs;
-use crate::dev::sim::{seeds, storm::storm, years};
+use crate::dev::{
+    cases,
+    sim::{seeds, storm::storm, years},
+};
 
 #[test]
 fn a_growing_size_is_detected() {
@@ -14,7 +17,9 @@ mod slow {
 
     #[test]
     fn a_fleet_under_changing_names_does_not_grow_and_keeps_exactly_its_keys() {
-        seeds(0..1, |world| assert_eq!(years::stays_flat(&years::live(world, 6, 60)), Ok(())));
+        // Growth shows only after a season. The first days have a cut and a loss of power, which must cost no key.
+        let days = if cases::all() { 60 } else { 14 };
+        seeds(0..1, |world| assert_eq!(years::stays_flat(&years::live(world, 6, days)), Ok(())));
     }
 
     #[test]

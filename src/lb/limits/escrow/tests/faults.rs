@@ -162,7 +162,8 @@ mod slow {
     /// `LIMIT_SEEDS` sets the number of seeds.
     #[test]
     fn strict_limits_hold_under_many_random_faults() {
-        for seed in 1..=std::env::var("LIMIT_SEEDS").map_or(12, |seeds| seeds.parse().unwrap()) {
+        let usual = if crate::dev::cases::all() { 12 } else { 2 };
+        for seed in 1..=std::env::var("LIMIT_SEEDS").map_or(usual, |seeds| seeds.parse().unwrap()) {
             println!("seed {seed}");
             rate_under_random_faults(seed);
             leases_under_random_faults(seed);
