@@ -162,7 +162,7 @@ async fn a_roll_is_shown_everywhere_keeps_others_out_and_ends_only_its_own_order
     until("the command runs", || runs(&desk) == ["web-1"]).await;
     desk.ok(here, &["drain", "web-1", "--why", "disk swap"]);
     release(&desk, "hold");
-    first.ends(0, "web-1 (1 of 4): kept out, because").await;
+    first.ends(0, "web-1 (1 of 4): kept out: ").await;
     let orders = desk.json(here, &["backends"])["backends"][0]["drain"]["orders"].take();
     assert_eq!(orders.as_array().unwrap().len(), 1);
     assert_eq!(orders[0]["drain"]["why"], "disk swap");
@@ -228,6 +228,27 @@ async fn a_signal_reaches_all_processes_of_the_command_and_leaves_the_drain() {
     let last: Value = serde_json::from_str(stopped.out.lines().last().unwrap()).unwrap();
     assert_eq!([&last["left_out"], &last["untouched"]], [&json!(["web-1"]), &json!(["web-2"])]);
     assert!(desk.ok(agent, &["backends"]).contains("1 drained"));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_hangup_interrupts_a_roll_unless_it_runs_under_nohup() {
+    let desk = Desk::new();
+    let [agent, _] = &two_agents(&desk, 2).await;
+    for (wrapper, code) in [(&["env", "--default-signal=HUP"][..], 5), (&["nohup"], 0)] {
+        desk.write("runs", "");
+        desk.write("hold", "");
+        let mut command =
+            desk.command_of(wrapper[0], &[&wrapper[1..], &[PHALANX], &roll(&["web-1"])].concat());
+        let mut rolling =
+            desk.logged("roll", command.env("PHALANX_SOCKET", &agent.socket).stdout(Stdio::null()));
+        until("the command runs", || runs(&desk).len() == 1).await;
+        rolling.signal("HUP");
+        if code == 0 {
+            release(&desk, "hold");
+        }
+        assert_eq!(rolling.ended().await, Some(code));
+    }
 }
 
 #[tokio::test]

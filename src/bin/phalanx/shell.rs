@@ -83,6 +83,11 @@ pub(crate) async fn check(line: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether this process ignores SIGHUP, as under `nohup`. A shell inherits that.
+pub(crate) async fn ignores_hangups() -> bool {
+    holds("kill -HUP $$", "").await.unwrap_or_default()
+}
+
 /// Whether a command succeeds that has `text` in the variable `TEXT`.
 async fn holds(line: &str, text: &str) -> Result<bool, String> {
     let fault = |error| format!("sh cannot be run ({error})");

@@ -16,13 +16,13 @@ const CONFIRMS_WITHIN: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A claim that this node has written. Dropping it withdraws the claim.
-pub(super) struct OwnClaim {
+pub(super) struct WrittenClaim {
     cluster: Cluster,
     written: RollClaim,
     written_at: Instant,
 }
 
-impl OwnClaim {
+impl WrittenClaim {
     /// Writes a claim under a new id.
     pub(super) fn write(cluster: &Cluster, mut claim: RollClaim) -> Result<Self, Error> {
         claim.id = format!("{:08x}", clock::entropy() >> 32);
@@ -81,7 +81,7 @@ impl OwnClaim {
     }
 }
 
-impl Drop for OwnClaim {
+impl Drop for WrittenClaim {
     fn drop(&mut self) {
         let _ = self.cluster.remove(RollClaim::state_type(), &self.written.id); // otherwise it expires
     }

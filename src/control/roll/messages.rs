@@ -1,11 +1,5 @@
 //! The requests of a roll, and their answer.
 
-#![expect(
-    clippy::exhaustive_structs,
-    clippy::exhaustive_enums,
-    reason = "only the command uses these types, and it must handle every case"
-)]
-
 use serde::{Deserialize, Serialize};
 
 use crate::lb::MinReady;
@@ -14,6 +8,7 @@ pub use crate::lb::roll_claim::RollClaim;
 /// The backends of a roll, and the terms of their drains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
 pub struct RollTerms {
     /// With `backends` or `zone`, only those of this pool.
     pub pool: Option<String>,
@@ -32,6 +27,7 @@ pub struct RollTerms {
 /// A step of a backend's turn, as far as the agent has a part in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum RollStep {
     /// Asks whether the floor has room for the backend.
     Room,
@@ -49,6 +45,7 @@ pub enum RollStep {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum RollVerdict {
     Passed,
     /// The request may pass if it is repeated.
@@ -57,12 +54,14 @@ pub enum RollVerdict {
     Skipped,
     /// The roll must not go on.
     #[default]
+    #[serde(other)]
     Stopped,
 }
 
 /// The answer to `plan-roll`, `claim-roll` and `roll-step`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct RollAnswer {
     pub verdict: RollVerdict,
     /// The reason for any verdict but `passed`.
@@ -92,6 +91,7 @@ impl RollAnswer {
 /// A backend, or the backends of a host, which a roll takes out together.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct RollTurn {
     /// The word by which steps and commands name the turn.
     pub backend: String,
@@ -103,9 +103,13 @@ pub struct RollTurn {
 /// The state of a turn's backends before the roll takes them out. Turns come in this order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum TurnStanding {
-    /// Somebody has taken a backend out, for this reason.
-    Skipped(String),
+    /// Somebody has taken a backend out.
+    #[non_exhaustive]
+    Skipped {
+        why: String,
+    },
     /// An earlier roll has left its drain.
     Inherited,
     Down,
@@ -115,6 +119,7 @@ pub enum TurnStanding {
 
 /// The values that a roll's commands get.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct RollEndpoint {
     pub name: String,
     pub host: String,

@@ -1,12 +1,14 @@
 //! Handlers for the requests of `phalanx roll`. The client runs the commands and takes the steps in order.
 //!
-//! `survey` reads the backends, `plan` orders their turns and knows the floor, and `claim` keeps other rolls out.
+//! `survey` reads the backends, and `usage` says who uses them. `plan` orders their turns and knows the floor, and `claim`
+//! keeps other rolls out.
 
 mod claim;
 #[allow(missing_docs, reason = "docs/agent.md describes the requests")]
 pub(super) mod messages;
 mod plan;
 mod survey;
+mod usage;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +17,7 @@ use std::{
 
 pub(super) use self::claim::running;
 use self::{
-    claim::OwnClaim,
+    claim::WrittenClaim,
     messages::{RollAnswer, RollStep, RollTerms, RollVerdict, TurnStanding},
     survey::{AUTHOR, FoundTurn, Survey, is_of_roll},
 };
@@ -42,7 +44,7 @@ const WHO_MAX: usize = 120;
 pub(super) struct ClaimedRoll {
     service: Service,
     terms: RollTerms,
-    claim: OwnClaim,
+    claim: WrittenClaim,
     /// The turns that have had room and are not over, by their word.
     current: BTreeMap<String, CurrentTurn>,
     /// The number of turns that have had room or were skipped.
@@ -73,7 +75,7 @@ pub(super) async fn claim(
     let who = shown::beginning(&terms.who, WHO_MAX);
     let claim =
         RollClaim { pools, who, why: terms.why.clone(), total: answer.turns.len(), ..RollClaim::default() };
-    let claim = OwnClaim::write(service.cluster(), claim)?;
+    let claim = WrittenClaim::write(service.cluster(), claim)?;
     match claim.contest().await? {
         Contest::Won => {
             let mut roll =
@@ -142,14 +144,14 @@ impl ClaimedRoll {
         let Some(found) = survey.turn(word, self.terms.pool.as_deref())? else {
             return Ok(self.skip("it has been removed"));
         };
-        if let TurnStanding::Skipped(why) = &found.turn.standing {
+        if let TurnStanding::Skipped { why } = &found.turn.standing {
             return Ok(self.skip(why));
         }
         if let Some(server) = found.servers.iter().find(|it| !self.claim.get().pools.contains(&it.pool)) {
             return Ok(stopped(format!("{word} has joined pool {} since the roll began", server.pool)));
         }
         let targets = plan::resolve(&self.service, &found.words, Purpose::Give { force: false }).await?;
-        if found.turn.standing == TurnStanding::Working {
+        if found.needs_room {
             // The orders of the current turns may not have reached every balancer yet.
             let all = self.current.values().flat_map(|turn| &turn.targets).chain(&targets);
             if let Some(why) = plan::lack_of_room(&self.service, all, &self.terms).await? {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    messages::{RollTerms, TurnStanding},
+    messages::RollTerms,
     survey::{FoundTurn, Survey},
 };
 use crate::{
@@ -67,7 +67,7 @@ pub(super) async fn lack_of_size(
     let words: BTreeSet<_> = turns.iter().flat_map(|found| &found.words).collect();
     let targets = resolve(service, words, Purpose::Give { force: false }).await?;
     let (margins, _) = margins(service, &floor::taking(&targets)).await?;
-    for found in turns.iter().filter(|found| found.turn.standing == TurnStanding::Working) {
+    for found in turns.iter().filter(|found| found.needs_room) {
         for PoolMargin { pool, size, floor, .. } in &margins {
             let in_pool = found.servers.iter().filter(|server| server.pool == *pool);
             let taken = in_pool.map(|server| &server.name).collect::<BTreeSet<_>>().len();

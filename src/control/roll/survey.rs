@@ -6,7 +6,10 @@ use std::{
     sync::Arc,
 };
 
-use super::messages::{RollEndpoint, RollTurn, TurnStanding};
+use super::{
+    messages::{RollEndpoint, RollTurn, TurnStanding},
+    usage::Usage,
+};
 use crate::{
     control::{
         Service,
@@ -15,7 +18,7 @@ use crate::{
         refusal::Refusal,
         targets::{are_several_machines, near},
     },
-    lb::{BackendState, Fleet, Order, PoolServer, external::UnusedCause},
+    lb::{BackendState, Fleet, Order, PoolServer},
     util::shown,
 };
 
@@ -47,17 +50,8 @@ pub(super) struct FoundTurn {
     /// The words for its drain. They also cover the other names of its addresses, since those are the same processes.
     pub(super) words: BTreeSet<String>,
     pub(super) servers: BTreeSet<PoolServer>,
-}
-
-/// The balancers that have some backends, by what they do with them.
-#[derive(Default)]
-pub(super) struct Usage {
-    pub(super) users: BTreeSet<String>,
-    /// The reasons for which a balancer does not use a backend, or does not yet.
-    pub(super) obstacles: Vec<String>,
-    /// The places at which a backend is a backup, or is set aside by hand.
-    pub(super) exceptions: Vec<String>,
-    has_backup: bool,
+    /// A pool loses a working backend by it. That holds for an inherited turn whose earlier drain covers only a part.
+    pub(super) needs_room: bool,
 }
 
 impl<'a> Survey<'a> {
@@ -137,8 +131,12 @@ impl<'a> Survey<'a> {
             }
         }
         let standing = self.standing(&servers);
+        let needs_room = match standing {
+            TurnStanding::Inherited => !self.usage(&servers).users.is_empty(),
+            _ => standing == TurnStanding::Working,
+        };
         let turn = RollTurn { backend: word.into(), endpoints: endpoints.into_iter().collect(), standing };
-        Ok(Some(FoundTurn { turn, words, servers }))
+        Ok(Some(FoundTurn { turn, words, servers, needs_room }))
     }
 
     /// Says who else keeps one of these servers out, by a drain or in the list.
@@ -164,19 +162,9 @@ impl<'a> Survey<'a> {
             if balancers.is_empty() && view.state != BackendState::Ready {
                 usage.obstacles.push(with_reason(format!("{name} is {}", view.state), &view.why));
             }
-            for at in balancers {
-                let has = |cause| at.unused.iter().any(|unused| unused.cause == cause);
-                let line = |why: &str| format!("{name} at {}: {why}", at.place());
-                usage.has_backup |= has(UnusedCause::Backup);
-                match at.why_unused() {
-                    _ if at.silent => usage.obstacles.push(line("it does not answer")),
-                    _ if has(UnusedCause::Pending) => usage.obstacles.push(line("an order keeps it out")),
-                    Some(why) if has(UnusedCause::Backup) || has(UnusedCause::SetAside) => {
-                        usage.exceptions.push(line(why));
-                    }
-                    Some(why) => usage.obstacles.push(line(why)),
-                    None => _ = usage.users.insert(at.place()),
-                }
+            let pools = servers.iter().filter(|it| it.name == *name).map(|it| it.pool.as_str()).collect();
+            for at in &balancers {
+                usage.add(name, &pools, at);
             }
         }
         usage
@@ -184,7 +172,7 @@ impl<'a> Survey<'a> {
 
     fn standing(&self, servers: &BTreeSet<PoolServer>) -> TurnStanding {
         if let Some(why) = self.foreign_order(servers) {
-            return TurnStanding::Skipped(why);
+            return TurnStanding::Skipped { why };
         }
         if keys_of(servers).iter().any(|key| !self.fleet.drains().status(key).orders.is_empty()) {
             return TurnStanding::Inherited;
@@ -198,7 +186,7 @@ impl<'a> Survey<'a> {
         } else if !usage.obstacles.is_empty() {
             TurnStanding::Down
         } else {
-            usage.exceptions.pop().map_or(TurnStanding::Working, TurnStanding::Skipped)
+            usage.exceptions.pop().map_or(TurnStanding::Working, |why| TurnStanding::Skipped { why })
         }
     }
 

@@ -175,7 +175,7 @@ async fn two_rolls_at_once_and_a_release_that_never_becomes_ready_lose_no_reques
     let Some(fleet) = Fleet::start(4).await else { return };
     fleet.desk.write("web-1.hold", "");
     fleet.desk.write("web-2.bad", "");
-    let mut rolls = [fleet.roll("alice", 0, &["--wait", "12"]), fleet.roll("bob", 1, &["--wait", "12"])];
+    let mut rolls = [fleet.roll("alice", 0, &["--wait", "45"]), fleet.roll("bob", 1, &["--wait", "45"])];
     until("one gives up", || rolls.iter_mut().any(|rolling| rolling.process.has_ended())).await;
     if rolls[1].process.has_ended() {
         rolls.reverse();

@@ -1,26 +1,23 @@
 //! `phalanx roll`: drains each backend, runs a command on it, and puts it back once it is ready.
 //!
-//! `steps` decides, `console` shows its steps, and `outcome` its end. This file asks the agent and runs the commands.
+//! `steps` decides, and this file carries that out with the agent and the `commands`. `console` shows the steps, and
+//! `outcome` the end.
 
+mod commands;
 mod console;
 mod outcome;
 mod steps;
 
 use std::{
-    collections::BTreeMap,
     io,
     path::{Path, PathBuf},
-    pin::pin,
     time::Duration,
 };
 
-use rustix::process::Signal;
-use tokio::{
-    signal::unix::{self, SignalKind, signal},
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 use self::{
+    commands::Commands,
     console::Console,
     steps::{Action, Pace, Roll},
 };
@@ -48,6 +45,14 @@ pub(super) async fn roll(
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<Report, Failure> {
+    let pace = Pace {
+        at_once: options.at_once.map_or(1, usize::from),
+        steady: options.steady.unwrap_or(DEFAULT_STEADY),
+        limit: options.wait.unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
+    };
+    if pace.steady >= pace.limit {
+        return Err(Failure::usage("--wait must be longer than --steady, or no backend can become ready"));
+    }
     for (option, line) in [("--run", &options.run), ("--ready", &options.ready)] {
         let checked = shell::check(line).await;
         checked.map_err(|fault| Failure::usage(format!("{option}: {fault}; nothing was changed")))?;
@@ -63,18 +68,11 @@ pub(super) async fn roll(
         agent: Agent::connect(socket).await?,
         lost: None,
         commands: Commands::new()
+            .await
             .map_err(|error| Failure::new(format!("{error}; raise this user's limits")))?,
         console: Console::open(json),
         began: clock::now(),
     };
-    let pace = Pace {
-        at_once: options.at_once.map_or(1, usize::from),
-        steady: options.steady.unwrap_or(DEFAULT_STEADY),
-        limit: options.wait.unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
-    };
-    if pace.steady >= pace.limit {
-        return Err(Failure::usage("--wait must be longer than --steady, or no backend can become ready"));
-    }
     let turns = runner.begin(&request(options)).await?;
     if options.dry_run {
         return Ok(outcome::plan(&turns, options));
@@ -86,16 +84,15 @@ pub(super) async fn roll(
 
 /// The first request of a roll.
 pub(super) fn request(options: &RollOptions) -> Request {
-    let terms = RollTerms {
-        pool: options.pool.clone(),
-        backends: options.backends.clone(),
-        zone: options.zone.clone(),
-        min_ready: options.min_ready,
-        strict: options.strict,
-        then_close: options.then_close.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
-        why: options.why.clone().unwrap_or_default(),
-        who: orders::who(),
-    };
+    let mut terms = RollTerms::default();
+    terms.pool.clone_from(&options.pool);
+    terms.backends.clone_from(&options.backends);
+    terms.zone.clone_from(&options.zone);
+    terms.min_ready = options.min_ready;
+    terms.strict = options.strict;
+    terms.then_close = options.then_close.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    terms.why = options.why.clone().unwrap_or_default();
+    terms.who = orders::who();
     if options.dry_run { Request::PlanRoll(terms) } else { Request::ClaimRoll(terms) }
 }
 
@@ -129,7 +126,7 @@ impl Runner {
                         "the roll cannot begin within {limit}: {why}; nothing was changed"
                     )));
                 }
-                RollVerdict::Skipped | RollVerdict::Stopped => return Err(Failure::no(why)),
+                _ => return Err(Failure::no(why)),
             }
         }
     }
@@ -185,57 +182,5 @@ impl Runner {
         let stdout = self.console.command_output()?;
         let stderr = self.console.command_output()?;
         ShellCommand::start_with(line, Path::new("."), &outcome::variables(endpoint), stdout, stderr)
-    }
-}
-
-/// The running commands by turn, and the signals that are passed on to them.
-struct Commands {
-    running: BTreeMap<usize, ShellCommand>,
-    interrupt: unix::Signal,
-    terminate: unix::Signal,
-    is_interrupted: bool,
-}
-
-impl Commands {
-    fn new() -> io::Result<Self> {
-        Ok(Self {
-            running: BTreeMap::new(),
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            is_interrupted: false,
-        })
-    }
-
-    /// Awaits `work`, and passes the signals that come meanwhile to the commands.
-    async fn passing_signals<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = pin!(work);
-        loop {
-            let signal = tokio::select! {
-                biased;
-                _ = self.interrupt.recv() => Signal::INT,
-                _ = self.terminate.recv() => Signal::TERM,
-                done = &mut work => return done,
-            };
-            self.is_interrupted = true;
-            for command in self.running.values() {
-                command.signal(signal);
-            }
-        }
-    }
-
-    fn take_ended(&mut self) -> Vec<(usize, Result<(), String>)> {
-        let mut ended = Vec::new();
-        for (at, command) in &mut self.running {
-            match command.child.try_wait() {
-                Ok(None) => {}
-                Ok(Some(status)) if status.success() => ended.push((*at, Ok(()))),
-                Ok(Some(status)) => ended.push((*at, Err(format!("ended with {status}")))),
-                Err(error) => ended.push((*at, Err(format!("cannot be awaited ({error})")))),
-            }
-        }
-        for (at, _) in &ended {
-            self.running.remove(at);
-        }
-        ended
     }
 }

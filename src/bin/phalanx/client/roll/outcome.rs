@@ -7,35 +7,38 @@ use crate::{
     client::{
         options::RollOptions,
         protocol::{RollEndpoint, RollTurn, TurnStanding},
-        show::{clean, plural, report_of, span},
+        show::{clean, report_of, span},
     },
     report::{Failure, Report, shell},
 };
 
 /// The report of `--dry-run`.
 pub(super) fn plan(turns: &[RollTurn], options: &RollOptions) -> Report {
-    let mut lines =
-        vec![format!("a roll would take {} in this order; nothing was changed", plural(turns.len(), "turn"))];
+    let mut lines = vec!["a roll would go in this order; nothing was changed".to_owned()];
     for (number, turn) in (1..).zip(turns) {
-        let head = format!("{} ({number} of {})", turn.backend, turns.len());
-        lines.push(match &turn.standing {
-            TurnStanding::Skipped(why) => {
-                lines.push(format!("{head}: skipped, because {why}"));
-                continue;
-            }
-            TurnStanding::Inherited => format!("{head}: an earlier roll has left it drained"),
-            TurnStanding::Down => format!("{head}: it is down, and needs no room"),
-            TurnStanding::Working => head,
-        });
-        let shown = |hook: &str, line: &str, endpoint: &RollEndpoint| {
-            let variables = variables(endpoint).map(|(name, value)| format!("{name}={}", quoted(value)));
-            format!("  {hook:<5} {} sh -c {}", variables.join(" "), quoted(line))
+        let remark = match &turn.standing {
+            TurnStanding::Skipped { why, .. } => format!(": skipped: {why}"),
+            TurnStanding::Inherited => ": an earlier roll has left it drained".into(),
+            TurnStanding::Down => ": it is down, and needs no room".into(),
+            _ => String::new(),
         };
-        lines.extend(turn.endpoints.first().map(|endpoint| shown("run", &options.run, endpoint)));
-        lines.extend(turn.endpoints.iter().map(|endpoint| shown("ready", &options.ready, endpoint)));
+        lines.push(format!("{} ({number} of {}){remark}", turn.backend, turns.len()));
+        if !matches!(turn.standing, TurnStanding::Skipped { .. }) {
+            lines
+                .extend(turn.endpoints.first().map(|it| format!("  run   {}", invocation(&options.run, it))));
+            lines.extend(
+                turn.endpoints.iter().map(|it| format!("  ready {}", invocation(&options.ready, it))),
+            );
+        }
     }
     let report = report_of(lines).field("dry_run", true).field("turns", serde_json::json!(turns));
     report.field("run", options.run.as_str()).field("ready", options.ready.as_str())
+}
+
+/// A command as a user could type it.
+fn invocation(line: &str, endpoint: &RollEndpoint) -> String {
+    let variables = variables(endpoint).map(|(name, value)| format!("{name}={}", quoted(value)));
+    format!("{} sh -c {}", variables.join(" "), quoted(line))
 }
 
 /// The environment of a command.

@@ -19,6 +19,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(200);
 /// After a halt, a backend that is undrained already gets this long to come into use.
 const GRACE: Duration = Duration::from_secs(5);
+const UNCONFIRMED: &str = "is undrained, but not known to be in use";
 
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
@@ -52,7 +53,6 @@ pub(super) enum Stage {
     Out,
 }
 
-#[derive(Clone)]
 pub(super) struct Turn {
     pub(super) backend: String,
     pub(super) stage: Stage,
@@ -70,7 +70,6 @@ pub(super) struct Turn {
 }
 
 /// A step that has ended well.
-#[derive(Clone, Debug)]
 pub(super) struct FinishedStep {
     pub(super) turn: usize,
     pub(super) name: &'static str,
@@ -79,7 +78,6 @@ pub(super) struct FinishedStep {
     pub(super) notes: Vec<String>,
 }
 
-#[derive(Clone)]
 pub(super) struct Roll {
     pub(super) turns: Vec<Turn>,
     /// The steps that have not been shown yet.
@@ -123,11 +121,11 @@ impl Roll {
             Ok(answer) => match answer.verdict {
                 RollVerdict::Passed => self.pass(at, step, answer, now),
                 RollVerdict::Skipped => self.skip(at, step, &answer.why, now),
-                RollVerdict::Stopped => self.fail_step(at, step, Failure::no(answer.why), now),
                 RollVerdict::Waiting => {
                     self.turns[at].obstacle = answer.why;
                     self.turns[at].due = now + POLL;
                 }
+                _ => self.fail_step(at, step, Failure::no(answer.why), now),
             },
             Err(failure) => self.fail_step(at, step, failure, now),
         }
@@ -188,7 +186,7 @@ impl Roll {
                 self.finish(at, "use", text, now).notes = answer.notes;
                 Stage::Done
             }
-            RollStep::Withdraw | RollStep::Renew => Stage::Untouched,
+            _ => Stage::Untouched, // the drain is withdrawn
         };
         self.turns[at].enter(next, now);
     }
@@ -196,11 +194,11 @@ impl Roll {
     fn skip(&mut self, at: usize, step: RollStep, why: &str, now: Duration) {
         match step {
             RollStep::Room => {
-                self.finish(at, "skip", format!("skipped, because {why}"), now);
+                self.finish(at, "skip", format!("skipped: {why}"), now);
                 self.turns[at].enter(Stage::Skipped, now);
             }
             RollStep::InUse => {
-                self.finish(at, "keep", format!("kept out, because {why}"), now);
+                self.finish(at, "keep", format!("kept out: {why}"), now);
                 self.turns[at].enter(Stage::Done, now);
             }
             _ => self.leave(at, "stays drained"),
@@ -215,6 +213,7 @@ impl Roll {
             RollStep::Drain | RollStep::Drained => {
                 self.turns[at].enter(Stage::Asking(RollStep::Withdraw), now);
             }
+            RollStep::InUse => self.leave(at, UNCONFIRMED),
             _ => self.leave(at, "may stay drained"),
         }
     }
@@ -272,7 +271,7 @@ impl Roll {
             }
             (Stage::Ready | Stage::Asking(RollStep::Undrain), Some(_)) => self.leave(at, "stays drained"),
             (Stage::Asking(RollStep::InUse), Some(halted_at)) if now >= halted_at + GRACE => {
-                self.leave(at, "is undrained, but not known to be in use");
+                self.leave(at, UNCONFIRMED);
             }
             _ => {}
         }

@@ -146,8 +146,8 @@ impl Model {
         let passes = match step {
             RollStep::Room => {
                 backend.was_inherited = backend.drained_since.is_some();
-                let endpoints = vec![RollEndpoint { name: name.into(), ..RollEndpoint::default() }];
-                answer.turns.push(RollTurn { endpoints, ..RollTurn::default() });
+                answer.turns.push(RollTurn::default());
+                answer.turns[0].endpoints.push(endpoint(name));
                 has_room
             }
             RollStep::Drain => {
@@ -164,7 +164,7 @@ impl Model {
                 true
             }
             RollStep::InUse => self.now >= backend.used_from,
-            RollStep::Renew => true,
+            _ => true,
         };
         if passes { answer } else { RollAnswer::new(RollVerdict::Waiting, "not yet") }
     }
@@ -178,6 +178,12 @@ impl Model {
     fn runs(&self) -> Vec<usize> {
         self.backends.values().map(|backend| backend.runs).collect()
     }
+}
+
+fn endpoint(name: &str) -> RollEndpoint {
+    let mut endpoint = RollEndpoint::default();
+    endpoint.name = name.into();
+    endpoint
 }
 
 fn all() -> Vec<String> {
@@ -288,8 +294,7 @@ fn a_drain_that_does_not_end_is_withdrawn() {
 fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
     let pace = Pace { at_once: 1, steady: STEADY, limit: SECOND * 20 };
     let mut roll = Roll::new(std::iter::once("host".into()), pace);
-    roll.turns[0].endpoints =
-        ["web", "api"].map(|name| RollEndpoint { name: name.into(), ..RollEndpoint::default() }).into();
+    roll.turns[0].endpoints = ["web", "api"].map(endpoint).into();
     roll.turns[0].enter(Stage::Ready, Duration::ZERO);
     let mut now = Duration::ZERO;
     loop {

@@ -1,0 +1,63 @@
+//! Keeps the running commands of a roll, and passes its signals on to them.
+
+use std::{collections::BTreeMap, future::poll_fn, io, pin::pin, task::Poll};
+
+use rustix::process::Signal;
+use tokio::signal::unix::{self, SignalKind, signal};
+
+use crate::shell::{self, ShellCommand};
+
+pub(super) struct Commands {
+    /// The command of each turn that has one. Removing it kills it.
+    pub(super) running: BTreeMap<usize, ShellCommand>,
+    /// A signal has come.
+    pub(super) is_interrupted: bool,
+    signals: Vec<(Signal, unix::Signal)>,
+}
+
+impl Commands {
+    pub(super) async fn new() -> io::Result<Self> {
+        let mut signals = vec![
+            (Signal::INT, signal(SignalKind::interrupt())?),
+            (Signal::TERM, signal(SignalKind::terminate())?),
+        ];
+        if !shell::ignores_hangups().await {
+            signals.push((Signal::HUP, signal(SignalKind::hangup())?));
+        }
+        Ok(Self { running: BTreeMap::new(), is_interrupted: false, signals })
+    }
+
+    /// Awaits `work`, and passes the signals that come meanwhile to the commands.
+    pub(super) async fn passing_signals<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            for (signal, stream) in &mut self.signals {
+                while stream.poll_recv(context) == Poll::Ready(Some(())) {
+                    self.is_interrupted = true;
+                    for command in self.running.values() {
+                        command.signal(*signal);
+                    }
+                }
+            }
+            work.as_mut().poll(context)
+        })
+        .await
+    }
+
+    /// The turns whose command has ended, each with the reason if it has failed.
+    pub(super) fn take_ended(&mut self) -> Vec<(usize, Result<(), String>)> {
+        let mut ended = Vec::new();
+        for (at, command) in &mut self.running {
+            match command.child.try_wait() {
+                Ok(None) => {}
+                Ok(Some(status)) if status.success() => ended.push((*at, Ok(()))),
+                Ok(Some(status)) => ended.push((*at, Err(format!("ended with {status}")))),
+                Err(error) => ended.push((*at, Err(format!("cannot be awaited ({error})")))),
+            }
+        }
+        for (at, _) in &ended {
+            self.running.remove(at);
+        }
+        ended
+    }
+}
