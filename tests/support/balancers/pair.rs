@@ -34,6 +34,8 @@ impl Pair {
         for (program, agent) in pair.programs.iter_mut().zip(&pair.agents) {
             program.start().await;
             until("the agents see each other", || pair.desk.status(agent, &NODES) == ["alive"; 2]).await;
+            // Keepers change while a new fleet syncs, and may allow a request of that moment twice.
+            until("the agent is synced", || pair.desk.json(agent, &["info"])["info"]["synced"] == true).await;
         }
         Some(pair)
     }
