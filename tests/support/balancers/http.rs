@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use socket2::SockRef;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
@@ -182,6 +183,13 @@ impl Client {
         self.ask(BufReader::new(stream), &request).await?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
+    /// Ends the connection without `TIME_WAIT`. Every template's agent reads all such sockets of this host for a drain.
+    fn reset(&mut self) {
+        if let Some(stream) = self.stream.take() {
+            SockRef::from(stream.get_ref()).set_linger(Some(Duration::ZERO)).unwrap();
+        }
+    }
+
     async fn ask(&mut self, mut stream: BufReader<TcpStream>, request: &str) -> io::Result<Option<String>> {
         let asking = async {
             stream.get_mut().write_all(request.as_bytes()).await?;
@@ -224,7 +232,7 @@ impl Load {
                         answered.fetch_add(1, SeqCst);
                     }
                     if !keeps {
-                        client.stream = None;
+                        client.reset();
                     }
                     tokio::time::sleep(rest).await;
                 }
