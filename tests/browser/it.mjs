@@ -239,6 +239,22 @@ const announced = (page) => page.locator("#said").evaluate((said) => said.datase
 const statusOf = (page, name) =>
   page.locator(`#node-rows tr[data-key="${name}"] .status`).evaluate((cell) => cell.dataset.text);
 
+/** Holds a roll in its command, at a node of its own. */
+async function rolled(context) {
+  const [url, [node]] = await cluster(phalanx, { ops: "fra" });
+  for (const number of [1, 2]) await node.ask("backends", "add", `web-${number}`, `10.0.0.${number}:80`, "--pool", "web");
+  const page = await context.newPage();
+  await page.goto(url);
+  const rolling = node.ask("roll", "--pool", "web", "--run", "sleep 600", "--ready", "true", "--why", "<b>v2");
+  const verdict = () => page.locator("#verdict").innerText();
+  await until("the first line has the roll", async () => /roll .*at ops is at web-1 in pool web \(1 of 2\): <b>v2/.test(await verdict()));
+  await until("its backend names it", async () => (await rowsOf(page, "backend")).some((row) => row.includes("by roll ")));
+  rolling.child.kill("SIGTERM");
+  await assert.rejects(rolling);
+  await until("the roll has gone", async () => !(await verdict()).includes("roll"));
+  console.log("ok  a roll is shown while it is under way");
+}
+
 async function main() {
   const [url, nodes] = await cluster(phalanx, ZONES, settings);
   const context = await browser({ width: 1280, height: 860 });
@@ -343,6 +359,7 @@ async function main() {
 
   assert.deepEqual(faults, []);
   await interrupted(page, url, nodes, faults);
+  await rolled(context);
   nodes[0].child.kill("SIGTERM");
   await until("the page says that its agent is gone", async () => (await page.locator("#link").innerText()).includes("does not answer"));
   console.log("ok  the page says when its agent is gone");

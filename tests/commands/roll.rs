@@ -113,7 +113,6 @@ async fn bad_input_is_refused_before_any_order() {
         (&["--run", "./runs v2", "--ready", "true"], "there is no program \"./runs\""),
         (&["--run", "true", "--ready", "crul -f"], "--ready: there is no program \"crul\""),
         (&["--run", "echo 'v2", "--ready", "true"], "the shell cannot read it"),
-        (&["--run", "true", "--ready", "true", "--wait", "5"], "longer than --steady"),
     ] {
         let said = desk.fails(agent, &[&["roll", "--pool", "web"], commands].concat(), 2);
         assert!(said.contains(words), "{commands:?}: {said}");
@@ -155,6 +154,7 @@ async fn a_roll_is_shown_everywhere_keeps_others_out_and_ends_only_its_own_order
     let shown = "of alice at ops-1 is at web-1 in pool web (1 of 4): v2";
     until("the other node shows the roll", || desk.summary(there).contains(shown)).await;
     assert!(desk.ok(there, &["backends"]).contains(shown));
+    assert!(desk.ok(there, &roll(&["web-4", "--dry-run"])).contains(shown));
     for agent in [here, there] {
         assert!(desk.fails(agent, &roll(&["web-4"]), 1).contains(shown));
     }

@@ -4,7 +4,7 @@
 //! keeps other rolls out.
 
 mod claim;
-#[allow(missing_docs, reason = "docs/agent.md describes the requests")]
+#[allow(missing_docs, reason = "docs/rolling.md describes the requests")]
 pub(super) mod messages;
 mod plan;
 mod survey;
@@ -56,9 +56,11 @@ struct CurrentTurn {
     targets: Vec<OrderTarget>,
 }
 
-/// Answers `plan-roll`.
+/// Answers `plan-roll`. Its notes name the rolls that would keep this one out.
 pub(super) async fn plan(service: &Service, terms: &RollTerms) -> Result<RollAnswer, Refusal> {
-    Ok(planned(service, terms).await?.0)
+    let (answer, pools) = planned(service, terms).await?;
+    let rivals = running(service.cluster()).into_iter().filter(|rival| !rival.pools.is_disjoint(&pools));
+    Ok(RollAnswer { notes: rivals.map(|rival| rival.progress()).collect(), ..answer })
 }
 
 /// Makes one attempt to claim the pools of a roll, which it puts into `claimed` if it wins.

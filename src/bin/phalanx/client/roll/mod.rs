@@ -27,7 +27,7 @@ use crate::{
         connection::Agent,
         options::{DEFAULT_WAIT, RollOptions},
         orders,
-        protocol::{Request, RollAnswer, RollEndpoint, RollStep, RollTerms, RollTurn, RollVerdict},
+        protocol::{Request, RollAnswer, RollEndpoint, RollStep, RollTerms, RollVerdict},
         show::{clean, span},
     },
     report::{Failure, Report},
@@ -50,9 +50,6 @@ pub(super) async fn roll(
         steady: options.steady.unwrap_or(DEFAULT_STEADY),
         limit: options.wait.unwrap_or(DEFAULT_WAIT + options.then_close.unwrap_or_default()),
     };
-    if pace.steady >= pace.limit {
-        return Err(Failure::usage("--wait must be longer than --steady, or no backend can become ready"));
-    }
     for (option, line) in [("--run", &options.run), ("--ready", &options.ready)] {
         let checked = shell::check(line).await;
         checked.map_err(|fault| Failure::usage(format!("{option}: {fault}; nothing was changed")))?;
@@ -73,11 +70,11 @@ pub(super) async fn roll(
         console: Console::open(json),
         began: clock::now(),
     };
-    let turns = runner.begin(&request(options)).await?;
+    let plan = runner.begin(&request(options)).await?;
     if options.dry_run {
-        return Ok(outcome::plan(&turns, options));
+        return Ok(outcome::plan(&plan, options));
     }
-    let mut roll = Roll::new(turns.into_iter().map(|turn| turn.backend), pace);
+    let mut roll = Roll::new(plan.turns.into_iter().map(|turn| turn.backend), pace);
     runner.drive(&mut roll, options).await;
     outcome::of(&roll, options, &common)
 }
@@ -106,8 +103,8 @@ struct Runner {
 }
 
 impl Runner {
-    /// Repeats the first request until it passes, and returns the turns.
-    async fn begin(&mut self, request: &Request) -> Result<Vec<RollTurn>, Failure> {
+    /// Repeats the first request until it passes.
+    async fn begin(&mut self, request: &Request) -> Result<RollAnswer, Failure> {
         loop {
             let answer = self.ask(request).await?;
             let why = clean(&answer.why);
@@ -115,7 +112,7 @@ impl Runner {
                 _ if self.commands.is_interrupted => {
                     return Err(Failure::no("interrupted; nothing was changed"));
                 }
-                RollVerdict::Passed => return Ok(answer.turns),
+                RollVerdict::Passed => return Ok(answer),
                 RollVerdict::Waiting if self.began.elapsed() < BEGINS_WITHIN => {
                     self.console.show_wait(&why, self.began.elapsed());
                     self.commands.passing_signals(sleep(TICK * 4)).await;

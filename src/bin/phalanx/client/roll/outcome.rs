@@ -6,14 +6,14 @@ use super::steps::{Roll, Stage};
 use crate::{
     client::{
         options::RollOptions,
-        protocol::{RollEndpoint, RollTurn, TurnStanding},
+        protocol::{RollAnswer, RollEndpoint, TurnStanding},
         show::{clean, report_of, span},
     },
     report::{Failure, Report, shell},
 };
 
 /// The report of `--dry-run`.
-pub(super) fn plan(turns: &[RollTurn], options: &RollOptions) -> Report {
+pub(super) fn plan(RollAnswer { turns, notes, .. }: &RollAnswer, options: &RollOptions) -> Report {
     let mut lines = vec!["a roll would go in this order; nothing was changed".to_owned()];
     for (number, turn) in (1..).zip(turns) {
         let remark = match &turn.standing {
@@ -31,6 +31,7 @@ pub(super) fn plan(turns: &[RollTurn], options: &RollOptions) -> Report {
             );
         }
     }
+    lines.extend(notes.iter().map(|rival| format!("it cannot begin while {rival}")));
     let report = report_of(lines).field("dry_run", true).field("turns", serde_json::json!(turns));
     report.field("run", options.run.as_str()).field("ready", options.ready.as_str())
 }

@@ -239,7 +239,9 @@ impl Roll {
             self.turns[at].since = now;
         }
         let turn = &self.turns[at];
-        if !turn.is_active() || now < turn.since + self.pace.limit {
+        // A backend that passes `--ready` gets the time to prove steady. The limit then only ends a check that hangs.
+        let since = turn.ready_since.map_or(turn.since, |ready_since| ready_since + self.pace.steady);
+        if !turn.is_active() || now < since + self.pace.limit {
             return;
         }
         let obstacle = if turn.obstacle.is_empty() { String::new() } else { format!(" ({})", turn.obstacle) };
@@ -355,6 +357,7 @@ impl Turn {
         self.since = now;
         self.due = now;
         self.obstacle.clear();
+        self.ready_since = None;
     }
 
     fn act(&mut self, at: usize, now: Duration) -> Action {

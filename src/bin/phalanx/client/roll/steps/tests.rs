@@ -292,7 +292,7 @@ fn a_drain_that_does_not_end_is_withdrawn() {
 
 #[test]
 fn every_address_of_a_turn_must_pass_without_a_failure_for_the_steady_time() {
-    let pace = Pace { at_once: 1, steady: STEADY, limit: SECOND * 20 };
+    let pace = Pace { at_once: 1, steady: STEADY, limit: SECOND * 3 }; // it ends during the steady time
     let mut roll = Roll::new(std::iter::once("host".into()), pace);
     roll.turns[0].endpoints = ["web", "api"].map(endpoint).into();
     roll.turns[0].enter(Stage::Ready, Duration::ZERO);
