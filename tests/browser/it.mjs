@@ -248,7 +248,7 @@ async function rolled(context) {
   const rolling = node.ask("roll", "--pool", "web", "--run", "sleep 600", "--ready", "true", "--why", "<b>v2");
   const verdict = () => page.locator("#verdict").innerText();
   await until("the first line has the roll", async () => /roll .*at ops is at web-1 in pool web \(1 of 2\): <b>v2/.test(await verdict()));
-  await until("its backend names it", async () => (await rowsOf(page, "backend")).some((row) => row.includes("by roll ")));
+  await until("its backend names it", async () => (await rowsOf(page, "backend")).some((row) => row.includes("v2 (roll ")));
   rolling.child.kill("SIGTERM");
   await assert.rejects(rolling);
   await until("the roll has gone", async () => !(await verdict()).includes("roll"));
