@@ -56,7 +56,7 @@ async fn a_roll_reports_each_step_and_skips_what_others_have_taken_out() {
     let desk = Desk::new();
     let [agent, _] = &two_agents(&desk, 6).await;
     desk.ok(agent, &["backends", "add", "web-10", "[::1]:80", "--pool", "web"]);
-    desk.ok(agent, &["drain", "web-2", "--why", "disk swap"]);
+    agent.connect().ask(&json!({ "command": "drain", "backend": "web-2", "who": "zoe", "why": "disk swap" }));
     desk.ok(agent, &["disable", "web-3"]);
     let plan = desk.ok(agent, &roll(&["--pool", "web", "--dry-run"]));
     assert!(
@@ -67,7 +67,10 @@ async fn a_roll_reports_each_step_and_skips_what_others_have_taken_out() {
 
     let said = desk.ok(agent, &roll(&["--pool", "web"]));
     assert_eq!(said.lines().count(), 2 + 5 * 4 + 1, "{said}");
-    assert!(said.contains("has drained web-2: disk swap") && said.contains("web-3 is disabled"), "{said}");
+    assert!(
+        said.contains("zoe has drained web-2: disk swap") && said.contains("web-3 is disabled"),
+        "{said}"
+    );
     assert!(said.ends_with("rolled 5 of 7; skipped web-2 and web-3\n"), "{said}");
     assert_eq!(runs(&desk), ["web-1", "web-4", "web-5", "web-6", "web-10"]);
     assert!(desk.read("runs").ends_with("web-10 ::1 [::1]:80\n"));

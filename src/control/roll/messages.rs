@@ -100,8 +100,8 @@ pub struct RollTurn {
     pub standing: TurnStanding,
 }
 
-/// The state of a turn's backends before the roll takes them out. Turns come in this order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The state of a turn's backends before the roll takes them out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum TurnStanding {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    messages::RollTerms,
+    messages::{RollTerms, TurnStanding},
     survey::{FoundTurn, Survey},
 };
 use crate::{
@@ -54,7 +54,12 @@ pub(super) async fn turns(
             can_force: false,
         });
     }
-    turns.sort_by(|a, b| a.turn.standing.cmp(&b.turn.standing));
+    turns.sort_by_key(|found| match found.turn.standing {
+        TurnStanding::Skipped { .. } => 0,
+        TurnStanding::Inherited => 1,
+        TurnStanding::Down => 2,
+        TurnStanding::Working => 3,
+    });
     Ok(turns)
 }
 
