@@ -103,7 +103,7 @@ impl Diagnosis {
             let refusal = identity.check_usable(config.tls.policy(), now).err();
             // A revoked node enrols again when it starts.
             #[cfg(feature = "authority")]
-            let refusal = refusal.filter(|_| !(identity.is_revoked(now) && config.has_valid_token()));
+            let refusal = if identity.is_revoked(now) && config.has_valid_token() { None } else { refusal };
             faults.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
             warnings.extend(expiry_warnings(identity));
             warnings

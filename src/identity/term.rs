@@ -125,7 +125,10 @@ impl Identity {
 
     /// The name of the node's issuer, if the certificate ends with it.
     fn ending_issuer(&self) -> Option<String> {
-        let issuer = self.chain().get(1).filter(|_| self.is_enrolled())?;
+        if !self.is_enrolled() {
+            return None;
+        }
+        let issuer = self.chain().get(1)?;
         let uri = x509::only_uri(issuer).ok()?;
         let (_, name) = uri.split_once("/issuer/")?;
         (x509::facts(issuer).ok()?.not_after <= self.own.not_after).then(|| name.escape_debug().to_string())

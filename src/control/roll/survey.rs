@@ -60,9 +60,12 @@ impl<'a> Survey<'a> {
         let seen = service.shared.everywhere.ask(fleet).await?;
         let mut servers = fleet.backends().select(|name, it| Some(it.entry.servers(name))).concat();
         for (.., view) in seen.balancers() {
-            servers.extend(view.servers.iter().cloned());
+            if !view.servers.is_empty() {
+                servers.extend(view.servers.iter().cloned());
+                continue;
+            }
             // A large balancer sends only the names.
-            for (pool, names) in view.members.iter().filter(|_| view.servers.is_empty()) {
+            for (pool, names) in &view.members {
                 let server = |name| PoolServer { pool: pool.clone(), name, ..PoolServer::default() };
                 servers.extend(names.iter().cloned().map(server));
             }

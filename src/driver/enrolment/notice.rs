@@ -96,7 +96,9 @@ pub(super) async fn announce(run: Weak<Running>, issuer: IssuerInfo, awaited: Ar
         let credentials = Arc::clone(&run.crypto.in_force.get());
         let absent = awaited.overdue(&run, &credentials.trust, driver.dead_node_reclaim());
         let notice = IssuerNotice { ending: issuer.warning(now), absent };
-        if let Some(reason) = notice.ending.as_ref().filter(|_| now >= next_reminder) {
+        if let Some(reason) = &notice.ending
+            && now >= next_reminder
+        {
             tracing::warn!(reason, "the issuer must be renewed");
             next_reminder = now + REMINDER;
         }

@@ -179,9 +179,9 @@ impl Driver {
             }
             let remedy = driver.setup().config.new_token_remedy();
             let what = format!("certificate of {}", driver.node_id);
-            let old = driver.why_useless(&identity);
-            let Some(old) = old.filter(|_| driver.setup().config.has_token()) else {
-                return Err(failure(what, round.misses, &remedy));
+            let old = match driver.why_useless(&identity) {
+                Some(old) if driver.setup().config.has_token() => old,
+                _ => return Err(failure(what, round.misses, &remedy)),
             };
             let enrolled = driver.enrol_again(old, &round).await.map_err(|error| {
                 let state = if old == OldCertificate::Revoked { "it was revoked" } else { "it has expired" };
@@ -239,7 +239,7 @@ impl Driver {
     /// Writes new files with the node's token. `round` has the issuers' answers to its old certificate.
     async fn enrol_again(&self, old: OldCertificate, round: &Round) -> Result<Identity, Error> {
         let config = &self.setup().config;
-        let files = config.tls.files().filter(|_| config.identity.is_none());
+        let files = if config.identity.is_none() { config.tls.files() } else { None };
         let files = files.ok_or_else(|| fault("token", "the node has no files to write", "set tls.cert"))?;
         let newcomer = Newcomer::replacing(old, config.read_token()?, files, clock::wall_now())?;
         let mut issuers = newcomer.issuers().to_vec();
