@@ -3,6 +3,7 @@
 use std::{
     net::SocketAddr,
     sync::{Arc, Mutex, Weak, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -114,6 +115,12 @@ impl TransportHost for RunHost {
         }
     }
 
+    fn round_trip(&self, peer: &NodeId, least: Duration) {
+        if let Some(run) = self.run() {
+            run.step(|protocol, _| protocol.handle_round_trip(peer, least));
+        }
+    }
+
     fn port_probed(&self, peer: &NodeId, probe: u64, is_open: bool) {
         if let Some(run) = self.run() {
             run.step(|protocol, now| protocol.handle_port(peer, probe, is_open, now));
@@ -160,7 +167,7 @@ impl TransportHost for RunHost {
     }
 
     #[cfg(feature = "metrics")]
-    fn handshake(&self, dialled: bool, result: &'static str, took: std::time::Duration) {
+    fn handshake(&self, dialled: bool, result: &'static str, took: Duration) {
         if let Some(run) = self.run() {
             run.meter.handshake(dialled, result, took);
         }

@@ -121,6 +121,8 @@ pub(crate) trait TransportHost: Send + Sync + 'static {
     /// The last connection to the peer is gone.
     fn disconnected(&self, peer: &NodeId, closed: &Closed);
     fn dial_failed(&self, peer: &NodeId, address: SocketAddr, why: &Error);
+    /// Reports the shortest round trip that QUIC has seen on a young connection.
+    fn round_trip(&self, _peer: &NodeId, _least: Duration) {}
     /// Reports the answer to a `Transport::probe_port`.
     fn port_probed(&self, _peer: &NodeId, _probe: u64, _is_open: bool) {}
     /// Returns the number of records in the message.

@@ -48,7 +48,8 @@ fn asked(stats: &ConnectionStats) -> u64 {
     (sent.datagram + sent.stream + sent.ping).saturating_sub(stats.path.sent_plpmtud_probes)
 }
 
-/// Closes silent connections, extends the NAT entries of new ones, and forgets the budgets of former peers.
+/// Closes silent connections, and forgets the budgets of former peers. For new connections, it extends the NAT entry and
+/// reports the round trip.
 pub(super) async fn watch(shared: Arc<Shared>) {
     let mut last = clock::monotonic();
     loop {
@@ -62,10 +63,14 @@ pub(super) async fn watch(shared: Arc<Shared>) {
         lock(&shared.gate).sweep(now);
         let conns = lock(&shared.pool).all();
         for conn in conns {
-            if conn.dialled && FLOW.contains(&now.saturating_duration_since(conn.since)) {
+            let age = now.saturating_duration_since(conn.since);
+            if conn.dialled && FLOW.contains(&age) {
                 endpoint::establish_flow(&conn.connection); // nothing happens the second time
             }
             let stats = conn.connection.stats();
+            if age < FLOW.end {
+                shared.host.round_trip(&conn.peer, stats.path.min_rtt);
+            }
             if has_stood {
                 lock(&conn.silence).since = None;
             } else if lock(&conn.silence).sample(stats.udp_rx.datagrams, asked(&stats), now) {

@@ -44,7 +44,7 @@ impl Protocol {
                 let nodes: Vec<_> = members::within(&ring, span).iter().collect();
                 routing.assign(&mut self.io, &self.members, &nodes, span.clone());
             } else {
-                self.split(&ring, span, from, &mut routing);
+                routing.split(&mut self.io, &self.members, &ring, span, from);
             }
         } else {
             self.spreader.remember_own(&self.members, batch, now);
@@ -55,7 +55,7 @@ impl Protocol {
                 }
                 let whole = Span { zone: zone[0].zone.clone(), lo: 0, hi: u64::MAX };
                 if whole.zone == my_zone {
-                    self.split(zone, &whole, from, &mut routing);
+                    routing.split(&mut self.io, &self.members, zone, &whole, from);
                 } else {
                     // One copy crosses to each other zone.
                     let nodes: Vec<_> = zone.iter().collect();
@@ -90,44 +90,6 @@ impl Protocol {
         }
     }
 
-    /// Cuts a range of one zone into about `FAN` ranges, and finds a relay for each.
-    fn split(&mut self, ring: &[RingPlace], span: &Span, from: Option<&NodeId>, routing: &mut Routing<'_>) {
-        let batch = routing.batch;
-        let nodes: Vec<_> = members::within(ring, span)
-            .iter()
-            .filter(|at| at.node_id != batch.origin && Some(&at.node_id) != from)
-            .collect();
-        if nodes.is_empty() {
-            return;
-        }
-        // Ranges must exclude nodes that have the batch, or a relay with a different view would send it back.
-        let mut holes: Vec<_> = [Some(&self.me), Some(&batch.origin), from]
-            .into_iter()
-            .flatten()
-            .map(|id| self.members.place_of(id))
-            .collect();
-        holes.sort_unstable();
-        let size = nodes.len().div_ceil(FAN);
-        let mut lo = span.lo;
-        let mut at = 0;
-        while at < nodes.len() {
-            let first = nodes[at].hash;
-            if let Some(hole) = holes.iter().rev().find(|hole| **hole < first) {
-                lo = lo.max(hole.saturating_add(1));
-            }
-            let hole = holes.iter().find(|hole| **hole > first).copied();
-            let stretch = &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
-            let end = at + routing.first_range_len(&self.members, stretch, size);
-            // Extend to the next range, to cover members that this node does not know.
-            let next = nodes.get(end).map_or(span.hi, |next| next.hash.saturating_sub(1).min(span.hi));
-            let hi = hole.map_or(next, |hole| next.min(hole - 1)).max(nodes[end - 1].hash);
-            let range = Span { zone: span.zone.clone(), lo, hi };
-            routing.assign(&mut self.io, &self.members, &nodes[at..end], range);
-            lo = hi.saturating_add(1);
-            at = end;
-        }
-    }
-
     /// Replaces an unconnected relay with a connected member outside the range, since a lost handshake costs a second.
     pub(super) fn avoid_dial(
         &mut self,
@@ -156,6 +118,51 @@ impl Protocol {
 impl Routing<'_> {
     fn add(&mut self, to: NodeId, span: Span) {
         self.routes.push(Route { to, span, leaf: false });
+    }
+
+    /// Cuts a range of one zone into about `FAN` ranges, and finds a relay for each.
+    fn split(
+        &mut self,
+        io: &mut Io,
+        members: &Members,
+        ring: &[RingPlace],
+        span: &Span,
+        from: Option<&NodeId>,
+    ) {
+        let batch = self.batch;
+        let nodes: Vec<_> = members::within(ring, span)
+            .iter()
+            .filter(|at| at.node_id != batch.origin && Some(&at.node_id) != from)
+            .collect();
+        if nodes.is_empty() {
+            return;
+        }
+        // Ranges must exclude nodes that have the batch, or a relay with a different view would send it back.
+        let mut holes: Vec<_> = [Some(members.my_id()), Some(&batch.origin), from]
+            .into_iter()
+            .flatten()
+            .map(|id| members.place_of(id))
+            .collect();
+        holes.sort_unstable();
+        let size = nodes.len().div_ceil(FAN);
+        let mut lo = span.lo;
+        let mut at = 0;
+        while at < nodes.len() {
+            let first = nodes[at].hash;
+            if let Some(hole) = holes.iter().rev().find(|hole| **hole < first) {
+                lo = lo.max(hole.saturating_add(1));
+            }
+            let hole = holes.iter().find(|hole| **hole > first).copied();
+            let stretch = &nodes[at..nodes.partition_point(|node| hole.is_none_or(|hole| node.hash < hole))];
+            let end = at + self.first_range_len(members, stretch, size);
+            // Extend to the next range, to cover members that this node does not know.
+            let next = nodes.get(end).map_or(span.hi, |next| next.hash.saturating_sub(1).min(span.hi));
+            let hi = hole.map_or(next, |hole| next.min(hole - 1)).max(nodes[end - 1].hash);
+            let range = Span { zone: span.zone.clone(), lo, hi };
+            self.assign(io, members, &nodes[at..end], range);
+            lo = hi.saturating_add(1);
+            at = end;
+        }
     }
 
     /// The length of the first range in a stretch of the ring, ideally `size`. In the overlay it ends halfway between

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use crate::NodeId;
+use crate::proto::{Member, Protocol};
+
 /// A round trip up to this long leaves the timeouts of pings at their minimum.
 const SHORT: Duration = Duration::from_millis(2);
 
@@ -29,5 +32,32 @@ impl Rtt {
     /// The expected upper bound of a round trip.
     pub(in crate::proto) fn bound(self) -> Duration {
         self.smooth + self.var * 4
+    }
+}
+
+impl Protocol {
+    /// Takes the shortest round trip that the transport has seen, if it is news. The handshake's sample includes the time
+    /// for signatures, and a member's first probe may be a minute away.
+    pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, least: Duration) {
+        if self.members.get(peer).and_then(Member::rtt).is_some_and(|rtt| least < rtt.least) {
+            self.members.note_rtt(peer, least);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::testing::support::*;
+
+    #[test]
+    fn the_transports_round_trip_replaces_that_of_a_slow_handshake() {
+        let ms = Duration::from_millis;
+        let mut a = core("a");
+        a.handle_connected(&id("b"), &core("b").introduction(None), None, ms(80), at(0));
+        for (reported, expected) in [(90, 80), (1, 1), (25, 1)] {
+            a.handle_round_trip(&id("b"), ms(reported));
+            assert_eq!(a.node(&id("b")).unwrap().rtt, Some(ms(expected)));
+        }
     }
 }
