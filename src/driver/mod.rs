@@ -35,6 +35,7 @@ mod lifecycle;
 mod link_history;
 mod log;
 mod operator;
+mod provider_queue;
 mod providers;
 mod reconfigure;
 #[cfg(feature = "metrics")]

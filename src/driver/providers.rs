@@ -16,8 +16,11 @@ use tokio::sync::mpsc;
 use crate::{
     ClusterEvent, Error, EventData, EventKind, NodeId, ProviderStats, StateKey, StateProvider, StateType,
     SyncableState,
-    driver::{Driver, threads::Threads},
-    proto::Protocol,
+    driver::{Driver, provider_queue::ProviderQueue, threads::Threads},
+    proto::{
+        Protocol,
+        store::{Delivery, ProviderBatch},
+    },
     types::error::OneLine,
     util::{
         clock,
@@ -27,9 +30,6 @@ use crate::{
     wire::limits,
 };
 
-/// Queue length from which a newer version replaces a queued one of the same key. Below it a provider sees every
-/// version; above it the number of keys bounds the queue.
-const PENDING_MAX: usize = 4_096;
 /// Quarantined records per provider. Beyond this the oldest may be delivered again.
 const QUARANTINE_MAX: usize = 1_024;
 /// A provider's records passed to the core per lock acquisition.
@@ -82,12 +82,12 @@ impl Providers {
         }
     }
 
-    /// Queues a record. Returns its worker if the caller must wake it.
+    /// Queues records. Returns their worker if the caller must wake it.
     #[must_use]
-    pub(super) fn apply(&self, record: SyncableState) -> Option<Arc<Worker>> {
+    pub(super) fn apply(&self, delivery: Delivery) -> Option<Arc<Worker>> {
         let workers = read(&self.workers);
-        let worker = workers.get(&record.state_type)?;
-        let may_sleep = worker.enqueue_quietly(|queue| queue.records.push(record));
+        let worker = workers.get(delivery.state_type())?;
+        let may_sleep = worker.enqueue_quietly(|queue| queue.records.add(delivery));
         let _ = worker.ensure_thread(); // not logged: the core is locked
         may_sleep.then(|| Arc::clone(worker))
     }
@@ -195,7 +195,7 @@ impl Quarantine {
 
 #[derive(Default)]
 struct Queue {
-    records: Pending,
+    records: ProviderQueue,
     /// Removals that are due unless the store has the key by the time of their delivery.
     vanished: Vec<SyncableState>,
     failed: BTreeSet<NodeId>,
@@ -227,7 +227,7 @@ struct Counters {
 }
 
 struct Work {
-    batch: Vec<SyncableState>,
+    batch: ProviderBatch,
     vanished: Vec<SyncableState>,
     failed: BTreeSet<NodeId>,
     ask: Option<Ask>,
@@ -297,8 +297,7 @@ impl Worker {
     fn discard_records(&self) -> Vec<SyncableState> {
         let mut queue = lock(&self.queue);
         let mut removals = std::mem::take(&mut queue.vanished);
-        removals
-            .extend(std::mem::take(&mut queue.records).records.into_iter().filter(|record| record.deleted));
+        removals.extend(queue.records.take(usize::MAX).to_vec().into_iter().filter(|record| record.deleted));
         removals
     }
 
@@ -330,9 +329,7 @@ impl Worker {
         self.catch_up();
         let mut digest = None;
         while let Some(work) = self.next() {
-            if !work.batch.is_empty() {
-                self.apply(work.batch);
-            }
+            self.apply(&work.batch);
             for node in &work.failed {
                 self.call(|provider| provider.on_node_failure(node));
             }
@@ -395,14 +392,12 @@ impl Worker {
 
     /// Queues local writes that supersede records just delivered. Providers are not notified of local writes, so a
     /// remote record that waited in the queue would otherwise overwrite a newer value.
-    fn queue_superseding(&self, delivered: &[SyncableState]) {
-        let may_be_ours =
-            |record: &SyncableState| !self.state_type.is_per_node() || record.source_node == self.node_id;
-        if !delivered.iter().any(may_be_ours) {
+    fn queue_superseding(&self, delivered: &ProviderBatch) {
+        if self.state_type.is_per_node() && !delivered.has_source(&self.node_id) {
             return;
         }
         self.read(|protocol| {
-            let newer = delivered.iter().filter_map(|record| protocol.own_since(record));
+            let newer = protocol.own_since(delivered).into_iter();
             let newer: BTreeMap<_, _> = newer.map(|record| (record.key.clone(), record)).collect();
             if !newer.is_empty() {
                 // Under the core's lock, so that records are delivered in the order of acceptance.
@@ -417,7 +412,7 @@ impl Worker {
 
     fn apply_all(&self, records: &[SyncableState]) {
         for batch in records.chunks(self.batch_len.load(SeqCst)) {
-            self.apply(batch.to_vec());
+            self.apply(&ProviderBatch { unpacked: batch.to_vec(), packed: Vec::new() });
         }
     }
 
@@ -453,22 +448,30 @@ impl Worker {
     }
 
     /// Delivers a batch. After a panic it retries record by record, to quarantine the culprits and keep the rest.
-    fn apply(&self, mut batch: Vec<SyncableState>) {
-        {
-            let quarantine = lock(&self.quarantine);
-            batch.retain(|record| !quarantine.holds(record));
-        }
-        if batch.is_empty() {
+    fn apply(&self, batch: &ProviderBatch) {
+        let records = self.admitted(batch);
+        let len = records.len();
+        if len == 0 {
             return;
         }
-        if !self.try_apply(batch.clone()) {
-            for record in &batch {
-                if batch.len() == 1 || !self.try_apply(vec![record.clone()]) {
-                    self.set_aside(record);
+        if !self.try_apply(records) {
+            for record in self.admitted(batch) {
+                if len == 1 || !self.try_apply(vec![record.clone()]) {
+                    self.set_aside(&record);
                 }
             }
         }
-        self.queue_superseding(&batch);
+        self.queue_superseding(batch);
+    }
+
+    /// The records of a batch that are not quarantined.
+    fn admitted(&self, batch: &ProviderBatch) -> Vec<SyncableState> {
+        let mut records = batch.to_vec();
+        let quarantine = lock(&self.quarantine);
+        if !quarantine.versions.is_empty() {
+            records.retain(|record| !quarantine.holds(record));
+        }
+        records
     }
 
     /// Returns `false` if the provider panicked.
@@ -584,145 +587,5 @@ impl Worker {
 impl Queue {
     fn is_idle(&self) -> bool {
         self.records.is_empty() && self.vanished.is_empty() && self.failed.is_empty() && self.ask.is_none()
-    }
-}
-
-/// Records on their way to a provider, in order.
-#[derive(Default)]
-struct Pending {
-    records: VecDeque<SyncableState>,
-    /// Records dequeued so far. A record's index is its sequence number minus this.
-    taken: u64,
-    /// The sequence number of each register's newest record; only kept above `PENDING_MAX`.
-    newest: HashMap<(String, Option<NodeId>), u64>,
-}
-
-impl Pending {
-    fn len(&self) -> usize {
-        self.records.len()
-    }
-
-    fn is_empty(&self) -> bool {
-        self.records.is_empty()
-    }
-
-    fn push(&mut self, record: SyncableState) {
-        if self.records.len() < PENDING_MAX {
-            self.records.push_back(record);
-            return;
-        }
-        if self.newest.is_empty() {
-            let numbered = self.records.iter().zip(self.taken..);
-            self.newest = numbered.map(|(record, number)| (register(record), number)).collect();
-        }
-        let next = self.taken + self.records.len() as u64;
-        match self.newest.entry(register(&record)) {
-            std::collections::hash_map::Entry::Occupied(at) => {
-                let place = usize::try_from(*at.get() - self.taken).unwrap_or(usize::MAX);
-                if let Some(older) = self.records.get_mut(place) {
-                    *older = record;
-                }
-            }
-            std::collections::hash_map::Entry::Vacant(at) => {
-                at.insert(next);
-                self.records.push_back(record);
-            }
-        }
-    }
-
-    fn retain(&mut self, wanted: impl FnMut(&SyncableState) -> bool) {
-        self.records.retain(wanted);
-        self.newest = HashMap::new(); // indices have changed; rebuilt on demand
-    }
-
-    fn take(&mut self, most: usize) -> Vec<SyncableState> {
-        let count = most.min(self.records.len());
-        let batch: Vec<_> = self.records.drain(..count).collect();
-        self.taken += count as u64;
-        if self.records.len() < PENDING_MAX {
-            self.newest = HashMap::new();
-        } else {
-            for record in &batch {
-                let register = register(record);
-                if self.newest.get(&register).is_some_and(|number| *number < self.taken) {
-                    self.newest.remove(&register);
-                }
-            }
-        }
-        batch
-    }
-}
-
-fn register(record: &SyncableState) -> (String, Option<NodeId>) {
-    let owner = record.state_type.is_per_node().then(|| record.source_node.clone());
-    (record.key.clone(), owner)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Value;
-
-    fn record(key: usize, version: u64) -> SyncableState {
-        let value = Value::encode(&version).unwrap();
-        SyncableState::new("t", format!("k{key}"), value, version, NodeId::new("a").unwrap())
-    }
-
-    #[test]
-    fn a_short_queue_keeps_every_version() {
-        let mut pending = Pending::default();
-        for version in 1..=100 {
-            pending.push(record(0, version));
-        }
-        let versions: Vec<_> = pending.take(200).into_iter().map(|record| record.version).collect();
-        assert_eq!(versions, (1..=100).collect::<Vec<_>>());
-    }
-
-    #[test]
-    fn a_long_queue_is_no_longer_than_there_are_keys() {
-        let mut pending = Pending::default();
-        for version in 1..=100_000_u64 {
-            pending.push(record(usize::try_from(version % 5_000).unwrap(), version));
-        }
-        assert_eq!(pending.len(), 5_000);
-        let mut newest = HashMap::new();
-        while !pending.is_empty() {
-            for record in pending.take(100) {
-                newest.insert(record.key, record.version);
-            }
-        }
-        assert_eq!(newest.len(), 5_000);
-        assert!(newest.values().all(|version| *version > 95_000));
-    }
-
-    mod slow {
-        use super::*;
-
-        #[test]
-        fn the_newest_version_is_never_lost_nor_overtaken_by_an_older_one() {
-            use proptest::prelude::*;
-            let steps = proptest::collection::vec((0_usize..6_000, 0_usize..300), 1..60);
-            proptest!(crate::dev::cases::proptest(32), |(steps in steps)| {
-                let (mut pending, mut version) = (Pending::default(), 0);
-                let (mut written, mut heard) = (HashMap::new(), HashMap::<String, u64>::new());
-                let mut hear = |batch: Vec<SyncableState>| for record in batch {
-                    let before = heard.insert(record.key, record.version);
-                    assert!(before.is_none_or(|before| before < record.version));
-                };
-                for (pushes, takes) in steps {
-                    for _ in 0..pushes {
-                        version += 1;
-                        let new = record(usize::try_from(version * 7_919 % 6_007).unwrap(), version);
-                        written.insert(new.key.clone(), version);
-                        pending.push(new);
-                    }
-                    hear(pending.take(takes));
-                }
-                while !pending.is_empty() {
-                    hear(pending.take(100));
-                }
-                prop_assert_eq!(written, heard);
-            });
-        }
     }
 }

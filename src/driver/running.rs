@@ -452,16 +452,16 @@ impl Running {
                 lines.push(move || log::event(&self.node_id, &logged));
                 driver.subscribers.publish(event);
             }
-            Output::Apply(record) => {
+            Output::Apply(delivery) => {
                 // Woken under the lock, the thread could preempt this one and then wait for it.
-                if let Some(worker) = driver.providers.apply(record) {
+                if let Some(worker) = driver.providers.apply(delivery) {
                     lines.push_first(move || worker.wake());
                 }
             }
             Output::Change(change) => {
                 driver.publish_change(&change);
                 if let Some(record) = operator::written(&core.protocol, &change)
-                    && let Some(worker) = driver.providers.apply(record)
+                    && let Some(worker) = driver.providers.apply(record.into())
                 {
                     lines.push_first(move || worker.wake());
                 }

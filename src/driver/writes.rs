@@ -6,10 +6,13 @@ use std::{
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
+    vec,
 };
 
 use crate::{
-    Error, Holders, Options, Spread, StateType, SyncableState, Value, driver::Driver, proto::Protocol,
+    Error, Holders, Options, Spread, StateType, SyncableState, Value,
+    driver::Driver,
+    proto::{Now, Protocol},
 };
 
 /// Records written per lock acquisition by a flushed broadcast.
@@ -88,31 +91,29 @@ impl Driver {
         let (driver, counted) = (Arc::downgrade(self), Arc::clone(&taken));
         let mut waiting = self.run().ok_or(Error::NotRunning)?.waiting();
         let flushing = async move {
+            let mut types: Vec<_> = states.iter().map(|record| &record.state_type).collect();
+            types.dedup();
+            let types: Vec<_> = types.into_iter().cloned().collect();
+            let mut unwritten = states.into_iter();
             let mut written = 0;
-            for slice in states.chunks(FLUSH_LEN) {
-                loop {
-                    waiting.borrow_and_update();
-                    let write = |protocol: &mut Protocol, now| {
-                        (protocol.broadcast_many(slice.to_vec(), now), protocol.written_and_waiting())
-                    };
-                    let result = driver.upgrade().and_then(|driver| driver.command(write));
-                    match result.ok_or(Error::NotRunning)? {
-                        (Ok(accepted), (last, _)) => {
-                            counted.fetch_add(accepted, SeqCst);
-                            written = last;
-                            break;
-                        }
-                        (Err(Error::Overloaded { .. }), _) => {
-                            waiting.changed().await.map_err(|_| Error::NotRunning)?;
-                        }
-                        (Err(error), _) => return Err(error),
+            while unwritten.len() > 0 {
+                waiting.borrow_and_update();
+                let write = |protocol: &mut Protocol, now| write_slice(protocol, &mut unwritten, now);
+                let result = driver.upgrade().and_then(|driver| driver.command(write));
+                match result.ok_or(Error::NotRunning)? {
+                    Ok((accepted, last)) => {
+                        counted.fetch_add(accepted, SeqCst);
+                        written = last;
                     }
+                    Err(Error::Overloaded { .. }) => {
+                        waiting.changed().await.map_err(|_| Error::NotRunning)?
+                    }
+                    Err(error) => return Err(error),
                 }
             }
             waiting.wait_for(|oldest| *oldest > written).await.map(drop).map_err(|_| Error::NotRunning)?;
             // With a key in a device, records of signed types go from the outbox to the key's queue.
-            let last =
-                |protocol: &Protocol| states.iter().find_map(|of| protocol.last_to_sign(&of.state_type));
+            let last = |protocol: &Protocol| types.iter().find_map(|of| protocol.last_to_sign(of));
             let last = driver.upgrade().and_then(|driver| driver.read(last)).flatten();
             let oldest = || driver.upgrade()?.read(Protocol::oldest_to_sign);
             while oldest().ok_or(Error::NotRunning)?.zip(last).is_some_and(|(oldest, last)| oldest <= last) {
@@ -127,4 +128,19 @@ impl Driver {
             Err(Error::Timeout { what: format!("the flush of {count} records"), limit, remedy })
         })
     }
+}
+
+/// Writes the next records, or leaves them in `unwritten` if they are refused. Returns how many won, and the outbox
+/// number of the last.
+fn write_slice(
+    protocol: &mut Protocol,
+    unwritten: &mut vec::IntoIter<SyncableState>,
+    now: Now,
+) -> Result<(usize, u64), Error> {
+    let slice = &unwritten.as_slice()[..FLUSH_LEN.min(unwritten.len())];
+    protocol.check_many(slice, now)?;
+    protocol.refuse_many(slice)?;
+    let accepted = protocol.take_many(unwritten.take(FLUSH_LEN).collect(), now);
+    let (last, _) = protocol.written_and_waiting();
+    Ok((accepted, last))
 }

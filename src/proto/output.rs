@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 
-use crate::proto::crypto::List;
+use crate::proto::{crypto::List, store::Delivery};
 use crate::wire::{CloseCode, StreamId};
 use crate::{ClusterEvent, Holders, NodeId, ProbeOutcome, ReviewedOrder, StateChange, SyncableState};
 
@@ -50,8 +50,8 @@ pub(crate) enum Output {
     Probed { peer: NodeId, probe: u64, took: Duration, outcome: ProbeOutcome },
     /// Notify the subscribers.
     Event(ClusterEvent),
-    /// Pass an accepted or expired record to its type's provider.
-    Apply(SyncableState),
+    /// Pass accepted or expired records to their type's provider.
+    Apply(Delivery),
     /// Notify watchers and subscribers that the visible state changed.
     Change(StateChange),
     /// Notify the tables of a change and its epoch, visible or not. Only for types that a writer's death hides.

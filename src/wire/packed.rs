@@ -65,31 +65,41 @@ pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
 
 fn pack<K: AsRef<str>, B: AsRef<[u8]>>(records: &[WireRecord<K, B>]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(records.len() * 64);
-    let (mut last, mut last_key) = (Numbers::default(), &[][..]);
+    let mut last = Numbers::default();
+    let mut last_key: &[u8] = &[];
     for record in records {
-        let (key, value) = (record.key.as_ref().as_bytes(), record.value.as_ref());
+        let key = record.key.as_ref().as_bytes();
+        let value = record.value.as_ref();
         let ttl_ms = record.ttl_ms.unwrap_or(0);
         let numbers =
             [record.seq, record.version, record.timestamp_ms, ttl_ms, key.len() as u64, value.len() as u64];
-        let is_shared = |at: usize| key.get(at).is_some_and(|byte| last_key.get(at) == Some(byte));
-        let prefix = (0..PREFIX_MAX).find(|at| !is_shared(usize::from(*at))).unwrap_or(PREFIX_MAX);
-        let flags = bytes.len();
-        bytes.extend([
-            (u8::from(record.deleted) * DELETED) | (u8::from(record.ttl_ms.is_some()) * HAS_TTL),
-            prefix,
-        ]);
-        for (at, number) in numbers.iter().enumerate() {
-            let step = number.wrapping_sub(last[at]);
+        let prefix = shared_prefix(key, last_key);
+        let flags_at = bytes.len();
+        bytes.extend_from_slice(&[0, prefix]);
+        let mut flags = (u8::from(record.deleted) * DELETED) | (u8::from(record.ttl_ms.is_some()) * HAS_TTL);
+        for at in 0..STEPS.len() {
+            let step = numbers[at].wrapping_sub(last[at]);
             if step != STEPS[at] {
-                bytes[flags] |= 1 << at;
+                flags |= 1 << at;
                 put_step(&mut bytes, step);
             }
         }
+        bytes[flags_at] = flags;
         bytes.extend_from_slice(&key[prefix.into()..]);
         bytes.extend_from_slice(value);
-        (last, last_key) = (numbers, key);
+        last = numbers;
+        last_key = key;
     }
     bytes
+}
+
+/// The number of leading bytes that two keys share, up to `PREFIX_MAX`.
+fn shared_prefix(one: &[u8], other: &[u8]) -> u8 {
+    const WORD: usize = size_of::<u64>();
+    let words = one.as_chunks::<WORD>().0.iter().zip(other.as_chunks::<WORD>().0);
+    let whole = WORD * words.take_while(|(one, other)| one == other).count();
+    let rest = one[whole..].iter().zip(&other[whole..]).take_while(|(one, other)| one == other).count();
+    u8::try_from(whole + rest).map_or(PREFIX_MAX, |len| len.min(PREFIX_MAX))
 }
 
 /// Zigzag and LEB128, so that a small step back is short too.

@@ -190,10 +190,15 @@ impl CheckedCore {
             }
             Output::Reset { stream } => _ = self.streams.remove(stream),
             Output::Event(event) => self.see_event(event),
-            Output::Apply(record) => {
-                let fits = (1..=limits::KEY_LEN_MAX).contains(&record.key.len());
-                assert!(fits, "a provider is handed a key of {} bytes", record.key.len());
-                assert!(limits::check_value(record.value.as_bytes()).is_ok(), "invalid value: {record:?}");
+            Output::Apply(delivery) => {
+                for record in delivery.records() {
+                    let fits = (1..=limits::KEY_LEN_MAX).contains(&record.key.len());
+                    assert!(fits, "a provider is handed a key of {} bytes", record.key.len());
+                    assert!(
+                        limits::check_value(record.value.as_bytes()).is_ok(),
+                        "invalid value: {record:?}"
+                    );
+                }
             }
             Output::Confirmed { ticket, .. } => {
                 assert!(self.tickets.remove(ticket), "confirmation {ticket} is unrequested or repeated");

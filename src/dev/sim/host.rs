@@ -306,8 +306,9 @@ impl World {
                 }
                 self.require(name.as_str(), result);
             }
-            Output::Apply(state) => {
-                if checked {
+            Output::Apply(_) if !checked => {}
+            Output::Apply(delivery) => {
+                for state in delivery.records() {
                     let result = self.checks.apply(pid, &state);
                     self.note_record(&name, "applies", &state);
                     self.procs[pid].record.applied.push(state);

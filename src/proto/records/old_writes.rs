@@ -62,7 +62,7 @@ impl OldWrites {
                 && self.has_forgotten(members, &record.state_type, limit_ms)
             {
                 io.counters.records_bygone += 1;
-                io.outputs.push_back(Output::Apply(record.gone()));
+                io.outputs.push_back(Output::Apply(record.gone().into()));
             } else {
                 states.push(record);
             }
@@ -178,7 +178,7 @@ impl Protocol {
         page.retain(|record| {
             record.deleted && !self.store.is_live(&record.state_type, &record.key, &record.source_node)
         });
-        self.io.outputs.extend(page.into_iter().map(Output::Apply));
+        self.io.outputs.extend(page.into_iter().map(|record| Output::Apply(record.into())));
         self.restored.writes.plan_deferred(&mut self.io, &self.sync_state, now);
     }
 }

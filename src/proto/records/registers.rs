@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer, store::listeners::RecordListeners};
+use crate::proto::store::{ProviderBatch, listeners::RecordListeners};
+use crate::proto::{Effect, Member, Now, Output, Protocol, Time, Timer};
 use crate::{NodeId, NodeStatus, StateChange, StateType, SyncableState};
 
 /// A member, as the tables of load balancers see it.
@@ -30,7 +31,7 @@ impl Protocol {
     pub(in crate::proto) fn perform_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Apply(record) => self.io.outputs.push_back(Output::Apply(record)),
+                Effect::Apply(records) => self.io.outputs.push_back(Output::Apply(records)),
                 Effect::Change(change) => {
                     let mut is_shown =
                         change.record().is_none_or(|record| self.store.is_kept(&record.state_type));
@@ -93,7 +94,7 @@ impl Protocol {
     /// Reports records that went without a tombstone, each with its epoch, to their provider and as dropped.
     pub(in crate::proto) fn emit_deleted(&mut self, dropped: impl IntoIterator<Item = (SyncableState, u64)>) {
         for (old, epoch) in dropped {
-            self.io.outputs.push_back(Output::Apply(old.gone()));
+            self.io.outputs.push_back(Output::Apply(old.gone().into()));
             self.emit_dropped(old, epoch);
         }
     }
@@ -158,9 +159,12 @@ impl Protocol {
         self.store.place_of(&record.state_type, &record.key, &record.source_node)
     }
 
-    /// A newer local write or removal of the record's key.
-    pub(crate) fn own_since(&self, record: &SyncableState) -> Option<SyncableState> {
-        self.store.own_since(record)
+    /// The local writes and removals that are newer than these records of the same keys.
+    pub(crate) fn own_since(&self, records: &ProviderBatch) -> Vec<SyncableState> {
+        if records.versions().all(|version| version >= self.store.highest_own()) {
+            return Vec::new(); // saves a look-up for each record that a provider gets
+        }
+        records.to_vec().iter().filter_map(|record| self.store.own_since(record)).collect()
     }
 
     /// Whether readers see any record under the record's key.

@@ -138,7 +138,7 @@ impl Protocol {
         removed
     }
 
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "fuzzing", feature = "bench"))]
     pub(crate) fn next_version(&mut self, now: Now) -> u64 {
         self.enter(now);
         self.store.next_version(now)

@@ -204,7 +204,9 @@ impl Store {
                 Some(theirs) => ours.minus(theirs),
                 None => ours.clone(),
             };
-            let mut records = Vec::new();
+            let most = bytes_max.saturating_sub(bytes) / (2 * RECORD_OVERHEAD);
+            let expected = usize::try_from(lacking.count()).unwrap_or(usize::MAX);
+            let mut records = Vec::with_capacity(expected.min(most).min(WALK_MAX));
             let mut full = false;
             'slice: for (lo, hi) in lacking.iter() {
                 for held in table.at(source, epoch, lo, hi) {

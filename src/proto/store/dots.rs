@@ -18,6 +18,16 @@ struct Block {
     held: Vec<Dot>,
 }
 
+impl Block {
+    /// The dots in `lo..=hi` with their slots, given the block's first dot.
+    fn range(&self, first: u64, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
+        let seq = move |dot: &Dot| first + u64::from(dot.0);
+        let start = self.held.partition_point(|dot| seq(dot) < lo);
+        let end = self.held.partition_point(|dot| seq(dot) <= hi);
+        self.held[start..end].iter().map(move |dot| (seq(dot), u32::from_be_bytes(dot.1)))
+    }
+}
+
 /// An offset in a block, and a slot. The slot is in big-endian bytes, which sort like the number and need no padding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Dot(u8, [u8; 4]);
@@ -43,14 +53,18 @@ impl DotIndex {
         self.len
     }
 
+    #[inline]
     pub(super) fn insert(&mut self, seq: u64, slot: u32, hash: u64) {
-        let block = self.block_to_fill(block_of(seq));
-        let entry = Dot::new(seq, slot);
-        let at = match block.held.last() {
-            Some(last) if *last > entry => block.held.partition_point(|held| *held < entry),
-            _ => block.held.len(),
+        let block = match &mut self.newest {
+            Some((newest, block)) if *newest == block_of(seq) => block,
+            _ => self.block_to_fill(block_of(seq)),
         };
-        block.held.insert(at, entry);
+        let entry = Dot::new(seq, slot);
+        if block.held.last().is_none_or(|last| last.0 < entry.0) {
+            block.held.push(entry);
+        } else {
+            block.held.insert(block.held.partition_point(|held| *held < entry), entry);
+        }
         block.sum = block.sum.wrapping_add(hash);
         self.len += 1;
     }
@@ -93,12 +107,7 @@ impl DotIndex {
     /// The dots in `lo..=hi` in order, with their slots.
     pub(super) fn range(&self, lo: u64, hi: u64) -> impl Iterator<Item = (u64, u32)> {
         let blocks = (lo <= hi).then(|| self.blocks(block_of(lo)..=block_of(hi)));
-        let dots = blocks.into_iter().flatten().flat_map(|(block, of)| {
-            of.held
-                .iter()
-                .map(move |Dot(at, slot)| (block * BLOCK + u64::from(*at), u32::from_be_bytes(*slot)))
-        });
-        dots.skip_while(move |(seq, _)| *seq < lo).take_while(move |(seq, _)| *seq <= hi)
+        blocks.into_iter().flatten().flat_map(move |(number, block)| block.range(number * BLOCK, lo, hi))
     }
 
     /// The hash of each non-empty block.

@@ -37,6 +37,7 @@ fn part(hash: u32) -> usize {
 }
 
 impl Index {
+    #[inline]
     pub(super) fn find(&self, hash: u32, is_it: impl FnMut(u32) -> bool) -> Option<u32> {
         let shard = &self.0[part(hash)];
         shard.probe(hash, is_it).ok().map(|at| shard.buckets[at].1)
@@ -53,13 +54,12 @@ impl Index {
         std::hint::black_box(hashes.iter().map(load).fold(0, |all, loaded| all ^ loaded));
     }
 
+    #[inline]
     pub(super) fn insert(&mut self, hash: u32, number: u32) {
         let shard = &mut self.0[part(hash)];
         shard.len += 1;
         if 8 * shard.len > 5 * shard.buckets.len() {
-            let larger = vec![VACANT; (2 * shard.buckets.len()).max(4)];
-            let old = std::mem::replace(&mut shard.buckets, larger);
-            old.into_iter().filter(|bucket| *bucket != VACANT).for_each(|bucket| shard.put(bucket));
+            shard.grow();
         }
         shard.put((hash, number));
     }
@@ -96,6 +96,21 @@ impl Shard {
                 Some(&(of, number)) if of == hash && is_it(number) => return Ok(at),
                 Some(_) => at = self.wrap(at + 1),
             }
+        }
+    }
+
+    #[cold]
+    fn grow(&mut self) {
+        let larger = vec![VACANT; (2 * self.buckets.len()).max(4)];
+        let mut old = std::mem::replace(&mut self.buckets, larger);
+        // Packed without a branch, which would be mispredicted for every other bucket.
+        let mut len = 0;
+        for at in 0..old.len() {
+            old[len] = old[at];
+            len += usize::from(old[at] != VACANT);
+        }
+        for bucket in &old[..len] {
+            self.put(*bucket);
         }
     }
 

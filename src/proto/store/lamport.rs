@@ -30,6 +30,11 @@ pub(crate) fn least(wall_ms: u64) -> u64 {
     wall_ms.saturating_sub(BEGIN_MS).saturating_mul(COUNTED_PER_MS).min(BOUND_MAX)
 }
 
+/// The wall time at which the clock issues this version, unless it runs ahead.
+pub(super) fn time_of(version: u64) -> u64 {
+    BEGIN_MS + version / COUNTED_PER_MS
+}
+
 /// The greatest version that moves the clock.
 pub(super) fn tolerated(wall_ms: u64) -> u64 {
     least(wall_ms).saturating_add(AHEAD_MS * COUNTED_PER_MS)

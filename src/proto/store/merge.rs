@@ -2,16 +2,43 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::ranges::Ranges;
 use super::{
-    BatchOutcome, CLOCKS_APART_MAX, ENTRIES_MAX, EPOCH_AHEAD_MS, EPOCHS_MAX, Effect, Fate, Heard, Incoming,
-    PREFETCHED, RANGES_MAX, RecordHead, SEQ_MAX, Store, Vector, lamport,
+    BatchOutcome, CLOCKS_APART_MAX, Delivery, ENTRIES_MAX, EPOCH_AHEAD_MS, EPOCHS_MAX, Effect, Fate, Heard,
+    Incoming, PREFETCHED, RANGES_MAX, RecordHead, SEQ_MAX, Store, Vector, lamport,
 };
 use crate::proto::Now;
 use crate::wire::{RecordBatch, WireRecord, limits};
 use crate::{NodeId, StateType};
+
+/// The facts that the records of one batch share, and the records accepted for the provider so far.
+pub(super) struct BatchMerge<'a> {
+    state_type: &'a StateType,
+    source: &'a NodeId,
+    epoch: u64,
+    is_signed: bool,
+    interest: Heard,
+    /// The most records of a delivery. Each fits in one call of the provider, so none needs to be split.
+    delivery_len: usize,
+    delivery: Option<Delivery>,
+}
+
+impl BatchMerge<'_> {
+    fn deliver(&mut self, record: &Incoming<'_>, effects: &mut Vec<Effect>) {
+        let empty =
+            || Delivery::with_capacity(self.state_type.clone(), self.source.clone(), self.delivery_len);
+        let delivery = self.delivery.get_or_insert_with(empty);
+        delivery.push(record);
+        if delivery.len() >= self.delivery_len {
+            effects.extend(self.delivery.take().map(Effect::Apply));
+        }
+    }
+
+    /// Passes the remaining records on.
+    pub(super) fn end(self, effects: &mut Vec<Effect>) {
+        effects.extend(self.delivery.map(Effect::Apply));
+    }
+}
 
 impl Store {
     /// Merges a batch. Each record is accepted, superseded, known or refused; a refused dot stays unknown.
@@ -61,7 +88,7 @@ impl Store {
         if latest > lamport::least(now.wall_ms) {
             outcome.written_ms = fresh.iter().map(|record| record.timestamp_ms).max();
         }
-        let (entry, interest) = ((&batch.source, batch.epoch), self.listeners.interest_in(&state_type));
+        let mut merge = self.begin_merge(&state_type, batch);
         let is_earlier_run = batch.source == self.config.me;
         for records in fresh.chunks(PREFETCHED) {
             let keys = records.iter().map(|record| record.key.as_ref());
@@ -70,13 +97,14 @@ impl Store {
                 if is_earlier_run && self.supersede_earlier_run(&state_type, record, now, effects) {
                     outcome.rewritten = true;
                     outcome.superseded += 1;
-                } else if self.accept(&state_type, entry, record, hash, interest, now, effects) {
+                } else if self.accept(&mut merge, record, hash, now, effects) {
                     outcome.accepted += 1;
                 } else {
                     outcome.superseded += 1;
                 }
             }
         }
+        merge.end(effects);
         if let Some(carried) =
             Ranges::from_wire(&batch.carried).filter(|_| !own && outcome.refused.is_empty())
         {
@@ -97,16 +125,17 @@ impl Store {
         if self.config.disabled.contains(&state_type) || own {
             return 0;
         }
-        let (mut healed, interest) = (0, self.listeners.interest_in(&state_type));
+        let mut merge = self.begin_merge(&state_type, batch);
+        let mut healed = 0;
         for record in &batch.records {
             let known = self.holds(&state_type, &batch.source, batch.epoch, record.seq);
             if known && is_valid(record, now) {
                 self.clock.witness(record.version, now.wall_ms);
-                let entry = (&batch.source, batch.epoch);
                 let hash = self.table(&state_type).key_hash(record.key.as_ref(), &batch.source);
-                healed += u64::from(self.accept(&state_type, entry, record, hash, interest, now, effects));
+                healed += u64::from(self.accept(&mut merge, record, hash, now, effects));
             }
         }
+        merge.end(effects);
         healed
     }
 
@@ -115,18 +144,30 @@ impl Store {
         *source == self.config.me && epoch >= self.config.epoch
     }
 
-    #[expect(clippy::too_many_arguments, reason = "per-batch values are computed once")]
+    pub(super) fn begin_merge<'a, R>(
+        &self,
+        state_type: &'a StateType,
+        batch: &'a RecordBatch<R>,
+    ) -> BatchMerge<'a> {
+        let RecordBatch { source, epoch, records, .. } = batch;
+        let delivery_len = records.len().min(self.config.max_batch_size);
+        let is_signed = self.config.signed.covers(state_type.as_str());
+        let interest = self.listeners.interest_in(state_type);
+        BatchMerge { state_type, source, epoch: *epoch, is_signed, interest, delivery_len, delivery: None }
+    }
+
+    /// Stores a record if it wins, given the hash of its key. Returns whether it did.
+    #[inline]
     pub(super) fn accept<K: AsRef<str>, B: AsRef<[u8]>>(
         &mut self,
-        state_type: &StateType,
-        (source, epoch): (&NodeId, u64),
+        merge: &mut BatchMerge<'_>,
         record: &WireRecord<K, B>,
         hash: u32,
-        interest: Heard,
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let (key, is_signed) = (record.key.as_ref(), self.config.signed.covers(state_type.as_str()));
+        let BatchMerge { state_type, source, epoch, is_signed, interest, .. } = *merge;
+        let key = record.key.as_ref();
         let fate = match record.ttl_ms {
             Some(rest) if record.deleted => {
                 Fate::Ended(now.time + Duration::from_millis(rest).min(self.config.tombstone_ttl))
@@ -154,13 +195,12 @@ impl Store {
             && held.is_deleted()
             && held.is_same_write(&incoming)
         {
-            (incoming.head.fate, incoming.value) = (held.fate(), &[]);
+            incoming.head.fate = held.fate();
+            incoming.value = &[];
         }
         let taken = self.place(state_type, hash, &incoming, interest, effects);
         if taken.is_some_and(|taken| taken.is_news) && interest.records {
-            // Copied, or a provider that keeps the value would pin the whole frame.
-            let value = || Bytes::copy_from_slice(incoming.value);
-            effects.push(Effect::Apply(incoming.to_state(state_type, value)));
+            merge.deliver(&incoming, effects);
         }
         taken.is_some()
     }
@@ -253,6 +293,7 @@ impl Store {
 }
 
 /// Validates a record. Depends only on the record and a growing bound, so all nodes eventually agree.
+#[inline]
 pub(super) fn is_valid<K: AsRef<str>, B: AsRef<[u8]>>(record: &WireRecord<K, B>, now: Now) -> bool {
     (1..=SEQ_MAX).contains(&record.seq)
         && (1..=limits::KEY_LEN_MAX).contains(&record.key.as_ref().len())

@@ -8,9 +8,11 @@
 //! - `retirement`: forgetting ended epochs, helped by `adoption`. `retired`: what is remembered of them.
 //! - `table`: one type's records and which wins, built on `slots`, `index` (by key), `dots` (by dot) and `ranges`.
 //! - `proofs`: stored signatures. `guarded`: the types that need a grant. `listeners`: which effects are wanted.
+//! - `delivery`: records on their way to a provider.
 
 mod adoption;
 mod calendar;
+mod delivery;
 mod delta;
 mod dots;
 mod guarded;
@@ -38,8 +40,9 @@ use bytes::Bytes;
 
 use self::listeners::{Heard, RecordListeners};
 use self::slots::{Fate, RecordHead};
-use self::table::{Incoming, RecordRef, RecordTable};
+use self::table::{Incoming, OwnedRecord, RecordRef, RecordTable};
 pub(crate) use self::{
+    delivery::{Delivery, ProviderBatch},
     delta::{Cursor, Holdings, Postponed},
     guarded::Precedence,
     outbox::SendLane,
@@ -96,8 +99,8 @@ pub(crate) struct StoreConfig {
 /// An externally visible result of a change.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Effect {
-    /// A record for the type's provider: accepted from a peer, or expired.
-    Apply(SyncableState),
+    /// Records for the type's provider: accepted from a peer, or expired.
+    Apply(Delivery),
     /// The value under a key changed, locally or remotely.
     Change(StateChange),
 }
@@ -127,6 +130,8 @@ pub(crate) struct Store {
     clock: Lamport,
     /// The greatest version ever stored. A write must look at the record that it replaces only if this is ahead.
     highest: u64,
+    /// The greatest version ever stored of this node's own records.
+    highest_own: u64,
     /// By type, the wall times at which an entry was in use that has been retired.
     retired: BTreeMap<StateType, Ranges>,
     calendar: calendar::Calendar,
@@ -146,6 +151,7 @@ impl Store {
             config,
             clock: Lamport::default(),
             highest: 0,
+            highest_own: 0,
             retired: BTreeMap::new(),
             calendar: calendar::Calendar::default(),
             tables: BTreeMap::new(),
@@ -209,6 +215,7 @@ impl Store {
     }
 
     /// Stores a record, given the hash of its key; `None` if it loses.
+    #[inline]
     fn place(
         &mut self,
         state_type: &StateType,
@@ -220,20 +227,25 @@ impl Store {
         let table = self.tables.get_mut(state_type).expect("a record's dot is known before it is put in");
         let (taken, old) = table.place(hash, record, interest.changes)?;
         self.highest = self.highest.max(record.head.version);
+        if *record.source == self.config.me {
+            self.highest_own = self.highest_own.max(record.head.version);
+        }
         // The same value under a new dot is a change only for observations, whose visibility depends on the epoch.
         if interest.changes && (taken.is_news || state_type.stops_counting_at_death()) {
-            let old = old.filter(|old| !old.is_deleted()).map(|old| old.to_state(state_type, record.key));
-            match (record.is_deleted(), old) {
-                (false, old) => {
-                    let new = record.to_state(state_type, || Bytes::copy_from_slice(record.value));
-                    effects.push(Effect::Change(StateChange::Put { new, old }));
-                }
-                (true, Some(old)) => effects.push(Effect::Change(StateChange::Removed { old })),
-                (true, None) => {}
-            }
+            effects.extend(change_by(state_type, record, old).map(Effect::Change));
         }
         Some(taken)
     }
+}
+
+/// The change that readers see when a record replaces `old`.
+fn change_by(state_type: &StateType, record: &Incoming<'_>, old: Option<OwnedRecord>) -> Option<StateChange> {
+    let old = old.filter(|old| !old.is_deleted()).map(|old| old.to_state(state_type, record.key));
+    if record.is_deleted() {
+        return old.map(|old| StateChange::Removed { old });
+    }
+    let new = record.to_state(state_type, || Bytes::copy_from_slice(record.value));
+    Some(StateChange::Put { new, old })
 }
 
 /// The result of storing a winning record.
@@ -302,6 +314,11 @@ impl Store {
     /// The slot of a key, if it is stored.
     pub(crate) fn place_of(&self, state_type: &StateType, key: &str, source: &NodeId) -> Option<u32> {
         self.tables.get(state_type)?.find(key, source)
+    }
+
+    /// The greatest version that a record of this node may have.
+    pub(crate) fn highest_own(&self) -> u64 {
+        self.highest_own
     }
 
     /// A newer local write or removal of the record's key.

@@ -73,26 +73,27 @@ impl Outbox {
         urgent: bool,
     ) {
         let lane = SendLane::of(state_type, urgent);
-        if !self.places.contains_key(state_type) {
-            self.places.insert(state_type.clone(), BTreeMap::new());
-        }
-        let places = self.places.get_mut(state_type).expect("inserted above");
-        let before = places.get(&place).and_then(|at| Some((*at, self.order.remove(at)?)));
+        let places = self.places.entry(state_type.clone()).or_default();
+        let unused = (lane, 0);
+        let at = places.entry(place).or_insert(unused);
+        let before = if *at == unused { None } else { self.order.remove(at) };
         self.bytes += size;
-        self.bytes -= before.as_ref().map_or(0, |(_, before)| before.size);
-        let (at, dirty) = if let Some(((waits_in, order), mut dirty)) = before.filter(|_| !is_new) {
-            if dirty.seq != seq {
-                dirty.carried.insert(dirty.seq);
+        self.bytes -= before.as_ref().map_or(0, |before| before.size);
+        let dirty = match before {
+            Some(mut dirty) if !is_new => {
+                if dirty.seq != seq {
+                    dirty.carried.insert(dirty.seq);
+                }
+                at.0 = at.0.min(lane);
+                Dirty { seq, urgent: dirty.urgent || urgent, size, ..dirty }
             }
-            let urgent = dirty.urgent || urgent;
-            ((waits_in.min(lane), order), Dirty { seq, urgent, size, ..dirty })
-        } else {
-            self.last_order += 1;
-            let (state_type, carried) = (state_type.clone(), Ranges::default());
-            ((lane, self.last_order), Dirty { state_type, place, seq, carried, urgent, size })
+            _ => {
+                self.last_order += 1;
+                *at = (lane, self.last_order);
+                Dirty { state_type: state_type.clone(), place, seq, carried: Ranges::default(), urgent, size }
+            }
         };
-        self.order.insert(at, dirty);
-        places.insert(place, at);
+        self.order.insert(*at, dirty);
     }
 
     /// The number of the newest entry.

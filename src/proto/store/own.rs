@@ -337,6 +337,7 @@ pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
 }
 
 /// A record's wire form, borrowed.
+#[inline]
 pub(super) fn in_place(held: RecordRef<'_>, now: Now) -> ReadRecord<'_> {
     let ttl_ms = match held.fate() {
         Fate::Ends(at) | Fate::Ended(at) => Some(millis(at.since(now.time))),

@@ -1,9 +1,11 @@
 //! Compact record storage: a fixed-size slot per record, with keys, proofs and values packed into shared blocks.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
+use super::lamport;
 use crate::proto::Time;
 
 /// Slots per chunk. Growing by chunks means that no write has to copy a million slots.
@@ -39,19 +41,28 @@ pub(super) struct RecordHead {
     pub(super) fate: Fate,
 }
 
-/// The fields that every record has. Its payload is the key, a deadline if any, a proof with its length if any, and
-/// the value, so that records pay only for what they use.
+/// The fields that every record has. Its payload is the key, a deadline if any, the extras and the value, so that records
+/// pay only for what they use.
 #[derive(Clone, Copy, Debug)]
 struct RecordSlot {
     seq: u64,
     version: u64,
-    timestamp_ms: u64,
     /// Index of the source epoch.
     entry: u32,
     place: Place,
     key_len: u16,
     deadline: Deadline,
-    has_proof: bool,
+    extras: Extras,
+}
+
+/// The optional fields of a payload, in this order: a timestamp that the version does not imply, and a proof with its
+/// length. Two booleans would add eight bytes to each slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Extras {
+    None,
+    Timestamp,
+    Proof,
+    Both,
 }
 
 /// The meaning of a payload's deadline.
@@ -101,9 +112,13 @@ impl<'a> Stored<'a> {
     }
 
     pub(super) fn timestamp_ms(self) -> u64 {
-        self.slot.timestamp_ms
+        match self.slot.extras {
+            Extras::None | Extras::Proof => lamport::time_of(self.slot.version),
+            Extras::Timestamp | Extras::Both => u64::from_le_bytes(self.chunk_at(self.extras_at())),
+        }
     }
 
+    #[inline]
     pub(super) fn fate(self) -> Fate {
         let time = || Time::from_bytes(self.chunk_at(self.slot.key_len.into()));
         match self.slot.deadline {
@@ -114,8 +129,8 @@ impl<'a> Stored<'a> {
     }
 
     pub(super) fn head(self) -> RecordHead {
-        let RecordSlot { seq, version, timestamp_ms, .. } = *self.slot;
-        RecordHead { seq, version, timestamp_ms, fate: self.fate() }
+        let RecordSlot { seq, version, .. } = *self.slot;
+        RecordHead { seq, version, timestamp_ms: self.timestamp_ms(), fate: self.fate() }
     }
 
     pub(super) fn key(self) -> &'a str {
@@ -151,12 +166,25 @@ impl<'a> Stored<'a> {
         self.slot.deadline == Deadline::Collection
     }
 
-    fn proof_range(self) -> Range<usize> {
+    fn extras_at(self) -> usize {
         let deadline = if self.slot.deadline == Deadline::None { 0 } else { size_of::<Time>() };
-        let at = usize::from(self.slot.key_len) + deadline;
-        if !self.slot.has_proof {
-            return at..at;
+        usize::from(self.slot.key_len) + deadline
+    }
+
+    #[inline]
+    fn proof_range(self) -> Range<usize> {
+        let at = self.extras_at();
+        let after_timestamp = at + size_of::<u64>();
+        match self.slot.extras {
+            Extras::None => at..at,
+            Extras::Timestamp => after_timestamp..after_timestamp,
+            Extras::Proof => self.counted_at(at),
+            Extras::Both => self.counted_at(after_timestamp),
         }
+    }
+
+    /// The position of the bytes whose length stands at `at`.
+    fn counted_at(self, at: usize) -> Range<usize> {
         let start = at + size_of::<u16>();
         start..start + usize::from(u16::from_le_bytes(self.chunk_at(at)))
     }
@@ -171,9 +199,30 @@ impl<'a> Stored<'a> {
 struct Block {
     bytes: Vec<u8>,
     /// The slots that have or had a payload here.
-    of: Vec<u32>,
+    of: SlotRuns,
     /// Bytes of garbage.
     gone: usize,
+}
+
+/// A list of slot numbers, kept as runs because new keys get consecutive ones.
+#[derive(Clone, Debug, Default)]
+struct SlotRuns {
+    runs: Vec<Range<u32>>,
+    len: usize,
+}
+
+impl SlotRuns {
+    fn push(&mut self, number: u32) {
+        match self.runs.last_mut() {
+            Some(run) if run.end == number => run.end += 1,
+            _ => self.runs.push(number..number + 1),
+        }
+        self.len += 1;
+    }
+
+    fn into_numbers(self) -> impl Iterator<Item = u32> {
+        self.runs.into_iter().flatten()
+    }
 }
 
 /// The slots of one type. A record keeps its slot number, which is reused after its removal.
@@ -207,6 +256,7 @@ impl Slots {
         Stored { slot, payload, shared: Some(payload) }
     }
 
+    #[inline]
     pub(super) fn get(&self, number: u32) -> Option<Stored<'_>> {
         Some(self.stored(number, self.slot(number)?))
     }
@@ -226,6 +276,7 @@ impl Slots {
     }
 
     /// Allocates a slot number.
+    #[inline]
     fn next(&mut self) -> u32 {
         if let Some(number) = self.free.pop() {
             return number;
@@ -241,9 +292,15 @@ impl Slots {
         u32::try_from(before + chunk.len() - 1).expect("a type holds fewer than four billion records")
     }
 
+    /// Stores a record of the source epoch with that index in a new slot, and returns its number.
+    #[inline]
     pub(super) fn insert(&mut self, key: &str, value: &[u8], proof: &[u8], head: (u32, RecordHead)) -> u32 {
         let number = self.next();
-        self.put(number, key, value, proof, head);
+        let filled = self.filling;
+        self.fill(number, key, value, proof, head);
+        if filled != self.filling {
+            self.tidy(filled);
+        }
         number
     }
 
@@ -254,26 +311,56 @@ impl Slots {
         key: &str,
         value: &[u8],
         proof: &[u8],
-        (entry, RecordHead { seq, version, timestamp_ms, fate }): (u32, RecordHead),
+        head: (u32, RecordHead),
     ) {
-        let len =
-            |len| u16::try_from(len).expect("keys and proofs are far shorter than 64 KiB: that was checked");
+        let filled = self.filling;
+        let gone = self.release(number);
+        self.fill(number, key, value, proof, head);
+        self.tidy(filled);
+        if let Some(gone) = gone {
+            self.tidy(gone.block);
+        }
+    }
+
+    /// Fills an empty slot.
+    #[inline]
+    fn fill(&mut self, number: u32, key: &str, value: &[u8], proof: &[u8], (entry, head): (u32, RecordHead)) {
+        let RecordHead { seq, version, timestamp_ms, fate } = head;
+        let is_plain = fate == Fate::Stays && proof.is_empty() && timestamp_ms == lamport::time_of(version);
+        let (place, deadline, extras) = if is_plain {
+            (self.keep(number, [key.as_bytes(), value]), Deadline::None, Extras::None)
+        } else {
+            self.keep_with_extras(number, key, value, proof, head)
+        };
+        let key_len = short_len(key.as_bytes());
+        *self.cell(number) = Some(RecordSlot { seq, version, entry, place, key_len, deadline, extras });
+    }
+
+    fn keep_with_extras(
+        &mut self,
+        number: u32,
+        key: &str,
+        value: &[u8],
+        proof: &[u8],
+        RecordHead { version, timestamp_ms, fate, .. }: RecordHead,
+    ) -> (Place, Deadline, Extras) {
         let (deadline, time) = match fate {
             Fate::Stays => (Deadline::None, None),
             Fate::Ends(at) => (Deadline::Expiry, Some(at.to_bytes())),
             Fate::Ended(at) => (Deadline::Collection, Some(at.to_bytes())),
         };
-        let (key_len, has_proof) = (len(key.len()), !proof.is_empty());
-        let proof_len = has_proof.then(|| len(proof.len()).to_le_bytes());
-        let (time, proof_len) = (time.as_slice().as_flattened(), proof_len.as_slice().as_flattened());
-        let (filled, gone) = (self.filling, self.release(number));
-        let place = self.keep(number, &[key.as_bytes(), time, proof_len, proof, value]);
-        *self.cell(number) =
-            Some(RecordSlot { seq, version, timestamp_ms, entry, place, key_len, deadline, has_proof });
-        self.tidy(filled);
-        if let Some(gone) = gone {
-            self.tidy(gone.block);
-        }
+        let timestamp = (timestamp_ms != lamport::time_of(version)).then_some(timestamp_ms.to_le_bytes());
+        let proof_len = (!proof.is_empty()).then(|| short_len(proof).to_le_bytes());
+        let extras = match (timestamp, proof_len) {
+            (None, None) => Extras::None,
+            (Some(_), None) => Extras::Timestamp,
+            (None, Some(_)) => Extras::Proof,
+            (Some(_), Some(_)) => Extras::Both,
+        };
+        let time = time.as_slice().as_flattened();
+        let timestamp = timestamp.as_slice().as_flattened();
+        let proof_len = proof_len.as_slice().as_flattened();
+        (self.keep(number, [key.as_bytes(), time, timestamp, proof_len, proof, value]), deadline, extras)
     }
 
     pub(super) fn remove(&mut self, number: u32) {
@@ -284,9 +371,14 @@ impl Slots {
     }
 }
 
+fn short_len(bytes: &[u8]) -> u16 {
+    u16::try_from(bytes.len()).expect("keys and proofs are far shorter than 64 KiB: that was checked")
+}
+
 /// Payload allocation.
 impl Slots {
-    fn keep(&mut self, number: u32, parts: &[&[u8]]) -> Place {
+    #[inline]
+    fn keep<const N: usize>(&mut self, number: u32, parts: [&[u8]; N]) -> Place {
         let size = parts.iter().map(|part| part.len()).sum();
         if size > PACKED_MAX {
             self.large.insert(number, parts.concat().into());
@@ -294,7 +386,7 @@ impl Slots {
         }
         let (block, filling) = self.block_with(size);
         let at = filling.bytes.len();
-        for part in parts.iter().filter(|part| !part.is_empty()) {
+        for part in parts {
             filling.bytes.extend_from_slice(part);
         }
         filling.of.push(number);
@@ -314,18 +406,24 @@ impl Slots {
     }
 
     /// The block being filled, with room for `size` more bytes.
+    #[inline]
     fn block_with(&mut self, size: usize) -> (u32, &mut Block) {
-        let has_room = |block: &Block| block.bytes.len() + size <= BLOCK && block.of.len() < BLOCK_RECORDS;
+        let has_room = |block: &Block| block.bytes.len() + size <= BLOCK && block.of.len < BLOCK_RECORDS;
         if !self.blocks.get(self.filling as usize).is_some_and(has_room) {
-            self.filling = self.empty.pop().unwrap_or_else(|| {
-                self.blocks.push(Block::default());
-                u32::try_from(self.blocks.len() - 1).expect("there are fewer blocks than records")
-            });
-            // The first grows as it is filled, as above.
-            let room = if self.filling == 0 { 0 } else { BLOCK };
-            self.blocks[self.filling as usize].bytes.reserve_exact(room);
+            self.begin_block();
         }
         (self.filling, &mut self.blocks[self.filling as usize])
+    }
+
+    #[cold]
+    fn begin_block(&mut self) {
+        self.filling = self.empty.pop().unwrap_or_else(|| {
+            self.blocks.push(Block::default());
+            u32::try_from(self.blocks.len() - 1).expect("there are fewer blocks than records")
+        });
+        // The first grows as it is filled, as above.
+        let room = if self.filling == 0 { 0 } else { BLOCK };
+        self.blocks[self.filling as usize].bytes.reserve_exact(room);
     }
 
     /// Compacts a block that is at least half garbage, so each byte written moves at most one other.
@@ -349,33 +447,25 @@ impl Slots {
     }
 
     fn compact_only_block(&mut self) {
-        let Block { bytes, of, gone } = &mut self.blocks[0];
-        let old = bytes.clone();
-        bytes.clear();
-        *gone = 0;
-        of.sort_unstable();
-        of.dedup();
-        of.retain(|number| {
-            let slot = &mut self.chunks[*number as usize / CHUNK][*number as usize % CHUNK];
-            let Some(RecordSlot { place, .. }) = slot.as_mut().filter(|slot| slot.place != Place::LARGE)
-            else {
-                return false;
-            };
-            let payload = &old[place.range()];
-            place.at = u16::try_from(bytes.len()).expect("the block only shrinks");
-            bytes.extend_from_slice(payload);
-            true
-        });
+        let Block { bytes, of, .. } = std::mem::take(&mut self.blocks[0]);
+        let numbers: BTreeSet<u32> = of.into_numbers().collect();
+        for number in numbers {
+            self.move_payload(number, 0, &bytes);
+        }
+    }
+
+    /// Packs a slot's payload anew, unless the slot was emptied or has left that block since.
+    fn move_payload(&mut self, number: u32, block: u32, bytes: &[u8]) {
+        if let Some(slot) = self.slot(number).copied().filter(|slot| slot.place.block == block) {
+            let place = self.keep(number, [&bytes[slot.place.range()]]);
+            *self.cell(number) = Some(RecordSlot { place, ..slot });
+        }
     }
 
     fn empty_out(&mut self, block: u32) {
         let Block { mut bytes, of, .. } = std::mem::take(&mut self.blocks[block as usize]);
-        for number in of {
-            // Skip slots that were overwritten or reused since.
-            if let Some(slot) = self.slot(number).copied().filter(|slot| slot.place.block == block) {
-                let place = self.keep(number, &[&bytes[slot.place.range()]]);
-                *self.cell(number) = Some(RecordSlot { place, ..slot });
-            }
+        for number in of.into_numbers() {
+            self.move_payload(number, block, &bytes);
         }
         if self.empty.len() < EMPTY_KEPT {
             bytes.clear();
@@ -395,8 +485,41 @@ mod tests {
         (1, RecordHead { seq: 2, version: 3, timestamp_ms: 4, fate: Fate::Stays });
 
     #[test]
-    fn a_slot_fits_in_40_bytes() {
-        assert!(size_of::<Option<RecordSlot>>() <= 40, "{}", size_of::<Option<RecordSlot>>());
+    fn a_slot_fits_in_32_bytes() {
+        assert!(size_of::<Option<RecordSlot>>() <= 32, "{}", size_of::<Option<RecordSlot>>());
+    }
+
+    #[test]
+    fn a_timestamp_is_kept_whether_or_not_its_version_implies_it() {
+        let wall_ms = 1_800_000_000_000;
+        let version = lamport::least(wall_ms) + 5;
+        for timestamp_ms in [0, wall_ms - 1, wall_ms, u64::MAX] {
+            for (fate, proof) in
+                [(Fate::Stays, ""), (Fate::Stays, "proof"), (Fate::Ends(Time::ZERO), "proof")]
+            {
+                let head = RecordHead { seq: 1, version, timestamp_ms, fate };
+                let mut slots = Slots::default();
+                let number = slots.insert("key", b"value", proof.as_bytes(), (0, head));
+                let held = slots.get(number).unwrap();
+                assert_eq!(
+                    (held.head(), held.proof(), held.value()),
+                    (head, proof.as_bytes(), &b"value"[..])
+                );
+                assert_eq!(held.len(), "keyvalue".len() + proof.len());
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_key_costs_its_slot_and_its_bytes() {
+        let wall_ms = 1_800_000_000_000;
+        let head = RecordHead { version: lamport::least(wall_ms), timestamp_ms: wall_ms, ..HEAD.1 };
+        let mut slots = Slots::default();
+        for _ in 0..100 {
+            slots.insert("key", b"value", b"", (0, head));
+        }
+        let [block] = &slots.blocks[..] else { panic!("{} blocks", slots.blocks.len()) };
+        assert_eq!((block.bytes.len(), block.of.runs.len()), (100 * "keyvalue".len(), 1));
     }
 
     #[test]
@@ -492,7 +615,7 @@ mod tests {
     fn beyond_one_block() -> Slots {
         let mut slots = Slots::default();
         while slots.blocks.len() < 2 {
-            slots.insert("", &[0; PACKED_MAX], b"", HEAD);
+            slots.insert("", &[0; PACKED_MAX / 2], b"", HEAD);
         }
         (0..u32::try_from(slots.from(0).count()).unwrap()).for_each(|number| slots.remove(number));
         slots

@@ -26,8 +26,6 @@ use super::{Taken, dots::DotIndex, index::Index};
 use crate::NodeId;
 use crate::proto::{Time, store::ranges::Ranges};
 
-/// Records up to this size are hashed from a single stack buffer.
-const HASHED_AT_ONCE: usize = 128;
 /// The keys of a batch that decide whether its stored records are prefetched.
 const SAMPLED: usize = 2;
 
@@ -156,6 +154,7 @@ impl RecordTable {
     }
 
     /// Stores a record if it wins, given the hash of its key. With `wants_old`, also returns the replaced record.
+    #[inline]
     pub(super) fn place(
         &mut self,
         hash: u32,
@@ -163,25 +162,30 @@ impl RecordTable {
         wants_old: bool,
     ) -> Option<(Taken, Option<OwnedRecord>)> {
         let Incoming { key, source, epoch, head, value, proof } = *record;
-        let found = self.find_by(hash, key, source);
-        let old = found.and_then(|number| self.at_number(number));
-        if old.is_some_and(|held| !Self::wins(self.per_node, record, held)) {
-            return None;
+        if let Some(place) = self.find_by(hash, key, source) {
+            return self.replace(place, record, wants_old);
         }
-        let is_news = !old.is_some_and(|old| old.says_the_same(record));
-        let old = old.filter(|_| wants_old).map(RecordRef::to_record);
-        let head = (self.entry_number(source, epoch), head);
-        let place = if let Some(place) = found {
-            self.unindex(place);
-            self.slots.put(place, key, value, proof, head);
-            place
-        } else {
-            let place = self.slots.insert(key, value, proof, head);
-            self.index.insert(hash, place);
-            place
-        };
-        self.index(place);
-        Some((Taken { place, is_new: found.is_none(), is_news }, old))
+        let entry = self.entry_number(source, epoch);
+        let place = self.slots.insert(key, value, proof, (entry, head));
+        self.index.insert(hash, place);
+        self.index(place, entry, record);
+        Some((Taken { place, is_new: true, is_news: true }, None))
+    }
+
+    fn replace(
+        &mut self,
+        place: u32,
+        record: &Incoming<'_>,
+        wants_old: bool,
+    ) -> Option<(Taken, Option<OwnedRecord>)> {
+        let held = self.at_number(place).filter(|held| Self::wins(self.per_node, record, *held))?;
+        let is_news = !held.says_the_same(record);
+        let old = wants_old.then(|| held.to_record());
+        let entry = self.entry_number(record.source, record.epoch);
+        self.unindex(place);
+        self.slots.put(place, record.key, record.value, record.proof, (entry, record.head));
+        self.index(place, entry, record);
+        Some((Taken { place, is_new: false, is_news }, old))
     }
 
     /// Removes a record without leaving a tombstone.
@@ -252,7 +256,7 @@ impl RecordTable {
         let Some(entry) = self.slots.get(number).map(Stored::entry) else { return };
         self.unindex(number);
         self.slots.put(number, record.key, record.value, record.proof, (entry, record.head));
-        self.index(number);
+        self.index(number, entry, record);
     }
 
     /// The slots of the tombstones.
@@ -287,6 +291,7 @@ impl RecordTable {
         (found.collect(), next.filter(|next| *next <= hi))
     }
 
+    #[inline]
     pub(super) fn key_hash(&self, key: &str, source: &NodeId) -> u32 {
         let mut hasher = SipHasher13::new_with_keys(self.index_key.0, self.index_key.1);
         if self.per_node {
@@ -322,6 +327,7 @@ impl RecordTable {
         (self.at_number(number)?.dot() == dot).then_some(number)
     }
 
+    #[inline]
     fn find_by(&self, hash: u32, key: &str, source: &NodeId) -> Option<u32> {
         self.index.find(hash, |number| {
             self.at_number(number).is_some_and(|held| {
@@ -330,6 +336,7 @@ impl RecordTable {
         })
     }
 
+    #[inline]
     pub(super) fn at_number(&self, number: u32) -> Option<RecordRef<'_>> {
         let slot = self.slots.get(number)?;
         Some(RecordRef { entry: &self.entries[slot.entry() as usize], slot })
@@ -376,26 +383,29 @@ impl RecordTable {
         dots.filter_map(|(_, number)| self.at_number(number))
     }
 
-    /// Adds a record to the indexes by dot, expiry and signer, and to the hashes.
-    fn index(&mut self, number: u32) {
+    /// Adds a record that has just been stored to the indexes by dot, expiry and signer, and to the hashes.
+    #[inline]
+    fn index(&mut self, number: u32, entry: u32, record: &Incoming<'_>) {
         if self.held_digest.is_some() {
             self.toggle_held(number);
         }
-        let Some(held) = self.at_number(number) else { return };
-        let (entry, RecordHead { seq, fate, .. }) = (held.entry() as usize, held.head());
-        let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
-        self.deadlines(fate).map(|(deadlines, at)| deadlines.insert((at, number)));
-        self.live += usize::from(!matches!(fate, Fate::Ended(_)));
+        let RecordHead { seq, version, fate, .. } = record.head;
+        let entry = &mut self.entries[entry as usize];
+        let (hash, sum) = terms(entry.record_hash(seq, version, record.key.as_bytes(), record.value), fate);
+        entry.dots.insert(seq, number, sum);
+        entry.stays = entry.stays.wrapping_add(hash);
+        if let Some(signer) = signer_of(record.proof) {
+            *entry.signers.entry(signer).or_default() += 1;
+        }
+        if let Some((deadlines, at)) = self.deadlines(fate) {
+            deadlines.insert((at, number));
+        }
+        self.live += usize::from(!record.is_deleted());
         if matches!(fate, Fate::Ends(_)) {
             self.leases = self.leases.wrapping_add(sum);
         }
-        let entry = &mut self.entries[entry];
-        entry.dots.insert(seq, number, sum);
         self.named.take();
-        (self.digest, entry.stays) = (self.digest.wrapping_add(hash), entry.stays.wrapping_add(hash));
-        if let Some(signer) = signer {
-            *entry.signers.entry(signer).or_default() += 1;
-        }
+        self.digest = self.digest.wrapping_add(hash);
     }
 
     fn unindex(&mut self, number: u32) {
@@ -403,17 +413,13 @@ impl RecordTable {
             self.toggle_held(number);
         }
         let Some(held) = self.at_number(number) else { return };
-        let (entry, RecordHead { seq, fate, .. }) = (held.entry() as usize, held.head());
-        let (signer, (hash, sum)) = (signer_of(held.proof()), Self::hashes(held));
-        self.deadlines(fate).map(|(deadlines, at)| deadlines.remove(&(at, number)));
-        self.live -= usize::from(!matches!(fate, Fate::Ended(_)));
-        if matches!(fate, Fate::Ends(_)) {
-            self.leases = self.leases.wrapping_sub(sum);
-        }
+        let RecordHead { seq, fate, .. } = held.head();
+        let (hash, sum) = terms(held.hash(), fate);
+        let signer = signer_of(held.proof());
+        let entry = held.entry() as usize;
         let entry = &mut self.entries[entry];
         entry.dots.remove(seq, number, sum);
-        self.named.take();
-        (self.digest, entry.stays) = (self.digest.wrapping_sub(hash), entry.stays.wrapping_sub(hash));
+        entry.stays = entry.stays.wrapping_sub(hash);
         if let Some(signer) = signer {
             let count = entry.signers.entry(signer).or_default();
             *count -= 1;
@@ -421,6 +427,15 @@ impl RecordTable {
                 entry.signers.remove(&signer);
             }
         }
+        if let Some((deadlines, at)) = self.deadlines(fate) {
+            deadlines.remove(&(at, number));
+        }
+        self.live -= usize::from(!matches!(fate, Fate::Ended(_)));
+        if matches!(fate, Fate::Ends(_)) {
+            self.leases = self.leases.wrapping_sub(sum);
+        }
+        self.named.take();
+        self.digest = self.digest.wrapping_sub(hash);
     }
 
     fn deadlines(&mut self, fate: Fate) -> Option<(&mut BTreeSet<(Time, u32)>, Time)> {
@@ -430,35 +445,24 @@ impl RecordTable {
             Fate::Ended(at) => Some((&mut self.tombstones, at)),
         }
     }
+}
 
-    /// A record's terms in the digest and in its block hash. The latter differs for one write with and without expiry.
-    fn hashes(held: RecordRef<'_>) -> (u64, u64) {
-        let hash = Self::record_hash(held);
-        match held.fate() {
-            Fate::Stays => (hash, hash),
-            Fate::Ends(_) => (0, !hash),
-            Fate::Ended(_) => (0, hash),
+impl SourceEpoch {
+    fn record_hash(&self, seq: u64, version: u64, key: &[u8], value: &[u8]) -> u64 {
+        let mut hasher = self.hasher;
+        for number in [seq, version, key.len() as u64] {
+            hasher.write_u64(number.to_le());
         }
+        hasher.write(key);
+        hasher.hash(value)
     }
+}
 
-    fn record_hash(held: RecordRef<'_>) -> u64 {
-        let (key, value) = (held.key_bytes(), held.value());
-        let numbers = [held.seq(), held.version(), key.len() as u64].map(u64::to_le_bytes);
-        let parts = [numbers.as_flattened(), key, value];
-        // Most are short, and hashed in one go.
-        let mut whole = [0; HASHED_AT_ONCE];
-        let mut end = 0;
-        for part in parts {
-            let Some(room) = whole.get_mut(end..end + part.len()) else {
-                let mut hasher = held.entry.hasher;
-                for part in parts {
-                    hasher.write(part);
-                }
-                return hasher.finish();
-            };
-            room.copy_from_slice(part);
-            end += part.len();
-        }
-        held.entry.hasher.hash(&whole[..end])
+/// A record's terms in the digest and in its block hash. The latter differs for one write with and without expiry.
+fn terms(hash: u64, fate: Fate) -> (u64, u64) {
+    match fate {
+        Fate::Stays => (hash, hash),
+        Fate::Ends(_) => (0, !hash),
+        Fate::Ended(_) => (0, hash),
     }
 }

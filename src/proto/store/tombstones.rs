@@ -25,7 +25,7 @@ impl Store {
             while let Some((key, old)) = table.expire_next(now.time, kept) {
                 let old = old.to_state(state_type, &key);
                 if interest.get_or_insert_with(|| self.listeners.interest_in(state_type)).records {
-                    effects.push(Effect::Apply(old.gone()));
+                    effects.push(Effect::Apply(old.gone().into()));
                 }
                 effects.push(Effect::Change(StateChange::Expired { old }));
             }
@@ -34,18 +34,21 @@ impl Store {
 
     /// Gives records another time to live, also if they have expired. One that was superseded is ignored.
     pub(crate) fn retime(&mut self, batch: &RecordBatch, now: Now, effects: &mut Vec<Effect>) {
-        let (of, entry) = (StateType::from(&batch.state_type), (&batch.source, batch.epoch));
-        let interest = self.listeners.interest_in(&of);
+        let of = StateType::from(&batch.state_type);
+        let mut merge = self.begin_merge(&of, batch);
         for record in &batch.records {
             let (Some(table), Some(ttl_ms)) = (self.tables.get_mut(&of), record.ttl_ms) else { continue };
             let ends = now.time + Duration::from_millis(ttl_ms);
-            let Some(number) = table.find_dot(&record.key, (entry.0, entry.1, record.seq)) else { continue };
+            let Some(number) = table.find_dot(&record.key, (&batch.source, batch.epoch, record.seq)) else {
+                continue;
+            };
             if !table.move_expiry(number, ends) && ttl_ms > 0 {
                 table.take_out(number);
                 let hash = table.key_hash(&record.key, &batch.source);
-                self.accept(&of, entry, record, hash, interest, now, effects);
+                self.accept(&mut merge, record, hash, now, effects);
             }
         }
+        merge.end(effects);
     }
 
     /// The wall time since which every deletion still has its tombstone.

@@ -79,7 +79,7 @@ fn a_provider_learns_of_the_deletion_from_a_node_that_never_saw_the_tombstone() 
     c.handle_disconnected(&id("b"), CloseCode::LEFT, true, at(LATER + 5_000));
     meet(&mut a, &mut c, LATER + 5_000);
     assert_eq!(a.broadcast_many(stored.clone(), at(ms)).unwrap(), 0);
-    assert!(drain(&mut a).contains(&Output::Apply(stored[0].gone())));
+    assert!(drain(&mut a).contains(&Output::Apply(stored[0].gone().into())));
     let again = SyncableState { version: 1, timestamp: at(ms).wall(), ..stored[0].clone() };
     let other_type = SyncableState { state_type: "routes".into(), ..stored[0].clone() };
     assert_eq!(a.broadcast_many(vec![again, other_type], at(ms)).unwrap(), 2);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Fate, RecordRef, RecordTable, signer_of, vector::range_hash};
+use super::{Fate, RecordRef, RecordTable, signer_of, terms, vector::range_hash};
 use crate::proto::store::dots::block_of;
 
 impl RecordTable {
@@ -12,7 +12,8 @@ impl RecordTable {
         let (mut stays, mut leases) = (vec![0_u64; self.entries.len()], 0_u64);
         for (number, held) in self.from(0) {
             self.check_places(number, held);
-            let (entry, (hash, sum)) = (held.slot.entry(), Self::hashes(held));
+            let entry = held.slot.entry();
+            let (hash, sum) = terms(held.hash(), held.fate());
             digest = digest.wrapping_add(hash);
             stays[entry as usize] = stays[entry as usize].wrapping_add(hash);
             match held.fate() {

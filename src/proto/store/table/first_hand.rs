@@ -24,7 +24,7 @@ impl RecordTable {
     pub(super) fn toggle_held(&mut self, number: u32) {
         let Some(held) = self.at_number(number) else { return };
         let term = if held.fate() == Fate::Stays {
-            Self::record_hash(held)
+            held.hash()
         } else {
             let mut hasher = held.entry.hasher;
             hasher.write([held.seq(), held.version()].map(u64::to_le_bytes).as_flattened());

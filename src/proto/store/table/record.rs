@@ -124,6 +124,10 @@ impl<'a> RecordRef<'a> {
         self.to_record().to_state(state_type, self.key())
     }
 
+    pub(super) fn hash(self) -> u64 {
+        self.entry.record_hash(self.seq(), self.version(), self.key_bytes(), self.value())
+    }
+
     /// Whether readers would see no difference, given equal keys.
     pub(super) fn says_the_same(self, other: &Incoming<'_>) -> bool {
         let same = self.is_same_write(other) && self.is_deleted() == other.is_deleted();

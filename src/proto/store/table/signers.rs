@@ -28,6 +28,7 @@ impl RecordTable {
 }
 
 /// The hash of the chain that made a proof; `None` if the proof is empty or unreadable.
+#[inline]
 pub(crate) fn signer_of(proof: &[u8]) -> Option<u64> {
     if proof.is_empty() {
         return None;

@@ -55,6 +55,7 @@ impl RecordTable {
         numbers.map(|(_, number)| &self.entries[*number as usize])
     }
 
+    #[inline]
     pub(super) fn entry_number(&mut self, source: &NodeId, epoch: u64) -> u32 {
         // The records of a batch share one source epoch.
         if let Some(entry) = self.entries.get(self.latest as usize)
@@ -62,6 +63,10 @@ impl RecordTable {
         {
             return self.latest;
         }
+        self.find_or_add_entry(source, epoch)
+    }
+
+    fn find_or_add_entry(&mut self, source: &NodeId, epoch: u64) -> u32 {
         let end = u32::try_from(self.entries.len()).expect("vector entries are bounded");
         let next = self.unused.last().copied().unwrap_or(end);
         let number = *self.numbers.entry((source.clone(), epoch)).or_insert(next);
@@ -168,6 +173,7 @@ pub(in super::super) struct Learner<'a> {
 
 impl Learner<'_> {
     /// Whether all of `lo..=hi` is known.
+    #[inline]
     pub(in super::super) fn knows(&self, lo: u64, hi: u64) -> bool {
         // Fast path for dots that arrive in order.
         self.known.max() >= Some(hi)
@@ -175,6 +181,7 @@ impl Learner<'_> {
     }
 
     /// Adds `lo..=hi` unless that would exceed `most` ranges. Returns whether it did.
+    #[inline]
     pub(in super::super) fn add(&mut self, lo: u64, hi: u64, most: usize) -> bool {
         if let Some((_, end)) = &mut self.last
             && lo.checked_sub(1) == Some(*end)
@@ -183,6 +190,11 @@ impl Learner<'_> {
             *end = hi;
             return true;
         }
+        self.add_apart(lo, hi, most)
+    }
+
+    /// Adds a range that does not continue the latest one.
+    fn add_apart(&mut self, lo: u64, hi: u64, most: usize) -> bool {
         let touching = self.known.touching(lo, hi);
         if self.known.len() + 1 - touching.len() > most {
             return false;

@@ -252,14 +252,16 @@ fn a_value_republished_in_a_new_epoch_causes_no_effect() {
     put(&mut a, &routes(), "y", 2);
     let mut effects = Vec::new();
     b.merge(&take(&mut a), at(1), &mut effects);
-    assert_eq!(effects.len(), 4, "each is a change, and handed to providers");
+    assert!(
+        matches!(&effects[..], [Effect::Change(_), Effect::Change(_), Effect::Apply(both)] if both.len() == 2)
+    );
     effects.clear();
     a.new_epoch(EPOCH + 1, at(2));
     put(&mut a, &routes(), "y", 3);
     let outcome = b.merge(&take(&mut a), at(3), &mut effects);
     assert_eq!(outcome.accepted, 2);
     assert!(
-        matches!(&effects[..], [Effect::Change(_), Effect::Apply(of_y)] if of_y.key == "y"),
+        matches!(&effects[..], [Effect::Change(_), Effect::Apply(of_y)] if of_y.records().map(|record| record.key).eq(["y"])),
         "{effects:?}"
     );
 }
@@ -320,7 +322,8 @@ fn a_record_expires_everywhere_without_messages_and_never_returns() {
         let [Effect::Apply(gone), Effect::Change(StateChange::Expired { old })] = &effects[..] else {
             panic!("{effects:?}");
         };
-        assert_eq!((gone, gone.version, &gone.value), (&old.gone(), old.version, &Value::NIL));
+        let gone: Vec<_> = gone.records().collect();
+        assert_eq!(gone, [SyncableState { value: Value::NIL, deleted: true, ..old.clone() }]);
         store.check();
     }
     assert_eq!(a.digest(&routes()), b.digest(&routes()));
@@ -630,7 +633,8 @@ fn an_accepted_version_is_applied_once() {
                         let mut effects = Vec::new();
                         reader.merge(&batch, at(0), &mut effects);
                         for effect in effects {
-                            if let Effect::Apply(state) = effect {
+                            let Effect::Apply(delivery) = effect else { continue };
+                            for state in delivery.records() {
                                 let dot = (state.state_type, state.key, state.source_node, state.version, state.value, state.deleted);
                                 prop_assert!(applied.insert(dot.clone()), "{dot:?}");
                             }

@@ -199,7 +199,10 @@ fn a_merge_keeps_the_greatest_record_of_each_key_and_knows_each_dot_once() {
             let outcome = store.merge(&batch, at(0), &mut effects);
             store.check();
             prop_assert_eq!(&outcome, &expected);
-            let applied = effects.iter().filter(|effect| matches!(effect, Effect::Apply(_))).count();
+            let applied: usize = effects.iter().map(|effect| match effect {
+                Effect::Apply(delivery) => delivery.len(),
+                Effect::Change(_) => 0,
+            }).sum();
             prop_assert_eq!(applied as u64 + renumbered, outcome.accepted);
             prop_assert_eq!(dots_of(&store), dots.clone());
             prop_assert_eq!(view_of(&store), view(&records, 0));

@@ -1,0 +1,118 @@
+//! Packs records for their provider. The core then allocates once for a batch, and the provider's thread both allocates
+//! and frees each record: memory that another thread frees costs glibc several times as much.
+
+use std::{ops::Range, time::SystemTime};
+
+use bytes::Bytes;
+
+use super::table::Incoming;
+use crate::proto::time::wall_time;
+use crate::{NodeId, StateType, SyncableState, Value};
+
+/// The room for each key, and half of that for each value.
+const USUAL_LEN: usize = 32;
+
+/// Records of one type and source, in the order of their acceptance.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Delivery {
+    state_type: StateType,
+    source: NodeId,
+    keys: String,
+    values: Vec<u8>,
+    heads: Vec<Head>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct Head {
+    key: Range<usize>,
+    value: Range<usize>,
+    version: u64,
+    timestamp: SystemTime,
+    deleted: bool,
+}
+
+/// The records for one call of a provider: first `unpacked`, then `packed`.
+#[derive(Default)]
+pub(crate) struct ProviderBatch {
+    pub(crate) unpacked: Vec<SyncableState>,
+    pub(crate) packed: Vec<Delivery>,
+}
+
+impl ProviderBatch {
+    /// Copies of the records.
+    pub(crate) fn to_vec(&self) -> Vec<SyncableState> {
+        let mut records = self.unpacked.clone();
+        for delivery in &self.packed {
+            records.extend(delivery.records());
+        }
+        records
+    }
+
+    pub(crate) fn versions(&self) -> impl Iterator<Item = u64> {
+        let packed = self.packed.iter().flat_map(|delivery| &delivery.heads).map(|head| head.version);
+        self.unpacked.iter().map(|record| record.version).chain(packed)
+    }
+
+    pub(crate) fn has_source(&self, source: &NodeId) -> bool {
+        self.unpacked.iter().any(|record| record.source_node == *source)
+            || self.packed.iter().any(|delivery| delivery.source == *source)
+    }
+}
+
+impl Delivery {
+    /// An empty delivery with room for that many short records.
+    pub(super) fn with_capacity(state_type: StateType, source: NodeId, records: usize) -> Self {
+        let keys = String::with_capacity(records * USUAL_LEN);
+        let values = Vec::with_capacity(records * 2 * USUAL_LEN);
+        Self { state_type, source, keys, values, heads: Vec::with_capacity(records) }
+    }
+
+    pub(crate) fn state_type(&self) -> &StateType {
+        &self.state_type
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.heads.len()
+    }
+
+    /// Unpacks the records. Each owns its bytes, so that a provider that keeps one does not pin the others.
+    pub(crate) fn records(&self) -> impl Iterator<Item = SyncableState> {
+        self.heads.iter().map(|head| SyncableState {
+            state_type: self.state_type.clone(),
+            key: self.keys[head.key.clone()].to_owned(),
+            value: Value::from_checked(Bytes::copy_from_slice(&self.values[head.value.clone()])),
+            version: head.version,
+            source_node: self.source.clone(),
+            timestamp: head.timestamp,
+            deleted: head.deleted,
+        })
+    }
+
+    pub(super) fn push(&mut self, record: &Incoming<'_>) {
+        let deleted = record.is_deleted();
+        let nil = Value::NIL;
+        let value = if deleted { nil.as_bytes() } else { record.value };
+        self.add(record.key, value, record.head.version, wall_time(record.head.timestamp_ms), deleted);
+    }
+
+    fn add(&mut self, key: &str, value: &[u8], version: u64, timestamp: SystemTime, deleted: bool) {
+        self.heads.push(Head {
+            key: self.keys.len()..self.keys.len() + key.len(),
+            value: self.values.len()..self.values.len() + value.len(),
+            version,
+            timestamp,
+            deleted,
+        });
+        self.keys.push_str(key);
+        self.values.extend_from_slice(value);
+    }
+}
+
+impl From<SyncableState> for Delivery {
+    fn from(record: SyncableState) -> Self {
+        let SyncableState { state_type, key, value, version, source_node, timestamp, deleted } = record;
+        let mut delivery = Self::with_capacity(state_type, source_node, 1);
+        delivery.add(&key, value.as_bytes(), version, timestamp, deleted);
+        delivery
+    }
+}
