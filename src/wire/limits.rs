@@ -57,7 +57,7 @@ pub(crate) const DATAGRAMS: RateBudget = RateBudget { per_second: 5_000, burst: 
 /// because clocks differ and a path may bunch packets.
 pub(crate) const DATAGRAMS_SENT: RateBudget = RateBudget { per_second: 4_000, burst: 8_000 };
 /// Records received from one peer outside exchanges.
-pub(crate) const RECORDS: RateBudget = RateBudget { per_second: 100_000, burst: 200_000 };
+pub(crate) const RECORDS: RateBudget = RateBudget { per_second: 200_000, burst: 200_000 };
 /// Claims, accusations and requests about other members, from one peer. The burst covers a node's share of the claims
 /// when a thousand nodes start at once.
 pub(crate) const HEARSAY: RateBudget = RateBudget { per_second: 200, burst: 2_000 };
@@ -148,9 +148,13 @@ pub(crate) fn find_disruptive(name: &str) -> Option<char> {
 ///
 /// Iterative and without allocation: a hostile value costs its length and no stack. rmp-serde's own depth
 /// limit misses newtype enums, and its decoding can cost 136 times the input.
+#[inline]
 pub(crate) fn check_value(bytes: &[u8]) -> Result<(), Error> {
     if bytes.len() > VALUE_LEN_MAX {
         return Err(Error::ValueTooLarge { size: bytes.len(), limit: VALUE_LEN_MAX });
+    }
+    if head(bytes, 0) == Ok((bytes.len(), 0)) {
+        return Ok(()); // most values are scalars
     }
     match scan(bytes, VALUE_DEPTH_MAX) {
         Ok(read) if read == bytes.len() => Ok(()),
@@ -167,7 +171,7 @@ fn malformed(at: usize, fault: &'static str) -> Error {
 pub(crate) fn scan(bytes: &[u8], depth_max: usize) -> Result<usize, (usize, &'static str)> {
     let (mut at, mut due) = head(bytes, 0)?;
     if due == 0 {
-        return Ok(at); // most record values are scalars
+        return Ok(at);
     }
     if depth_max == 0 {
         return Err((at, TOO_DEEP));
@@ -213,6 +217,7 @@ static PLAIN: LazyLock<[u8; 256]> = LazyLock::new(|| {
 });
 
 /// Returns the end of the value at `at`, excluding its children, and the number of children.
+#[inline]
 pub(super) fn head(bytes: &[u8], at: usize) -> Result<(usize, u64), (usize, &'static str)> {
     let marker = *bytes.get(at).ok_or((at, "it ends in the middle"))?;
     let (header, body, children) = shape(marker, &bytes[at + 1..]).ok_or((at, "it ends in the middle"))?;

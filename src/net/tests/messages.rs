@@ -263,7 +263,7 @@ async fn a_burst_that_the_peer_would_not_read_goes_on_the_stream() {
 async fn a_peer_over_its_record_budget_is_only_paused() {
     let world = world(Weather::default());
     let (a, b) = (world.node("a"), world.node("b"));
-    b.host.records.store(50_000, Relaxed);
+    b.host.records.store(100_000, Relaxed);
     a.transport.dial_seed(b.address()).await.unwrap();
     for _ in 0..400 {
         assert!(a.transport.send(&id("b"), Bytes::from(vec![0; 2_000]))); // too large for a datagram
