@@ -16,16 +16,18 @@ const BEGIN: &str = "<!-- written by benches/peers: begin -->";
 const END: &str = "<!-- written by benches/peers: end -->";
 
 /// The measures and sizes that the page shows. The terminal and the CSV file get all of them.
-const HEADLINES: [(&str, usize); 11] = [
+const HEADLINES: [(&str, usize); 13] = [
     ("update-p50", 64),
     ("rate", 8),
     ("join", 1_000_000),
+    ("join-processor", 1_000_000),
     ("join-memory", 1_000_000),
     ("repair", 100),
     ("crash", 32),
     ("freeze-3", 32),
     ("start", 128),
     ("start-update-p50", 128),
+    ("idle-processor", 64),
     ("idle-memory", 64),
     ("idle-bytes", 64),
 ];

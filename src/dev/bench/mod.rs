@@ -1,11 +1,13 @@
-//! Exposes internals to the instruction counts in `tools`: a store, encoded records and a protocol core (`Hub`).
+//! Exposes internals to the instruction counts in `tools`: a store, encoded records, a protocol core in a cluster
+//! (`Hub`) and two that pass many records (`Pair`).
 //! Behind the feature `bench`; not stable API.
 
 mod hub;
+mod pair;
 
 use bytes::Bytes;
 
-pub use self::hub::Hub;
+pub use self::{hub::Hub, pair::Pair};
 use crate::{
     NodeId, Options, StateType,
     proto::{

@@ -14,7 +14,7 @@ use std::{
     process::{Command, ExitCode},
 };
 
-use phalanx::bench::{Batch, Hub, Records};
+use phalanx::bench::{Batch, Hub, Pair, Records};
 
 /// The limit, in percent of the baseline.
 const MOST: u64 = 105;
@@ -23,7 +23,7 @@ const KNOWN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.csv");
 /// A path's name, and a function that runs it a number of times.
 type Way = (&'static str, fn(usize));
 
-const PATHS: [Way; 7] = [
+const PATHS: [Way; 9] = [
     ("write-64", |times| {
         let mut hub = Hub::among(64);
         (0..times).for_each(|_| _ = black_box(hub.write()));
@@ -37,6 +37,23 @@ const PATHS: [Way; 7] = [
     ("ping-64", |times| {
         let mut hub = Hub::among(64);
         (0..times).for_each(|_| _ = black_box(hub.ping()));
+    }),
+    // The writer's and the reader's work for each 100 records, in batches of 500.
+    ("bulk-100", |times| {
+        let mut pair = Pair::default();
+        pair.join();
+        let batches: Vec<_> = (0..ROUNDS / 5).map(|_| pair.records(500)).collect();
+        let held = batches.into_iter().take(times / 5).map(|batch| pair.write(batch)).max();
+        assert_eq!(held.unwrap_or(0), 100 * times as u64);
+    }),
+    // Both nodes' work for each 100 records that a joiner gets.
+    ("join-100", |times| {
+        let mut pair = Pair::default();
+        let records = pair.records(100 * ROUNDS as u64);
+        pair.write(records);
+        if times > 0 {
+            assert_eq!(pair.join(), 100 * ROUNDS as u64);
+        }
     }),
     ("records-encode-decode", |times| {
         let batch = Records::with("one", ROUNDS).delta(&Records::of("two").known());

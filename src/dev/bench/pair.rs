@@ -1,0 +1,121 @@
+//! Benchmarks two protocol cores that pass many records, without sockets, keys or a clock.
+
+use std::time::Duration;
+
+use crate::{
+    StateType, SyncableState, Value,
+    proto::{
+        Output, Protocol,
+        store::listeners::{Heard, RecordListeners},
+        testing::fixtures::{at, core_with, drain, id},
+        time::wall_time,
+    },
+    wire::{StreamEvent, StreamId},
+};
+
+/// A writer, and a reader whose provider gets the records. Keys have 16 bytes, and values 32.
+pub struct Pair {
+    writer: Protocol,
+    reader: Protocol,
+    of: StateType,
+    ms: u64,
+    written: u64,
+}
+
+impl Default for Pair {
+    fn default() -> Self {
+        let mut writer = core_with("writer", |_| ());
+        let mut reader = core_with("reader", |_| ());
+        writer.set_listeners(RecordListeners::new(|_| Heard { changes: false, records: false }));
+        reader.set_listeners(RecordListeners::new(|_| Heard { changes: false, records: true }));
+        Self { writer, reader, of: StateType::from("records"), ms: 0, written: 0 }
+    }
+}
+
+impl Pair {
+    /// Prepares that many new records for `write`.
+    ///
+    /// # Panics
+    ///
+    /// If a short string cannot be encoded.
+    pub fn records(&mut self, count: u64) -> Vec<SyncableState> {
+        let now = at(self.ms);
+        let source = id("writer");
+        let numbers = self.written..self.written + count;
+        self.written += count;
+        let record = |number| SyncableState {
+            state_type: self.of.clone(),
+            key: format!("{number:016x}"),
+            value: Value::encode(&format!("{number:031x}")).expect("a short string"),
+            version: self.writer.next_version(now),
+            source_node: source.clone(),
+            timestamp: wall_time(now.wall_ms),
+            deleted: false,
+        };
+        numbers.map(record).collect()
+    }
+
+    /// Writes records, and spreads them if the cores are connected. Returns the number that the reader holds.
+    ///
+    /// # Panics
+    ///
+    /// If the writer refuses them.
+    pub fn write(&mut self, records: Vec<SyncableState>) -> u64 {
+        self.writer.broadcast_many(records, at(self.ms)).expect("the outbox is empty");
+        self.settle()
+    }
+
+    /// Connects the cores, and lets them finish their push-pull. Returns the number of records that the reader holds.
+    pub fn join(&mut self) -> u64 {
+        let now = at(self.ms);
+        let rtt = Duration::from_micros(500);
+        let from_writer = self.writer.introduction(None);
+        let from_reader = self.reader.introduction(None);
+        self.writer.handle_connected(&id("reader"), &from_reader, from_reader.listen, rtt, now);
+        self.reader.handle_connected(&id("writer"), &from_writer, None, rtt, now);
+        self.settle()
+    }
+
+    /// Passes outputs and runs timers until the writer has sent everything.
+    fn settle(&mut self) -> u64 {
+        loop {
+            self.ms += 1;
+            self.writer.handle_timeout(at(self.ms));
+            self.reader.handle_timeout(at(self.ms));
+            while pass(&mut self.writer, &mut self.reader, self.ms)
+                | pass(&mut self.reader, &mut self.writer, self.ms)
+            {}
+            let (_, oldest_unsent) = self.writer.written_and_waiting();
+            if oldest_unsent == u64::MAX {
+                return self.reader.counters().records_held;
+            }
+        }
+    }
+}
+
+/// Passes one core's outputs to the other. Returns whether there were any.
+fn pass(from: &mut Protocol, to: &mut Protocol, ms: u64) -> bool {
+    let sender = from.local_node().node_id;
+    let receiver = to.local_node().node_id;
+    let outputs = drain(from);
+    let has_any = !outputs.is_empty();
+    for output in outputs {
+        let (stream, event) = match output {
+            Output::Send { bytes, .. } => {
+                to.handle_message(&sender, &bytes, at(ms));
+                continue;
+            }
+            Output::OpenStream { stream, .. } => (stream, StreamEvent::Opened),
+            Output::Frame { stream, bytes } => {
+                from.handle_stream(&receiver, stream, StreamEvent::Sent, at(ms));
+                (stream, StreamEvent::Frame(bytes))
+            }
+            Output::Finish { stream } => (stream, StreamEvent::Finished),
+            Output::Reset { stream } => (stream, StreamEvent::Lost),
+            _ => continue,
+        };
+        // A core numbers its own streams oddly and its peers' evenly.
+        to.handle_stream(&sender, StreamId(stream.0 ^ 1), event, at(ms));
+    }
+    has_any
+}
