@@ -5,11 +5,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     sync::{Arc, Weak},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use tokio::{
@@ -31,6 +30,7 @@ use crate::{
     types::error::OneLine,
     util::{
         clock,
+        files::FileStamp,
         log_backoff::Faults,
         shown,
         sync::{guarded, lock},
@@ -425,10 +425,8 @@ impl SeedOrigin {
     }
 }
 
-/// When a file was changed last, and its length.
-async fn stamp(path: PathBuf) -> Option<(SystemTime, u64)> {
-    let metadata = spawn_blocking(move || fs::metadata(path)).await.ok()?.ok()?;
-    Some((metadata.modified().ok()?, metadata.len()))
+async fn stamp(path: PathBuf) -> Option<FileStamp> {
+    spawn_blocking(move || FileStamp::of(&path)).await.ok()?
 }
 
 fn shown(seed: &Seed) -> String {

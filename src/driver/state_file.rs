@@ -30,7 +30,11 @@ use crate::{
         self, Now, Protocol,
         snapshot::{Refused, Slice, Written},
     },
-    util::{clock, durable, sync::lock},
+    util::{
+        clock,
+        files::{self, Replacement},
+        sync::lock,
+    },
 };
 
 /// The most damaged files that are kept besides the latest.
@@ -108,9 +112,9 @@ impl StateFile {
         if aside.exists() {
             let mut numbered =
                 (1..=SET_ASIDE_MAX).map(|number| self.path.with_extension(format!("damaged-{number}")));
-            let _ = numbered.find(|path| !path.exists()).map(|free| durable::rename(&aside, &free));
+            let _ = numbered.find(|path| !path.exists()).map(|free| files::rename(&aside, &free));
         }
-        match durable::rename(&self.path, &aside) {
+        match files::rename(&self.path, &aside) {
             Ok(()) => ReadFault::SetAside(format!(
                 "{}: {fault}; it is now {}",
                 self.path.display(),
@@ -137,40 +141,28 @@ impl StateFile {
 
     fn write(&self, run: &Running) -> io::Result<()> {
         let _writing = lock(&self.writing);
-        durable::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
+        files::create_dir(self.path.parent().unwrap_or(Path::new(".")))?;
         let lists = run
             .saving
             .lists
-            .save(|bytes| self.replace(&self.lists_path(), |mut out| out.write_all(bytes).map(|()| out)));
+            .save(|bytes| replace(&self.lists_path(), |mut out| out.write_all(bytes).map(|()| out)));
         if run.saving.is_unread.load(SeqCst) {
             if !matches!(self.path.try_exists(), Ok(false)) {
                 return lists;
             }
             run.saving.is_unread.store(false, SeqCst);
         }
-        self.replace(&self.path, |out| write_to(out, run, self.with_records)).and(lists)
+        replace(&self.path, |out| write_to(out, run, self.with_records)).and(lists)
     }
+}
 
-    /// Replaces a file atomically.
-    fn replace(
-        &self,
-        path: &Path,
-        fill: impl FnOnce(BufWriter<File>) -> io::Result<BufWriter<File>>,
-    ) -> io::Result<()> {
-        let draft = self.path.with_extension("new");
-        let mut options = File::options();
-        options.write(true).create(true).truncate(true);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let written = options.open(&draft).and_then(|file| {
-            fill(BufWriter::new(file))?.into_inner()?.sync_all()?;
-            durable::rename(&draft, path)
-        });
-        if written.is_err() {
-            let _ = fs::remove_file(&draft); // frees space on a full disk
-        }
-        written
-    }
+/// Replaces a file durably with the bytes that `fill` writes.
+fn replace(
+    path: &Path,
+    fill: impl FnOnce(BufWriter<Replacement>) -> io::Result<BufWriter<Replacement>>,
+) -> io::Result<()> {
+    let draft = fill(BufWriter::new(Replacement::of(path, 0o600)?))?.into_inner()?;
+    files::sync_name(&draft.publish()?)
 }
 
 #[cfg(unix)]

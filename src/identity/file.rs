@@ -12,7 +12,10 @@ use zeroize::{Zeroize, Zeroizing};
 use super::mode;
 use crate::{
     Error,
-    util::{durable, shown},
+    util::{
+        files::{self, Replacement},
+        shown,
+    },
 };
 
 /// The longest certificate or key file, in bytes: a bundle of hundreds of certificates fits.
@@ -142,16 +145,16 @@ impl Drop for Draft<'_> {
 /// crash leaves each file either old or complete.
 pub(super) fn write_all(dir: &Path, drafts: &[Draft<'_>]) -> Result<Vec<PathBuf>, Error> {
     prepare(dir)?;
-    let mut pending = Vec::with_capacity(drafts.len());
-    for draft in drafts {
-        pending.push(Pending::write(dir, draft)?);
+    let paths: Vec<_> = drafts.iter().map(|draft| dir.join(draft.name)).collect();
+    let mut staged = Vec::with_capacity(drafts.len());
+    for (path, draft) in paths.iter().zip(drafts) {
+        staged.push(stage(path, draft).map_err(|source| unwritable(path, source))?);
     }
-    let mut paths = Vec::with_capacity(pending.len());
-    for mut file in pending {
-        paths.push(file.publish()?);
+    for (path, replacement) in paths.iter().zip(staged) {
+        replacement.publish().map_err(|source| unwritable(path, source))?;
         step();
     }
-    durable::sync(dir).map_err(|source| unwritable(dir, source))?;
+    files::sync(dir).map_err(|source| unwritable(dir, source))?;
     Ok(paths)
 }
 
@@ -166,7 +169,7 @@ pub(super) fn write(path: &Path, what: &str, bytes: Vec<u8>, secret: bool) -> Re
 }
 
 fn prepare(dir: &Path) -> Result<(), Error> {
-    durable::create_dir(dir).map_err(|source| unwritable(dir, source))?;
+    files::create_dir(dir).map_err(|source| unwritable(dir, source))?;
     #[cfg(unix)]
     {
         use std::os::unix::fs::MetadataExt;
@@ -186,45 +189,14 @@ fn unwritable(path: &Path, source: io::Error) -> Error {
     Error::file("write", path, source, remedy)
 }
 
-/// A temporary file next to its target, removed on drop unless published.
-struct Pending {
-    temporary: PathBuf,
-    target: PathBuf,
-    published: bool,
-}
-
-impl Pending {
-    fn write(dir: &Path, draft: &Draft<'_>) -> Result<Self, Error> {
-        let target = dir.join(draft.name);
-        let temporary = dir.join(format!(".{}.{}.tmp", draft.name, uuid::Uuid::new_v4().simple()));
-        // `create_new`: never through a link that someone else put there.
-        let mut options = File::options();
-        options.write(true).create_new(true);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, if draft.secret { 0o600 } else { 0o644 });
-        let mut file = options.open(&temporary).map_err(|source| unwritable(&target, source))?;
-        let pending = Self { temporary, target, published: false };
-        step();
-        file.write_all(&draft.bytes)
-            .and_then(|()| file.sync_all())
-            .map_err(|source| unwritable(&pending.target, source))?;
-        step();
-        Ok(pending)
-    }
-
-    fn publish(&mut self) -> Result<PathBuf, Error> {
-        fs::rename(&self.temporary, &self.target).map_err(|source| unwritable(&self.target, source))?;
-        self.published = true;
-        Ok(self.target.clone())
-    }
-}
-
-impl Drop for Pending {
-    fn drop(&mut self) {
-        if !self.published {
-            let _ = fs::remove_file(&self.temporary); // the caller gets the original error
-        }
-    }
+/// Writes a draft to disk under a hidden name.
+fn stage(target: &Path, draft: &Draft<'_>) -> io::Result<Replacement> {
+    let mut replacement = Replacement::anew(target, if draft.secret { 0o600 } else { 0o644 })?;
+    step();
+    replacement.write_all(&draft.bytes)?;
+    replacement.sync()?;
+    step();
+    Ok(replacement)
 }
 
 /// Marks a point in a write at which tests kill the process.
@@ -322,7 +294,7 @@ mod tests {
             assert_eq!(fs::read_to_string(&paths[1]).unwrap(), bytes);
             assert_eq!(fs::metadata(&paths[1]).unwrap().permissions().mode() & 0o777, 0o600);
             assert_eq!(fs::read_dir(&below).unwrap().count(), 2);
-            assert_eq!(durable::tests::SYNCED.take().last(), Some(&below), "after the last rename");
+            assert_eq!(files::tests::SYNCED.take().last(), Some(&below), "after the last rename");
         }
     }
 

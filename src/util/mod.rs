@@ -1,7 +1,10 @@
-//! Small tools that know nothing of the protocol: clocks, locks, durable files, and text for people.
+//! Small tools that know nothing of the protocol: clocks, locks, files, back-offs, and text for people.
 
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]
+pub mod backoff;
 pub(crate) mod clock;
-pub(crate) mod durable;
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, dead_code, reason = "`for_command` exports it"))]
+pub mod files;
 pub(crate) mod human;
 pub(crate) mod log_backoff;
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "only `for_command` exports it"))]

@@ -176,7 +176,7 @@ async fn a_node_that_cannot_save_confirms_no_order_and_every_summary_says_so() {
     order(&desk, &saver, "backends add web-1 10.0.0.1:80");
     until("the file has it", || desk.path("list").exists() && desk.read("list").contains("web-1")).await;
     until("both have it", || backends(&desk, &other).len() == 1).await;
-    let draft = desk.path("state/lb-1.new");
+    let draft = desk.path("state/.lb-1.state.phalanx-new");
     until("no write is under way", || std::fs::create_dir(&draft).is_ok()).await;
 
     assert!(desk.fails(&saver, &["weight", "web-1", "2"], 3).contains("a restart may lose it"));

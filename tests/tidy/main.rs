@@ -46,14 +46,9 @@ const MAY_USE: [(&str, &[&str]); 21] = [
     ("dev::bench", &["proto", "net", "wire", "identity"]),
 ];
 
-/// Who may rename files by itself: the second renames several and syncs once, the third writes for this boot only, and what
-/// the last writes is written anew when the agent starts.
-const RENAMES: [&str; 4] = [
-    "src/util/durable.rs",
-    "src/identity/file.rs",
-    "src/bin/phalanx/agent/notify.rs",
-    "src/bin/phalanx/agent/balancers/file.rs",
-];
+/// The one place that replaces files, and the one that runs a shell.
+const FILES: &str = "src/util/files.rs";
+const SHELL: &str = "src/bin/phalanx/shell.rs";
 
 /// Where time enters: the library, and the agent, which deals with other programs.
 const CLOCKS: [&str; 2] = ["src/util/clock.rs", "src/bin/phalanx/agent/clock.rs"];
@@ -352,7 +347,7 @@ fn faults_in_imports(source: &Source, exports: &BTreeMap<String, String>) -> Vec
         };
         let whole = target.split("::").next().unwrap_or("");
         // The core is deterministic: time and files reach it as arguments.
-        let is_impure = matches!(target.as_str(), "util::clock" | "util::durable");
+        let is_impure = matches!(target.as_str(), "util::clock" | "util::files");
         let is_common = VOCABULARY.contains(&whole) && !(matches!(part, "proto" | "wire") && is_impure);
         if whole != part && !is_common && !allowed.iter().any(|a| *a == whole || *a == target) {
             faults.push(format!(
@@ -380,8 +375,10 @@ fn faults_in_words(source: &Source) -> Vec<String> {
     if of_the_library && !source.path.starts_with("src/bin/") {
         refuse(&source.code, "%error", "an error may have many lines: log OneLine(&error)");
     }
-    if of_the_library && !RENAMES.contains(&source.path.as_str()) {
-        refuse(&source.product, "fs::rename", "durable::rename syncs the directory, too");
+    if of_the_library && source.path != FILES {
+        for word in ["fs::rename", "renameat", "hard_link", ".persist("] {
+            refuse(&source.product, word, "util::files replaces files, and keeps their rights");
+        }
     }
     // These wait for no condition: the soak and the comparison pace their writes, and a benchmark plays a slow device.
     let pacing = [

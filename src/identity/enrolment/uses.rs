@@ -16,7 +16,7 @@ use crate::{
         crypto::digest,
         file, x509,
     },
-    util::{durable, sync::lock},
+    util::{files, sync::lock},
 };
 
 /// The record outlasts its token by this many days, so that a clock that was ahead for a while revives no token.
@@ -33,7 +33,7 @@ impl TokenUses {
         let unusable = |source| {
             Error::file("write", dir, source, "let the user this process runs as write to state-dir")
         };
-        durable::create_dir(dir).map_err(unusable)?;
+        files::create_dir(dir).map_err(unusable)?;
         for entry in fs::read_dir(dir).map_err(unusable)?.flatten() {
             let end = entry.file_name().to_str().and_then(|name| name.split('-').next()?.parse::<i64>().ok());
             if end.is_some_and(|end| end < seconds(now - DAY * KEPT_DAYS)) {
@@ -49,7 +49,7 @@ impl TokenUses {
         // By serial number, never by a hash of the certificate: an ECDSA signature has two valid forms.
         let dir = root.join(format!("{}-{}", seconds(token.not_after), token.serial));
         let path = dir.join(x509::hex(&digest(key)));
-        durable::create_dir(&dir)?;
+        files::create_dir(&dir)?;
         file::step();
         if !path.try_exists()? && fs::read_dir(&dir)?.count() >= token.uses as usize {
             return Ok(false);
@@ -57,8 +57,8 @@ impl TokenUses {
         // Also for a known key: the process that recorded it may have been killed before these calls.
         fs::File::create(&path)?.sync_all()?;
         file::step();
-        durable::sync(&dir)?;
-        durable::sync(&root)?;
+        files::sync(&dir)?;
+        files::sync(&root)?;
         Ok(true)
     }
 }

@@ -1,13 +1,12 @@
 //! Saves the steering's memory to [`FleetRules::memory_file`](super::FleetRules::memory_file), and restores it.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
 use crate::lb::steering::{Memory, Steering};
 use crate::lb::table::{AttachedTable, Changes, TableHandle};
-use crate::util::{durable, sync::lock};
+use crate::util::{files, sync::lock};
 use crate::{Cluster, Error, Subscription, types::error::OneLine};
 
 pub(super) struct MemoryFile {
@@ -70,11 +69,7 @@ impl MemoryFile {
     }
 
     fn write(&self, bytes: &[u8]) -> io::Result<()> {
-        self.path.parent().map_or(Ok(()), durable::create_dir)?;
-        let mut new = self.path.clone().into_os_string();
-        new.push("-new");
-        let mut file = File::create(&new)?;
-        file.write_all(bytes).and_then(|()| file.sync_all())?;
-        durable::rename(new.as_ref(), &self.path)
+        self.path.parent().map_or(Ok(()), files::create_dir)?;
+        files::sync_name(&files::replace(&self.path, bytes)?)
     }
 }

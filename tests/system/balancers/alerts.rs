@@ -91,7 +91,7 @@ async fn start_troubled(desk: &Desk, ports: &Ports, haproxies: &[&str]) -> [Agen
     desk.configure("lb-1", "bind-port = 0", &settings);
     let one = desk.start_configured("lb-1").await;
     let joining = format!("bind-port = 0\nseeds = ['{}']", one.address);
-    fs::create_dir_all(desk.path("state/lb-2.new")).unwrap(); // in the place of the file's draft
+    fs::create_dir_all(desk.path("state/.lb-2.state.phalanx-new")).unwrap(); // in the place of the file's draft
     let unsaved = format!("{joining}\nstate-dir = 'state'\npersist-state = true");
     desk.configure("lb-2", &unsaved, &format!("metrics = '{}'", ports.troubled[1]));
     desk.configure("lb-3", &joining, &template("orphan", "true"));

@@ -8,6 +8,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use phalanx::for_command::files::{self, Replacement};
+
 /// Sends a state such as `READY=1` to systemd, if it started the agent (`sd_notify(3)`).
 pub(super) fn systemd(state: &str) {
     let Some(address) = std::env::var_os("NOTIFY_SOCKET").filter(|address| !address.is_empty()) else {
@@ -37,8 +39,7 @@ pub(super) struct ReadyFile {
 impl ReadyFile {
     /// Checks that the file can be written.
     pub(super) fn check(path: &Path) -> Result<(), String> {
-        let new = temporary(path);
-        fs::write(&new, "").and_then(|()| fs::remove_file(&new)).map_err(|error| unwritable(path, &error))
+        Replacement::of(path, 0o666).map(drop).map_err(|error| unwritable(path, &error))
     }
 
     /// Removes a file left by a killed agent. Keeps it if its port is in use on `host`, as that agent may still run.
@@ -59,20 +60,10 @@ impl ReadyFile {
     }
 
     pub(super) fn write(path: &Path, node: &str, address: &str) -> Result<Self, String> {
-        // Renaming keeps readers from seeing a partial file.
-        let (new, content) = (temporary(path), format!("{node} {address}\n"));
-        fs::write(&new, &content)
-            .and_then(|()| fs::rename(&new, path))
-            .map(|()| Self { path: path.into(), content })
-            .map_err(|error| unwritable(path, &error))
+        let content = format!("{node} {address}\n");
+        files::replace(path, content.as_bytes()).map_err(|error| unwritable(path, &error))?;
+        Ok(Self { path: path.into(), content })
     }
-}
-
-/// The temporary name. The suffix is appended, so that names differing only in their extension do not collide.
-fn temporary(path: &Path) -> PathBuf {
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    new.into()
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> String {
@@ -95,7 +86,7 @@ mod tests {
     #[test]
     fn files_that_differ_in_their_ending_only_do_not_meet() {
         let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("ready.new")).unwrap(); // the temporary name of `ready`
+        fs::create_dir(dir.path().join(".ready.phalanx-new")).unwrap(); // the temporary name of `ready`
         let file = ReadyFile::write(&dir.path().join("ready.lb-1"), "lb-1", "127.0.0.1:1").unwrap();
         assert_eq!(fs::read_to_string(&file.path).unwrap(), "lb-1 127.0.0.1:1\n");
     }

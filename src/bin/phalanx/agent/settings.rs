@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::files::beside;
 use phalanx::{
     Config,
     lb::{IpNetwork, MinReady},
@@ -260,9 +261,7 @@ impl AgentSettings {
     pub(super) fn memory_file(&self, config: &Config) -> PathBuf {
         match &config.state_dir {
             Some(dir) => dir.join("steering"),
-            None => {
-                balancers::beside(&self.balancers.first_file().unwrap_or_else(|| self.socket()), "steering")
-            }
+            None => beside(&self.balancers.first_file().unwrap_or_else(|| self.socket()), "steering"),
         }
     }
 

@@ -1,12 +1,13 @@
 //! The `enrol` command: gets a new host's certificate, and writes a configuration for its agent.
 
 use std::{
-    env, fs,
+    env,
     io::{self, Read as _, Write as _},
     path::Path,
 };
 
-use phalanx::{NodeId, Token, for_command::settings_of_issuer};
+use phalanx::for_command::{files::Replacement, settings_of_issuer};
+use phalanx::{NodeId, Token};
 
 use crate::report::{Failure, Report, shell, utc};
 
@@ -88,15 +89,10 @@ fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
 
 /// Creates a file whole or not at all, and never replaces one.
 pub(super) fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
-    let draft = path.with_extension("toml.new");
-    let write = || {
-        let mut file = fs::File::create(&draft)?;
+    let written = Replacement::anew(path, 0o666).and_then(|mut file| {
         file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::hard_link(&draft, path)
-    };
-    let written = write();
-    let _ = fs::remove_file(&draft); // the next run overwrites one that is left
+        file.publish_if_absent()
+    });
     written.map_err(|error| {
         Failure::new(format!("{}: it cannot be written ({error}); check the directory", path.display()))
     })

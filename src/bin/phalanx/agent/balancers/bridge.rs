@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::files::{beside, replace};
 use phalanx::lb::{
     Balancer, BalancerCondition, BalancerStatus, BalancerView, Carried, LoadQueries, LoadQuery, PoolMember,
     PoolServer, external::Unused,
@@ -17,7 +18,6 @@ use tokio::time::Instant;
 use super::{
     continuity::Continuity,
     desired::DesiredState,
-    file::{beside, replace},
     inbox::{ChangeInbox, times},
     ledger::AddressLedger,
     node::LocalNode,

@@ -10,10 +10,10 @@ use std::{
     time::Duration,
 };
 
+use phalanx::for_command::files::beside;
 use phalanx::{Cluster, StateType};
 use tokio::time::Instant;
 
-use super::file::beside;
 use crate::agent::clock;
 
 /// After a partition heals, records arrive in any order: a backend may come before its drain. The rest gets this long.

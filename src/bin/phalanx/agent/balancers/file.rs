@@ -1,25 +1,13 @@
-//! Replaces other programs' files atomically, and detects and backs up manual edits.
+//! Writes the files that are generated for other programs, and detects and backs up manual edits.
 
 use std::{
-    fs::{self, File},
+    fs,
     io::{self, Write as _},
-    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
+use phalanx::for_command::files::{FileStamp, Replacement, beside, replace};
 use rustix::fs::Access;
-
-/// Replaces a file atomically, keeping its permissions and following a symbolic link.
-pub(super) fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
-    let path = fs::canonicalize(path).unwrap_or_else(|_| path.into());
-    let new = beside(&path, "new");
-    let mut file = File::create(&new)?;
-    if let Ok(old) = fs::metadata(&path) {
-        file.set_permissions(old.permissions())?;
-    }
-    file.write_all(contents).and_then(|()| file.sync_all())?;
-    fs::rename(&new, &path)
-}
 
 /// A generated file and the contents that phalanx last wrote to it, of which a hidden copy outlives the agent.
 #[derive(Debug)]
@@ -27,8 +15,8 @@ pub(super) struct GeneratedFile {
     path: PathBuf,
     written: Option<Vec<u8>>,
     neutral: Option<Vec<u8>>,
-    /// The inode, the size and the time of change that the file had at the last look.
-    stamp: Option<(u64, u64, i64, i64)>,
+    /// The file's stamp at the last look.
+    stamp: Option<FileStamp>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +50,7 @@ impl GeneratedFile {
 
     /// Whether the file was written, replaced or removed since the last call, by anyone.
     pub(super) fn is_touched(&mut self) -> bool {
-        let stamp = fs::metadata(&self.path).ok().map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()));
+        let stamp = FileStamp::of(&self.path);
         std::mem::replace(&mut self.stamp, stamp) != stamp
     }
 
@@ -125,7 +113,7 @@ impl GeneratedFile {
     /// Restores the previous contents after a failed check.
     pub(super) fn put_back(&mut self, old: Option<&[u8]>) -> io::Result<()> {
         self.forget();
-        old.map_or_else(|| fs::remove_file(&self.path), |old| replace(&self.path, old))
+        old.map_or_else(|| fs::remove_file(&self.path), |old| replace(&self.path, old).map(drop))
     }
 
     /// Called before each write, so that a crash cannot make the write look like a manual edit.
@@ -137,15 +125,14 @@ impl GeneratedFile {
     /// Writes a hidden copy that only the agent's user can read: the file may contain secrets.
     fn copy(&self, contents: &[u8], suffix: &str) -> io::Result<PathBuf> {
         // Put into place whole, because the neutral copy may go live.
-        let (new, path) = (beside(&self.path, "copy"), beside(&self.path, suffix));
-        let _ = fs::remove_file(&new); // after a crash it may be a link to another copy
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(contents)?;
+        let path = beside(&self.path, suffix);
+        let mut copy = Replacement::anew(&path, 0o600)?;
+        copy.write_all(contents)?;
         // An Envoy with `watched_directory` loads all its files again at each rename, but not for a new link.
-        match fs::hard_link(&new, &path) {
-            Ok(()) => fs::remove_file(new).map(|()| path),
-            Err(_) => fs::rename(new, &path).map(|()| path),
+        if copy.publish_if_absent().is_err() {
+            copy.publish()?;
         }
+        Ok(path)
     }
 }
 
@@ -159,18 +146,8 @@ pub(super) fn unwritable(path: &Path) -> Option<String> {
     ))
 }
 
-/// A hidden path next to `path`, which patterns such as `include *.conf` do not match.
-pub(in crate::agent) fn beside(path: &Path, what: &str) -> PathBuf {
-    let mut name = std::ffi::OsString::from(".");
-    name.push(path.file_name().unwrap_or_default());
-    name.push(format!(".phalanx-{what}"));
-    path.with_file_name(name)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{PermissionsExt as _, symlink};
-
     use super::*;
 
     #[test]
@@ -187,19 +164,5 @@ mod tests {
         assert_eq!(read(".f.phalanx-old"), "mine");
         fs::remove_file(file.path()).unwrap();
         assert_eq!((file.settle(b"2").unwrap(), read("f")), (FileStatus::Written, "2".into()));
-    }
-
-    #[test]
-    fn a_file_is_replaced_where_it_is_and_keeps_its_rights() {
-        let dir = tempfile::tempdir().unwrap();
-        let (path, link) = (dir.path().join("real"), dir.path().join("link"));
-        replace(&path, b"1").unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
-        symlink("real", &link).unwrap();
-        replace(&link, b"2").unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"2");
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
-        assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "nothing else is left");
     }
 }

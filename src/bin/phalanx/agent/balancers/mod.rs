@@ -27,12 +27,13 @@ use std::{
     sync::{Arc, atomic::Ordering::SeqCst},
 };
 
+use phalanx::for_command::files::beside;
 use phalanx::{Cluster, Subscription, lb::Fleet};
 use tokio::{sync::watch, task::JoinSet};
 
 use self::{bridge::Bridge, findings::Findings, node::LocalNode, thread::DriverThread};
 pub(super) use self::{
-    envoy::EnvoySettings as Envoy, file::beside, haproxy::HaProxySettings as HaProxy,
+    envoy::EnvoySettings as Envoy, haproxy::HaProxySettings as HaProxy,
     template::TemplateSettings as Template,
 };
 use crate::agent::{Names, checks::CheckSettings, input::path_below, sync::lock};

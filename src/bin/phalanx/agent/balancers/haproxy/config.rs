@@ -9,8 +9,10 @@ use std::{
     fs,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
+
+use phalanx::for_command::files::FileStamp;
 
 use super::report::{AdminState, Row, ServerId};
 use crate::agent::balancers::process::HostProcess;
@@ -73,8 +75,8 @@ pub(super) struct Section {
 pub(super) struct ConfigFiles {
     /// The files and directories that HAProxy was started with.
     paths: Vec<PathBuf>,
-    /// The files that were read, with their times of modification and sizes.
-    stamps: Vec<(PathBuf, SystemTime, u64)>,
+    /// The files that were read, with their stamps.
+    stamps: Vec<(PathBuf, FileStamp)>,
     /// `None` for a server that is defined more than once, as under `.if`.
     servers: BTreeMap<ServerId, Option<ServerLine>>,
     /// Empty if the files cannot be read.
@@ -109,11 +111,8 @@ impl ConfigFiles {
             }
             Err(_) => vec![path.clone()],
         });
-        let stamp = |file: PathBuf| {
-            let found = fs::metadata(&file).ok().filter(fs::Metadata::is_file)?;
-            Some((file, found.modified().ok()?, found.len()))
-        };
-        let stamps: Vec<_> = files.filter_map(stamp).collect();
+        let stamps: Vec<_> =
+            files.filter_map(|file| FileStamp::of(&file).map(|stamp| (file, stamp))).collect();
         let is_changed = stamps != self.stamps;
         if is_changed {
             let texts = stamps.iter().filter_map(|(file, ..)| fs::read(file).ok());

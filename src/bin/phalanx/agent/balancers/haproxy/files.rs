@@ -13,13 +13,13 @@ use std::{
     path::PathBuf,
 };
 
+use phalanx::for_command::files::replace;
 use serde::{Deserialize, Serialize};
 
 use super::{
     config::ConfigFiles,
     report::{AdminState, Row, RuntimeState, ServerId},
 };
-use crate::agent::balancers::file;
 
 const STATE_HEAD: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
     srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
@@ -100,8 +100,8 @@ impl StateFiles {
         for ((path, text), written) in files.into_iter().zip(&mut self.written) {
             let hash = Some(BuildHasherDefault::<DefaultHasher>::default().hash_one(&text));
             let Some(path) = path.filter(|path| *written != hash || !path.exists()) else { continue };
-            match file::replace(path, text.as_bytes()) {
-                Ok(()) => *written = hash,
+            match replace(path, text.as_bytes()) {
+                Ok(_) => *written = hash,
                 Err(error) => result = Err(format!("{UNSAVED} ({}: {error})", path.display())),
             }
         }

@@ -13,6 +13,7 @@ mod trials;
 
 use std::{collections::BTreeSet, fs, io, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
+use phalanx::for_command::files::beside;
 use phalanx::lb::PoolMember;
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ use crate::{
     agent::{
         balancers::{
             bridge::{Bridge, polling_pause},
-            file::{FileStatus, GeneratedFile, beside},
+            file::{FileStatus, GeneratedFile},
             target::DesiredBackend,
         },
         clock,
