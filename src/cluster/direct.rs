@@ -245,7 +245,8 @@ impl Cluster {
     ) -> Result<Bytes, Error> {
         check_channel(channel)?;
         if message.len() > limits::DIRECT_LEN_MAX {
-            let (what, size) = ("length of a direct message in bytes", message.len());
+            let what = "length of a direct message in bytes";
+            let size = message.len();
             return Err(Error::TooLarge { what, size, limit: limits::DIRECT_LEN_MAX });
         }
         let head = direct::Head { channel: channel.into(), wants_answer };

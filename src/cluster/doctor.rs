@@ -132,7 +132,8 @@ impl Diagnosis {
 /// Checks each file that has no reported fault yet.
 fn add_faults_in_files(config: &Config, faults: &mut Vec<ConfigFault>) {
     type Look<'a> = &'a dyn Fn(&Path) -> Option<Error>;
-    let (tls, rule) = (&config.tls, config.name_rule());
+    let tls = &config.tls;
+    let rule = config.name_rule();
     let files: [(&str, &Option<PathBuf>, Look<'_>); 4] = [
         ("tls.ca", &tls.ca, &examine::fault_in_ca),
         ("tls.cert", &tls.cert, &|path| examine::fault_in_certificate(path, rule.as_ref())),
@@ -234,7 +235,9 @@ fn unbindable(address: SocketAddr) -> Option<ConfigFault> {
 fn out_of_reach(config: &Config) -> Vec<String> {
     let (told, found) = mpsc::channel();
     for seed in config.seeds.iter().take(SEEDS_MAX) {
-        let (seed, bound, told) = (seed.clone(), config.bind_address, told.clone());
+        let seed = seed.clone();
+        let bound = config.bind_address;
+        let told = told.clone();
         // On a thread, because name resolution has no timeout.
         thread::spawn(move || {
             let addresses = seed.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();

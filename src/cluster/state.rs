@@ -184,7 +184,8 @@ impl Cluster {
         key: impl AsRef<str>,
         limit: Duration,
     ) -> Result<Holders, Error> {
-        let (state_type, key) = (state_type.into(), key.as_ref());
+        let state_type = state_type.into();
+        let key = key.as_ref();
         self.check_key(&state_type, key)?;
         self.driver().holders(&state_type, key, limit).await
     }
@@ -253,7 +254,8 @@ impl Cluster {
         for (index, record) in states.iter().enumerate() {
             self.check_key(&record.state_type, &record.key)?;
             if record.source_node != node_id {
-                let (key, source_node) = (record.key.clone(), record.source_node.clone());
+                let key = record.key.clone();
+                let source_node = record.source_node.clone();
                 return Err(Error::ForeignSource { index, key, source_node, node_id });
             }
             if !record.deleted {
@@ -278,7 +280,8 @@ impl Cluster {
         state_type: impl Into<StateType>,
         key: impl AsRef<str>,
     ) -> Result<Option<SyncableState>, Error> {
-        let (state_type, key) = (state_type.into(), key.as_ref());
+        let state_type = state_type.into();
+        let key = key.as_ref();
         self.check_key(&state_type, key)?;
         self.check_grant(&state_type)?;
         let remove = |key: &str| {

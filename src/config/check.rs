@@ -71,8 +71,9 @@ impl Config {
         };
         let node_id = self.find_node_id(identity.as_ref(), enrolment.as_ref(), &mut faults);
         let zone = self.find_zone(identity.as_ref(), enrolment.as_ref(), &mut faults);
-        let (seeds, advertise, warnings) =
-            (self.parsed_seeds(), self.parsed_advertise(), self.warnings(identity.as_ref()));
+        let seeds = self.parsed_seeds();
+        let advertise = self.parsed_advertise();
+        let warnings = self.warnings(identity.as_ref());
         (faults.0, Checked { node_id, identity, enrolment, zone, seeds, advertise, warnings })
     }
 
@@ -210,7 +211,8 @@ impl Config {
         let intervals =
             |of: &Self| (of.gossip_interval, of.push_pull_interval, of.ping_interval, of.ping_timeout);
         if self.profile != Profile::Lan && intervals(self) == intervals(&Self::default()) {
-            let (name, remedy) = (format!("{:?}", self.profile), "begin with Config::for_profile");
+            let name = format!("{:?}", self.profile);
+            let remedy = "begin with Config::for_profile";
             faults.add("profile", name.to_lowercase(), "the intervals are still those of lan", remedy);
         }
         for (key, value, set) in [
@@ -260,7 +262,8 @@ impl Config {
 
     fn find_faulty_roles(&self, faults: &mut FaultList) {
         // Each takes one of the cluster's types for good.
-        let (types, most) = (self.guard_types.len(), limits::TYPES_MAX / 2);
+        let types = self.guard_types.len();
+        let most = limits::TYPES_MAX / 2;
         if types > most {
             faults.add(
                 "guard-types",

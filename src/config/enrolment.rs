@@ -83,7 +83,8 @@ impl Config {
         let files = self.tls.files().filter(|_| self.enabled && self.identity.is_none() && self.has_token());
         let Some(files) = files.filter(|files| needs_token(&files.cert, now)) else { return Ok(None) };
         let token = self.read_token()?;
-        let (zone, newcomer) = (token.info().zone.clone(), Arc::new(Newcomer::new(token, files, now)?));
+        let zone = token.info().zone.clone();
+        let newcomer = Arc::new(Newcomer::new(token, files, now)?);
         Ok(Some(PendingEnrolment { node_id: newcomer.node_id(), zone, newcomer }))
     }
 
@@ -92,8 +93,8 @@ impl Config {
         if self.token_file.is_none() {
             return Ok(None);
         }
-        let (fault, remedy) =
-            ("this program cannot enrol".into(), "build it with the feature `authority`".into());
+        let fault = "this program cannot enrol".into();
+        let remedy = "build it with the feature `authority`".into();
         Err(Error::Identity { what: "token".into(), fault, remedy, source: None })
     }
 }

@@ -178,7 +178,8 @@ fn add_syntax_faults(source: &Source<'_>, errors: &[toml::de::Error], faults: &m
     let mut reported = Vec::new();
     for error in errors {
         let at = error.span().map_or(source.text.len(), |span| span.start);
-        let (place, line) = (source.place(at), source.line(at));
+        let place = source.place(at);
+        let line = source.line(at);
         if reported.contains(&place) || reported.len() == SYNTAX_FAULTS_MAX {
             continue;
         }
@@ -252,7 +253,9 @@ fn read_variables(
     let mut variables: Vec<_> = variables.into_iter().filter(|(name, _)| is_ours(name)).collect();
     variables.sort(); // the environment has no order of its own
     variables.sort_by_key(|(name, _)| *name != *variable(PROFILE));
-    let (mut set, mut empty, mut of_kubernetes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut set = Vec::new();
+    let mut empty = Vec::new();
+    let mut of_kubernetes = Vec::new();
     for (name, value) in variables {
         let name = name.to_string_lossy();
         let text = value.to_string_lossy();

@@ -27,7 +27,8 @@ pub(super) fn remarks(source: &Source<'_>, document: &DeTable<'_>, cluster: &DeT
             DeValue::Table(table) => {
                 let lost = lost_in(name.get_ref(), table, cluster);
                 if !lost.is_empty() {
-                    let (of, lost) = (name.get_ref(), lost.join(", "));
+                    let of = name.get_ref();
+                    let lost = lost.join(", ");
                     remarks.push(format!(
                         "[{of}] is outside [cluster] ({place}): its {lost} are not read; write [cluster.{of}]"
                     ));
@@ -76,7 +77,8 @@ fn tags_like_settings(source: &Source<'_>, cluster: &DeTable<'_>) -> Vec<String>
     };
     let mut found = Vec::new();
     for key in tags.keys() {
-        let (name, at) = (key.get_ref().as_ref(), key.span().start);
+        let name = key.get_ref().as_ref();
+        let at = key.span().start;
         // `tags = { zone = "x" }` and `tags.zone = "x"` are clearly tags.
         let is_own_line = source.line(at).starts_with(name);
         if is_own_line && is_setting(name) && !cluster.contains_key(name) {

@@ -28,7 +28,9 @@ pub struct TlsOptions {
 impl TlsOptions {
     /// Names the trust roots, the node's certificate and its key. With [`Config::identity`], start from `default`.
     pub fn from_files(ca: impl Into<PathBuf>, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        let (ca, cert, key) = (Some(ca.into()), Some(cert.into()), Some(key.into()));
+        let ca = Some(ca.into());
+        let cert = Some(cert.into());
+        let key = Some(key.into());
         TlsConfig { ca, cert, key, ..TlsConfig::default() }.into()
     }
 
@@ -64,7 +66,8 @@ impl TlsOptions {
 
     /// Checks the files at this interval and reloads them when they change: see [`TlsConfig::watch`].
     pub fn watch_every(mut self, interval: Duration) -> Self {
-        (self.base.watch, self.base.watch_interval) = (true, interval);
+        self.base.watch = true;
+        self.base.watch_interval = interval;
         self
     }
 }
@@ -82,7 +85,9 @@ impl Config {
     /// See [`TlsOptions`].
     pub fn set_tls(&mut self, options: TlsOptions) {
         let TlsOptions { base, token_file, names } = options;
-        (self.tls, self.token_file, self.names) = (base, token_file, names);
+        self.tls = base;
+        self.token_file = token_file;
+        self.names = names;
     }
 }
 

@@ -169,7 +169,8 @@ fn members(cluster: &Cluster) -> Vec<Value> {
 }
 
 async fn info(service: &Service) -> Value {
-    let (cluster, shared) = (service.cluster(), &service.shared);
+    let cluster = service.cluster();
+    let shared = &service.shared;
     let me = cluster.local_node();
     let stats = cluster.stats();
     json!({
@@ -234,9 +235,11 @@ async fn set(
     let holders = cluster.holders(&state_type, &key, limit).await.map_err(|error| {
         format!("{state_type}/{key} was written, but its replication could not be confirmed: {error}")
     })?;
-    (answer["silent"], answer["second_hand"]) = (json!(holders.silent), json!(holders.second_hand));
+    answer["silent"] = json!(holders.silent);
+    answer["second_hand"] = json!(holders.second_hand);
     let Spread { reached, missing } = holders.into();
-    (answer["reached"], answer["missing"]) = (json!(reached), json!(missing));
+    answer["reached"] = json!(reached);
+    answer["missing"] = json!(missing);
     Ok(answer)
 }
 

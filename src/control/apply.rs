@@ -86,7 +86,8 @@ pub(super) async fn receive(
         Some(mut earlier) if earlier.part + 1 == request.part => {
             earlier.backends.append(&mut request.backends);
             earlier.limits.append(&mut request.limits);
-            (request.backends, request.limits) = (earlier.backends, earlier.limits);
+            request.backends = earlier.backends;
+            request.limits = earlier.limits;
         }
         _ => {
             return Err(Refusal::Fault(
@@ -164,10 +165,13 @@ fn plan_backends(
     request: &ApplyRequest,
     report: &mut ApplyReport,
 ) -> Result<Vec<EntryWrite>, Refusal> {
-    let (mut names, mut writes, sources) = (BTreeSet::new(), Vec::new(), sources::running(service.cluster()));
+    let mut names = BTreeSet::new();
+    let mut writes = Vec::new();
+    let sources = sources::running(service.cluster());
     let ApplyReport { backends: changes, notes, .. } = report;
     for (index, declared) in request.backends.iter().enumerate() {
-        let (name, old) = (&declared.name, fleet.backends().listing(&declared.name));
+        let name = &declared.name;
+        let old = fleet.backends().listing(&declared.name);
         if !names.insert(name.as_str()) {
             return Err(named_twice(index, name));
         }
@@ -213,10 +217,12 @@ fn plan_rules(
         Err(_) if request.limits.is_empty() => return Ok(Vec::new()),
         rules => rules?.all(),
     };
-    let (mut names, mut writes) = (BTreeSet::new(), Vec::new());
+    let mut names = BTreeSet::new();
+    let mut writes = Vec::new();
     let ApplyReport { limits: changes, notes, .. } = report;
     for (index, declared) in (request.backends.len()..).zip(&request.limits) {
-        let (name, old) = (&declared.name, stored.remove(&declared.name));
+        let name = &declared.name;
+        let old = stored.remove(&declared.name);
         if !names.insert(name) {
             return Err(named_twice(index, name));
         }
@@ -314,7 +320,8 @@ fn write(
     }
     plan::commit(service, fleet, &writes, &request.who)?;
     for (index, (name, rule)) in rules.into_iter().enumerate() {
-        let (table, line) = (service.limit_rules()?, OrderLine::of_rule(&name, rule.as_ref()));
+        let table = service.limit_rules()?;
+        let line = OrderLine::of_rule(&name, rule.as_ref());
         let written = rule.map_or_else(|| table.remove(&name).map(drop), |rule| table.set(&name, rule));
         written.map_err(|error| {
             format!("{error}; the backends were applied, but not all rules: apply the file again")

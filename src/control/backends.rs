@@ -145,7 +145,8 @@ fn set_frozen(service: &Service, frozen: bool) -> Result<FreezeState, Refusal> {
 async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> io::Result<()> {
     let mut sent = BTreeMap::new();
     let mut changes = resync(fleet, &mut sent, client).await?;
-    let (mut polls, mut is_complete) = (interval(POLL), false);
+    let mut polls = interval(POLL);
+    let mut is_complete = false;
     loop {
         tokio::select! {
             (_, change) = next(slice::from_mut(&mut changes)) => match change {
@@ -156,7 +157,8 @@ async fn watch(service: &Service, fleet: &Fleet, client: &mut ControlClient) -> 
                 return Ok(());
             } else if !is_complete && fleet.is_current() {
                 // Backends from the initial sync may still be queued, and must precede `complete`.
-                (changes, is_complete) = (resync(fleet, &mut sent, client).await?, true);
+                changes = resync(fleet, &mut sent, client).await?;
+                is_complete = true;
                 client.send(&json!({ "item": { "kind": "complete", "backends": sent.len() } })).await?;
             },
             () = service.stopped() => return Ok(()),

@@ -124,7 +124,8 @@ fn row(node: &NodeInfo, name: &str, BalancerStatus { condition, why }: BalancerS
         Unreachable | Refusing | Outdated => SummaryLevel::Bad,
         _ => SummaryLevel::Warn,
     };
-    let (node_id, zone) = (node.node_id.to_string(), node.zone.clone());
+    let node_id = node.node_id.to_string();
+    let zone = node.zone.clone();
     BalancerRow { node_id, balancer: name.into(), zone, condition, level, why, backends: None, open: None }
 }
 

@@ -36,7 +36,8 @@ impl ControlClient {
 
     /// Reads a request, or says why the line is none. An overlong line is discarded, and the connection stays usable.
     pub(super) async fn read(&mut self) -> io::Result<Result<Request, String>> {
-        let (mut line, mut is_too_long) = (Vec::new(), false);
+        let mut line = Vec::new();
+        let mut is_too_long = false;
         loop {
             let part = self.0.fill_buf().await?;
             if part.is_empty() {

@@ -70,7 +70,8 @@ impl DeclaredBackend {
         if Backends::check_name(&self.name).is_err() {
             return Err(("name", "a name has 1 to 479 bytes".into()));
         }
-        let (entry, none) = (self.entry(), Backend::default);
+        let entry = self.entry();
+        let none = Backend::default;
         if entry == none() {
             return Err(("name", "the backend has only a name; give it an address".into()));
         }

@@ -256,7 +256,8 @@ fn give(fleet: &Fleet, target: &str, mut asked: Drain) -> Result<(), Refusal> {
 }
 
 fn progress(service: &Service, backend: &str, view: &DrainView) -> DrainProgress {
-    let (mut held_by, mut unknown) = (BTreeMap::new(), BTreeMap::new());
+    let mut held_by = BTreeMap::new();
+    let mut unknown = BTreeMap::new();
     for (node, at) in view.nodes.iter().filter(|(node, _)| view.waiting_for.contains(*node)) {
         held_by.extend(at.held.clone().map(|why| (node.clone(), why)));
         let gone = at

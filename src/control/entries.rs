@@ -119,7 +119,8 @@ pub(super) async fn edit(
     targets: &[OrderTarget],
     edit: &EntryEdit,
 ) -> Result<ForEach<EntryChange>, Refusal> {
-    let (cluster, fleet) = (service.cluster(), service.fleet()?);
+    let cluster = service.cluster();
+    let fleet = service.fleet()?;
     if !fleet.has_synced() && !cluster.config().seeds.is_empty() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the edit is merged later
     }
@@ -190,7 +191,8 @@ pub(super) fn check_room_for_record(
     value: &serde_json::Value,
 ) -> Result<(), String> {
     let (Ok(fleet), Ok(entry)) = (service.fleet(), Backend::deserialize(value)) else { return Ok(()) };
-    let (old, new) = (fleet.backends().listing(name), entry.into());
+    let old = fleet.backends().listing(name);
+    let new = entry.into();
     fleet.backends().check_room(&[EntryWrite { name: name.into(), fields: old.differences(&new), old, new }])
 }
 
@@ -200,7 +202,8 @@ pub(super) async fn remove(
     who: &str,
     below_floor: bool,
 ) -> Result<EntryRemoval, Refusal> {
-    let (cluster, fleet) = (service.cluster(), service.fleet()?);
+    let cluster = service.cluster();
+    let fleet = service.fleet()?;
     if fleet.backends().get(name).is_none() && !fleet.has_synced() {
         let _ = cluster.wait_synced(SYNC_WITHIN).await; // the entry may still come
     }

@@ -98,7 +98,8 @@ fn keep(events: &Kept, event: Value) {
 /// The event for a backend's change, or `None` if its state is unchanged.
 fn event(old: Option<&BackendView>, new: Option<&BackendView>) -> Option<Value> {
     let state = |view: Option<&BackendView>| view.map(|view| view.state).unwrap_or_default();
-    let (was, is) = (state(old), state(new));
+    let was = state(old);
+    let is = state(new);
     if was == is {
         return None;
     }

@@ -151,8 +151,8 @@ impl OrderLine {
         if has_moved && place(new) == Backend::default() {
             return vec![line(format!("backends remove {name}"))];
         } else if has_moved {
-            let (mut what, weight) =
-                (format!("backends add {name}"), new.weight.map(|weight| weight.to_string()));
+            let mut what = format!("backends add {name}");
+            let weight = new.weight.map(|weight| weight.to_string());
             let weight = weight.filter(|_| old.weight != new.weight);
             let pools = new.pools().map(str::to_owned).reduce(|all, pool| all + " --pool " + &pool);
             for (option, value) in
@@ -294,7 +294,8 @@ impl Journal {
         cluster: &Cluster,
         lines: LinesOfChange<V>,
     ) -> impl Fn(&Change<V>) + Send + Sync + use<V> {
-        let (cluster, sender) = (cluster.clone(), self.lines.clone());
+        let cluster = cluster.clone();
+        let sender = self.lines.clone();
         move |change| {
             let is_whole = match change {
                 Change::Changed { key, old, new } => lines(&cluster, key, old.as_deref(), new.as_deref())
@@ -371,7 +372,8 @@ async fn author(
         OrderAuthor::Nobody => return (String::new(), None, line.at),
         OrderAuthor::Noted(of, name) => (StateType::shared(*of), name),
     };
-    let (notes, key) = (StateType::shared(NOTES), line.key());
+    let notes = StateType::shared(NOTES);
+    let key = line.key();
     let record = cluster.get(&of, name);
     let signer = line.signer.as_ref().map(|signer| &signer.node_id);
     if used.len() >= WAITING_MAX {

@@ -24,7 +24,8 @@ pub(super) async fn measure(service: &Service) {
     let begun = async {
         // Records from the initial sync are old, and would distort the figures.
         while let Err(Error::Timeout { .. }) = service.cluster().wait_synced(POLL).await {}
-        let (latencies, me) = (service.shared.latencies.clone(), service.cluster().node_id());
+        let latencies = service.shared.latencies.clone();
+        let me = service.cluster().node_id();
         service.cluster().subscribe(move |event| latencies.note(event, &me))
     };
     let subscription = tokio::select! {

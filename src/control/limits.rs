@@ -91,7 +91,8 @@ fn rule_of_bucket<'a>(rules: &'a BTreeMap<String, LimitRule>, bucket: &str) -> O
 
 pub(super) fn set(service: &Service, name: &str, rule: &TypedRule, who: &str) -> Result<RuleChange, Refusal> {
     let rule = rule.checked()?;
-    let (rules, line) = (service.limit_rules()?, OrderLine::of_rule(name, Some(&rule)));
+    let rules = service.limit_rules()?;
+    let line = OrderLine::of_rule(name, Some(&rule));
     let answer = RuleChange {
         rule: of_rule(name, &rule),
         old: rules.get(name).map(|old| of_rule(name, &old)),
@@ -116,7 +117,8 @@ pub(super) fn remove(service: &Service, name: &str, who: &str) -> Result<RuleRem
 /// The rules that apply to a key, each with its bucket.
 pub(super) async fn show(service: &Service, key: &str) -> Result<KeyUsage, Refusal> {
     let key = typed_limits::key(key)?;
-    let (lower, as_typed) = (typed_limits::with_lower_names(&key), usage(service, key).await?);
+    let lower = typed_limits::with_lower_names(&key);
+    let as_typed = usage(service, key).await?;
     // Envoy's keys keep the case of their names, and those of checks over HTTP do not.
     if lower != as_typed.key && !is_used(&as_typed) {
         return usage(service, lower).await.map(|lower| if is_used(&lower) { lower } else { as_typed });
@@ -134,7 +136,8 @@ pub(super) async fn reset(
     let key = show(service, key).await?.key;
     let mut chosen = service.limit_rules()?.applying(&key);
     chosen.retain(|(name, rule)| !rule.is_unlimited() && only.map_or(!rule.shared, |only| only == &**name));
-    let (mut rules, mut fault) = (Vec::new(), None);
+    let mut rules = Vec::new();
+    let mut fault = None;
     for (name, rule) in chosen {
         match Limits::reset(service.cluster(), &rule.charge(&name, &key)).await {
             Ok(usage) => rules.push(of_usage(&name, &rule, Some(&usage))),

@@ -104,7 +104,8 @@ impl ControlSocket {
     pub(super) async fn serve(self, service: &Service) {
         let room = ClientSlots::new();
         let mut clients = JoinSet::new();
-        let (mut failures, mut refusals) = (LogLimit::default(), LogLimit::default());
+        let mut failures = LogLimit::default();
+        let mut refusals = LogLimit::default();
         loop {
             while clients.try_join_next().is_some() {}
             let stream = tokio::select! {

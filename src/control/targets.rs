@@ -109,7 +109,8 @@ async fn look_up(service: &Service, named: &Named, purpose: Purpose) -> Result<V
     for server in &all {
         by_name.entry(&server.name).or_default().insert(server.clone());
     }
-    let (mut targets, mut keys) = (Vec::new(), BTreeSet::new());
+    let mut targets = Vec::new();
+    let mut keys = BTreeSet::new();
     for word in &words {
         let servers = by_name.get(word).unwrap_or(&all); // a name means no other servers
         let mut found = lifted(word, servers, |key| purpose.ends_order_of(fleet, key))?;

@@ -108,7 +108,8 @@ impl Running {
     /// Chooses the advertised address from the current seeds and peers, unless one is configured.
     fn choose_address(&self) {
         let is_given = self.driver().is_none_or(|driver| driver.setup().checked.advertise.is_some());
-        let (bound, current) = (self.bound, self.advertised().ip());
+        let bound = self.bound;
+        let current = self.advertised().ip();
         if is_given || !bound.ip().is_unspecified() {
             return;
         }

@@ -96,7 +96,8 @@ impl Driver {
         kind: &Task,
         first: &mpsc::Sender<SeedOutcome>,
     ) -> AbortHandle {
-        let (weak, first) = (Arc::downgrade(run), first.clone());
+        let weak = Arc::downgrade(run);
+        let first = first.clone();
         match kind.clone() {
             Task::Seed(seed) => run.spawn(seeds::contact(weak, SeedOrigin::Seed(seed), first)),
             Task::SeedsFile(path) => run.spawn(seeds::contact(weak, SeedOrigin::File(path), first)),

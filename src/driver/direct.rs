@@ -199,10 +199,12 @@ impl Channels {
     fn handle(self: &Arc<Self>, name: &str, handler: Box<Handler>) -> Result<Subscription, Error> {
         let system = |source| Error::System { action: "start a thread for a handler of messages", source };
         let messages = self.read(name)?;
-        let (id, panics) = (messages.id, Arc::clone(&self.panics));
+        let id = messages.id;
+        let panics = Arc::clone(&self.panics);
         let (end, ended) = watch::channel(false);
         let serve = serve(messages, handler.into(), ended, panics);
-        let (channels, channel) = (Arc::downgrade(self), name.to_owned());
+        let channels = Arc::downgrade(self);
+        let channel = name.to_owned();
         let subscription = move |job| {
             Subscription::new(id, move || {
                 if let Some(channels) = channels.upgrade() {
@@ -279,7 +281,8 @@ async fn serve(
     mut ended: watch::Receiver<bool>,
     panics: Arc<AtomicU64>,
 ) {
-    let (mut running, mut faults) = (JoinSet::new(), Repeats::default());
+    let mut running = JoinSet::new();
+    let mut faults = Repeats::default();
     let mut note = |result: Result<(), JoinError>| {
         if let Err(error) = result
             && let Ok(payload) = error.try_into_panic()
@@ -358,7 +361,8 @@ impl Reservation {
         let mut used = lock(&quota.used);
         let (all, of_peer) = &mut *used;
         let before = of_peer.get(peer).copied().unwrap_or_default();
-        let (more, mine) = (all.with(bytes, 1)?, before.with(bytes, DIRECT_WAITING_SHARES)?);
+        let more = all.with(bytes, 1)?;
+        let mine = before.with(bytes, DIRECT_WAITING_SHARES)?;
         *all = more;
         quota.longest.note(more.messages);
         of_peer.insert(peer.clone(), mine);

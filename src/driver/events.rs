@@ -182,7 +182,8 @@ impl<T: Publishable> Subscribers<T> {
     /// Starts the callback's thread if it has none. Logs nothing, because events are published under locks.
     fn start_thread(&self, subscriber: &Arc<Subscriber<T>>) -> io::Result<()> {
         self.threads.ensure("phalanx-events", &subscriber.has_thread, || {
-            let (subscriber, panics) = (Arc::clone(subscriber), Arc::clone(&self.panics));
+            let subscriber = Arc::clone(subscriber);
+            let panics = Arc::clone(&self.panics);
             Box::new(move || subscriber.serve(&panics))
         })
     }
@@ -455,7 +456,9 @@ impl StateStream {
     fn read_page(&mut self) {
         let Some(first) = self.next_page.take() else { return };
         let Some(driver) = self.driver.upgrade() else { return };
-        let (queue, ready, state_type) = (&self.queue, &mut self.ready, &self.key.0);
+        let queue = &self.queue;
+        let ready = &mut self.ready;
+        let state_type = &self.key.0;
         let next = driver.read(|protocol| {
             // Under the core's lock, so that no change falls between the queue and the page.
             ready.extend(queue.drain().into_iter().map(into_news).filter(|news| match news {

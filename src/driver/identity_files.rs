@@ -64,10 +64,13 @@ pub(super) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Dura
 
 /// Reads until two readings in a row are the same. `None` once the runtime ends.
 async fn steady(paths: &FilePaths, rule: Option<NameRule>, known: &PolledFiles) -> Option<Reading> {
-    let (secret, settled) = (known.secret, known.settled);
+    let secret = known.secret;
+    let settled = known.settled;
     let mut last = None;
     for _ in 0..READINGS_MAX {
-        let (paths, rule, before) = (paths.clone(), rule.clone(), last.clone());
+        let paths = paths.clone();
+        let rule = rule.clone();
+        let before = last.clone();
         let reading = spawn_blocking(move || {
             let files = Files::read(&paths)?;
             let contents = files.fingerprint(secret);
@@ -97,7 +100,8 @@ impl Driver {
                 let apply = |new| if self.is_given(&new) { Ok(()) } else { self.apply_identity(new) };
                 let Err(error) = loaded.and_then(apply) else {
                     let watched = &mut lock(&self.settings).watched;
-                    (watched.settled, watched.rejected) = (Some(contents), None);
+                    watched.settled = Some(contents);
+                    watched.rejected = None;
                     return;
                 };
                 (Rejected::Contents(contents), error)

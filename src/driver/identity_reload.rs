@@ -106,7 +106,8 @@ impl Driver {
         new.check_zone(self.setup().config.zone.as_deref())?;
         // Held throughout, so that concurrent reloads cannot interleave.
         let mut settings = lock(&self.settings);
-        let (policy, warnings) = (settings.policy, new.warnings());
+        let policy = settings.policy;
+        let warnings = new.warnings();
         let in_force = self.renew(&mut settings, new, policy)?;
         drop((settings, updating));
         in_force.log();
@@ -127,7 +128,8 @@ impl Driver {
         // An unrelated change must not restore an identity that `reload_identity` or a peer's list has replaced.
         let known = [&setup.checked.identity, &settings.given, &settings.identity];
         let new = new.filter(|new| !known.iter().copied().flatten().any(|known| known.holds(new)));
-        let (mut change, mut in_force) = (None, None);
+        let mut change = None;
+        let mut in_force = None;
         if let Some(new) = new {
             let old = settings.identity.as_ref().map_or_else(|| "none".into(), Identity::to_string);
             in_force = Some(self.renew(&mut settings, new.clone(), policy)?);
@@ -219,7 +221,8 @@ impl Driver {
     /// Verifies a revocation list from a peer, and applies it if it is newer.
     fn take_list(&self, from: &NodeId, list: &List) {
         let Some(run) = self.run() else { return };
-        let (mut log, has_state_dir) = (DeferredLogs::default(), self.state_file().is_some());
+        let mut log = DeferredLogs::default();
+        let has_state_dir = self.state_file().is_some();
         let mut settings = lock(&self.settings);
         let Some(current) = &settings.identity else { return };
         let (judged, failure) = match current.with_list_of_peer(&list.bytes, &list.age) {

@@ -75,7 +75,8 @@ pub(super) fn orders(node: &NodeId, news: &OrderNews) {
 
 /// The span of a direct message, from sending to the reply.
 pub(super) fn message(node: &NodeId, peer: &NodeInfo) -> Span {
-    let (zone, peer) = (peer.zone.as_deref(), &peer.node_id);
+    let zone = peer.zone.as_deref();
+    let peer = &peer.node_id;
     tracing::debug_span!(target: "phalanx::net", "message", %node, %peer, zone)
 }
 

@@ -324,7 +324,8 @@ impl Driver {
             (run, epoch)
         };
         let address = run.bound;
-        let (node_id, cluster) = (self.node_id(), run.cluster.as_str());
+        let node_id = self.node_id();
+        let cluster = run.cluster.as_str();
         let zone = self.setup().config.zone.clone();
         tracing::info!(target: "phalanx::node", node = %node_id, zone, %address, cluster, epoch, "the node serves");
         self.publish_own(EventKind::ClusterStarted, EventData::Started { address });
@@ -522,7 +523,8 @@ impl Driver {
     /// future is dropped or the runtime is gone or stalled.
     fn close_down(self: &Arc<Self>, run_id: u64, run: Arc<Running>) {
         let (alive, gone) = mpsc::channel::<()>();
-        let (leaving, file) = (Arc::clone(&run), self.state_file());
+        let leaving = Arc::clone(&run);
+        let file = self.state_file();
         run.runtime.spawn(async move {
             leaving.note_peers();
             // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
@@ -683,7 +685,8 @@ impl Driver {
 
     /// Lets the core find out whether a type's records have any listeners.
     fn audience(&self) -> RecordListeners {
-        let (subscribers, watchers) = (Arc::clone(&self.subscribers), Arc::clone(&self.watchers));
+        let subscribers = Arc::clone(&self.subscribers);
+        let watchers = Arc::clone(&self.watchers);
         let providers = Arc::clone(&self.providers);
         RecordListeners::new(move |of| {
             let records = providers.has(of);
@@ -698,7 +701,8 @@ impl Driver {
         self.watchers.publish(change);
         if let Some(record) = change.record().filter(|_| self.subscribers.has_readers()) {
             let removed = !matches!(change, StateChange::Put { .. });
-            let (source, record) = (record.source_node.clone(), Box::new(record.clone()));
+            let source = record.source_node.clone();
+            let record = Box::new(record.clone());
             let data = EventData::State { record, removed };
             let event = ClusterEvent::new(EventKind::StateChanged, Some(source), clock::wall_now(), data);
             self.subscribers.publish(event);

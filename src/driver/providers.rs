@@ -356,7 +356,8 @@ impl Worker {
     /// whole. Queued changes that a later page covers are dropped.
     fn catch_up(&self) {
         lock(&self.queue).busy = true;
-        let (mut next, mut digest) = (Some(0), None);
+        let mut next = Some(0);
+        let mut digest = None;
         while let Some(first) = next {
             let read = self.read(|protocol| {
                 let mut queue = lock(&self.queue);

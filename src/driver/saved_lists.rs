@@ -79,10 +79,12 @@ impl SavedLists {
     fn added_to(self, identity: &Identity) -> Option<Identity> {
         let mut authorities: Vec<_> = self.authorities.into_iter().map(|der| Vec::from(der).into()).collect();
         authorities.retain(|der| !identity.shown_authorities().contains(der));
-        let (mut identity, mut is_newer) = (identity.with_authorities(authorities), false);
+        let mut identity = identity.with_authorities(authorities);
+        let mut is_newer = false;
         for list in &self.lists {
             if let ListOutcome::News(newer) = identity.with_list_of_peer(list, &[]) {
-                (identity, is_newer) = (*newer, true);
+                identity = *newer;
+                is_newer = true;
             }
         }
         is_newer.then_some(identity)

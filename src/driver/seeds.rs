@@ -376,7 +376,8 @@ impl SeedOrigin {
                 texts.iter().map(parsed).collect()
             }
         };
-        let (mut addresses, mut fault) = (BTreeSet::new(), None);
+        let mut addresses = BTreeSet::new();
+        let mut fault = None;
         let mut seeds = seeds.into_iter().peekable();
         while seeds.peek().is_some() {
             let mut names = JoinSet::new();

@@ -35,7 +35,8 @@ impl Running {
 
     /// Returns whether `answer` will be called.
     fn submit(&self, usage: KeyUse, message: Vec<u8>, answer: Answer) -> bool {
-        let (run, generation) = (self.this.clone(), self.crypto.generation());
+        let run = self.this.clone();
+        let generation = self.crypto.generation();
         let submitted = self.crypto.in_force.get().signer.submit(usage, message, move |signed| {
             let Some(run) = run.upgrade() else { return };
             let _clock = run.runtime.enter(); // a test may have paused it

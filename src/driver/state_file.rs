@@ -220,7 +220,8 @@ impl SavedState {
     }
 
     pub(super) fn restore(&self, run: &Running) {
-        let (written_ms, mut refused) = (self.summary.written_ms, Refused::default());
+        let written_ms = self.summary.written_ms;
+        let mut refused = Refused::default();
         for slice in &self.slices {
             let taken = run.step(|protocol, now| protocol.restore(slice, written_ms, &mut refused, now));
             if let Some(Err(fault)) = taken {
@@ -263,7 +264,9 @@ impl Running {
 
 /// Writes the file whenever something has changed, until the run ends.
 pub(super) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>) {
-    let (mut written, mut reported, mut wait) = (None, false, Duration::ZERO);
+    let mut written = None;
+    let mut reported = false;
+    let mut wait = Duration::ZERO;
     let Some((new_lists, mut looked)) =
         run.upgrade().map(|run| (run.saving.lists.changes(), run.clock.now()))
     else {

@@ -14,7 +14,9 @@ impl Driver {
         });
         let (nodes, lost, counters, seen_at) = read.unwrap_or_default();
         let count = |status| nodes.values().filter(|node| node.status == status).count();
-        let (status, config, providers) = (self.status(), self.config(), self.providers.stats());
+        let status = self.status();
+        let config = self.config();
+        let providers = self.providers.stats();
         Stats {
             status,
             membership: MembershipStats {

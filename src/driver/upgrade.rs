@@ -208,7 +208,8 @@ async fn accept_successors(listener: UpgradeSocket, run: Weak<Running>, driver: 
     loop {
         let stream = listener.next().await;
         let Some((run, driver)) = run.upgrade().zip(driver.upgrade()) else { return };
-        let (socket, is_passed_on) = (listener.path.clone(), Arc::clone(&listener.is_passed_on));
+        let socket = listener.path.clone();
+        let is_passed_on = Arc::clone(&listener.is_passed_on);
         // On a thread, because this task ends with the run.
         let thread = std::thread::Builder::new().name("phalanx-upgrade".into());
         if let Err(error) = thread.spawn(move || driver.hand_over(&run, stream, socket, &is_passed_on)) {
@@ -231,9 +232,10 @@ impl Driver {
             |source| Error::System { action: "take the node over from the process that runs it", source };
         // Resolve first: a slow name server must not prolong the gap between the two processes.
         let advertised = self.advertised_ip().await;
-        let (cluster, node) =
-            (self.identity().map(|identity| identity.cluster_name().to_owned()), self.node_id());
-        let (at, bind) = (socket.clone(), self.setup().config.bound());
+        let cluster = self.identity().map(|identity| identity.cluster_name().to_owned());
+        let node = self.node_id();
+        let at = socket.clone();
+        let bind = self.setup().config.bound();
         let asking = spawn_blocking(move || Predecessor::ask(&at, &cluster.unwrap_or_default(), &node, bind));
         let asked = match asking.await.map_err(io::Error::other).and_then(|asked| asked) {
             // The old process has exited. If not, it still has the port and the id, and the start fails.
@@ -328,7 +330,8 @@ impl Driver {
     fn pass_on(&self, run: &Running, next: &mut BufReader<UnixStream>, wanted: u16) -> io::Result<()> {
         run.step(Protocol::announce_hand_over);
         run.seal(); // so that the state contains every accepted write
-        let (state, port) = (state_file::state_of(run)?, run.bound.port());
+        let state = state_file::state_of(run)?;
+        let port = run.bound.port();
         write_line(next, &format!("state {} {port}", state.len()))?;
         next.get_mut().write_all(&state)?;
         drop(state);

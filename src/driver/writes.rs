@@ -33,7 +33,8 @@ impl Driver {
             self.command(|protocol, now| protocol.check_many(slice, now)).unwrap_or(Ok(()))?;
         }
         self.read(|protocol| protocol.refuse_many(&states)).unwrap_or(Ok(()))?;
-        let (mut states, mut accepted) = (states.into_iter(), 0);
+        let mut states = states.into_iter();
+        let mut accepted = 0;
         while states.len() > 0 {
             let slice = states.by_ref().take(BATCH_LEN).collect();
             accepted += self.command(|protocol, now| protocol.take_many(slice, now)).unwrap_or(0);
@@ -87,8 +88,10 @@ impl Driver {
     ) -> Result<usize, Error> {
         let checked = self.command(|protocol, now| protocol.check_many(&states, now));
         checked.ok_or(Error::NotRunning)??;
-        let (count, taken) = (states.len(), Arc::new(AtomicUsize::new(0)));
-        let (driver, counted) = (Arc::downgrade(self), Arc::clone(&taken));
+        let count = states.len();
+        let taken = Arc::new(AtomicUsize::new(0));
+        let driver = Arc::downgrade(self);
+        let counted = Arc::clone(&taken);
         let mut waiting = self.run().ok_or(Error::NotRunning)?.waiting();
         let flushing = async move {
             let mut types: Vec<_> = states.iter().map(|record| &record.state_type).collect();

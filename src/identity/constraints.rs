@@ -46,7 +46,8 @@ impl UriLimits {
 
 /// Splits name constraints into those on URIs and the rest, in webpki's form without the outer sequence.
 fn split(mut constraints: &[u8]) -> Option<(UriLimits, Vec<u8>)> {
-    let (mut limits, mut others) = (UriLimits::default(), Vec::new());
+    let mut limits = UriLimits::default();
+    let mut others = Vec::new();
     while !constraints.is_empty() {
         let (list, mut subtrees, after) = element(constraints)?;
         constraints = after;

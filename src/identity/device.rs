@@ -133,7 +133,8 @@ impl Device {
 
     fn start_thread(&self) -> Result<Worker, String> {
         let (waker, woken) = sync_channel(1);
-        let (key, queue) = (Arc::clone(&self.key), Arc::clone(&self.queue));
+        let key = Arc::clone(&self.key);
+        let queue = Arc::clone(&self.queue);
         let thread = thread::Builder::new().name("phalanx-signer".into());
         let begun = thread.spawn(move || serve(&*key, &queue, &woken));
         begun.map(|thread| Worker { waker, thread }).map_err(|error| format!("no thread for it: {error}"))
@@ -219,7 +220,8 @@ impl Queue {
         let job = self.jobs.remove(at)?;
         let overtakes = job.usage != KeyUse::Record && self.waiting(KeyUse::Record) > 0;
         self.overtaken = if overtakes { self.overtaken + 1 } else { 0 };
-        (self.latest, self.is_busy) = (Some(job.usage), true);
+        self.latest = Some(job.usage);
+        self.is_busy = true;
         Some(job)
     }
 }
@@ -231,7 +233,8 @@ fn serve(key: &SignFn, queue: &Mutex<Queue>, woken: &Receiver<()>) {
             let signed = catch_unwind(AssertUnwindSafe(|| key(&message)));
             {
                 let mut queue = lock(queue);
-                (queue.pace, queue.is_busy) = (begun.elapsed(), false);
+                queue.pace = begun.elapsed();
+                queue.is_busy = false;
             }
             guarded("a log subscriber", || answer(signed.unwrap_or_else(|_| Err("it panicked".into()))));
         }

@@ -234,7 +234,8 @@ impl Identity {
     /// ```
     pub fn from_signing_key(ca: &[u8], cert: &[u8], key: Arc<dyn SigningKey>) -> Result<Self, Error> {
         let labels = Labels { key: "signing key".into(), ..Labels::of_texts() };
-        let (roots, chain) = (roots(ca, &labels.ca)?, pem::certificates(cert, &labels.cert)?);
+        let roots = roots(ca, &labels.ca)?;
+        let chain = pem::certificates(cert, &labels.cert)?;
         let identity = Self::from_key(roots, chain, Key::of_device(key)?, None, &labels)?;
         if let Some(device) = identity.device() {
             device.stop_thread(); // the program may still fork
@@ -731,7 +732,8 @@ impl fmt::Display for Identity {
             None => write!(f, "any node")?,
         }
         let plural = |count: usize| if count == 1 { "" } else { "s" };
-        let (roots, lists) = (self.roots.len(), self.crls.len());
+        let roots = self.roots.len();
+        let lists = self.crls.len();
         write!(
             f,
             " of cluster {} (serial {}, valid until {}, {roots} root{}, {lists} revocation list{})",
@@ -773,7 +775,8 @@ impl Own {
         if let Some(weakness) = &facts[0].weakness {
             return Err(fault(&labels.cert, format!("its key is {weakness}"), "issue a new one"));
         }
-        let (count, len) = (chain.len(), authorities::encoded_len(&chain));
+        let count = chain.len();
+        let len = authorities::encoded_len(&chain);
         if count > CHAIN_MAX || len > CHAIN_LEN_MAX {
             let text = format!(
                 "its chain has {count} certificates and {len} bytes without the root; at most {CHAIN_MAX} and {CHAIN_LEN_MAX} \

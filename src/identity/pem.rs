@@ -240,7 +240,8 @@ fn read(pem: &[u8], what: &str, wanted: &Wanted) -> Result<Vec<Item>, Error> {
 
 /// The fault and remedy for a block that makes its file unusable.
 fn refusal(block: &RawBlock, wanted: &Wanted) -> (String, &'static str) {
-    let (line, wants_key) = (block.line, wanted.kinds.contains(&Kind::Key));
+    let line = block.line;
+    let wants_key = wanted.kinds.contains(&Kind::Key);
     match block.kind() {
         Kind::LockedKey if wants_key => {
             ("it is encrypted".into(), "decrypt it: openssl pkey -in KEY -out key.pem && chmod 600 key.pem")
@@ -307,7 +308,8 @@ fn decode(block: &RawBlock) -> Result<Item, (&'static str, &'static str)> {
         _ if matches!(block.label.as_str(), "RSA PRIVATE KEY" | "EC PRIVATE KEY") => &block.label,
         _ => "PRIVATE KEY",
     };
-    let (begin, end) = (format!("-----BEGIN {label}-----\n"), format!("\n-----END {label}-----\n"));
+    let begin = format!("-----BEGIN {label}-----\n");
+    let end = format!("\n-----END {label}-----\n");
     let text = Zeroizing::new([begin.as_bytes(), &block.base64, end.as_bytes()].concat());
     let Ok(Some((item, _))) = rustls_pemfile::read_one_from_slice(&text) else {
         return Err(("characters are missing", AGAIN));

@@ -42,7 +42,8 @@ impl Identity {
 
     /// A warning if the certificate names a grant that is not effective.
     pub(super) fn grants_warning(&self) -> Option<String> {
-        let (named, effective) = (self.named_grants(), self.grants());
+        let named = self.named_grants();
+        let effective = self.grants();
         let reason = match self.node_id() {
             Some(_) => "every intermediate authority above it needs the grant too; get it from one that has",
             None => "a shared certificate grants nothing; give the node its own",
@@ -92,7 +93,8 @@ impl ChainGrants {
         let starts = issuers.iter().filter_map(|issuer| Some(x509::facts(issuer).ok()?.not_before));
         let times: BTreeSet<_> =
             starts.filter(|start| *start > leaf.not_before).chain([leaf.not_before]).collect();
-        let (algorithms, anchors) = (provider().signature_verification_algorithms.all, authorities.anchors());
+        let algorithms = provider().signature_verification_algorithms.all;
+        let anchors = authorities.anchors();
         for time in times.into_iter().map(unix_time) {
             for usage in [KeyUsage::server_auth(), KeyUsage::client_auth()] {
                 if end.verify_for_usage(algorithms, anchors, &issuers, time, usage, None, Some(&note)).is_ok()

@@ -145,7 +145,8 @@ impl Trust {
     /// list revokes nothing.
     pub(crate) fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
         let chain = decode_chain(chain).filter(|_| self.has_issued(node, chain))?;
-        let (leaf, grants) = (x509::facts(&chain[0]).ok()?, self.grants_of(&chain));
+        let leaf = x509::facts(&chain[0]).ok()?;
+        let grants = self.grants_of(&chain);
         let end_ms = x509::unix_time(leaf.not_after).as_secs().saturating_mul(1_000);
         Some(SignerRights {
             is_revoked: grants.is_revoked(),

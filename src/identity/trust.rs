@@ -368,7 +368,8 @@ impl Refusal {
 
     fn of(self, name: Option<&SpiffeName>) -> Rejection {
         let whose = name.map_or_else(|| "without a node's name".into(), |name| format!("of {name}"));
-        let (error, reason) = (rustls::Error::InvalidCertificate(self.error), self.reason);
+        let error = rustls::Error::InvalidCertificate(self.error);
+        let reason = self.reason;
         Rejection { kind: self.kind, error, reason: format!("certificate {whose}: {reason}") }
     }
 
@@ -459,7 +460,8 @@ impl Refusal {
 }
 
 fn clocks(what: &str, edge: UnixTime, now: UnixTime) -> String {
-    let (edge, now) = (x509::written_unix(edge), x509::written_unix(now));
+    let edge = x509::written_unix(edge);
+    let now = x509::written_unix(now);
     format!("it, or an issuer of it, {what} {edge}; the clock here says {now}")
 }
 

@@ -219,7 +219,8 @@ pub(super) fn list_facts(der: &[u8]) -> Result<ListFacts, String> {
         }
         _ => return Err("its signature is not described as in the signed part".into()),
     };
-    let (mut scope, mut key_id) = (Scope { point: Vec::new(), nodes: true, authorities: true }, None);
+    let mut scope = Scope { point: Vec::new(), nodes: true, authorities: true };
+    let mut key_id = None;
     let mut number = Vec::new();
     for extension in list.extensions() {
         match (extension.oid.to_id_string().as_str(), extension.parsed_extension()) {
@@ -288,7 +289,8 @@ impl Scope {
         let unreadable = || "its scope (issuingDistributionPoint) cannot be read".to_owned();
         let Ok(([], point)) = Any::from_der(extension) else { return Err(unreadable()) };
         point.tag().assert_eq(Tag::Sequence).map_err(|_| unreadable())?;
-        let (mut rest, mut is_set) = (point.data, [false; 6]);
+        let mut rest = point.data;
+        let mut is_set = [false; 6];
         let mut last = None;
         while !rest.is_empty() {
             let (after, field) = Any::from_der(rest).map_err(|_| unreadable())?;
@@ -306,7 +308,8 @@ impl Scope {
                 return Err(unreadable());
             }
             is_set[tag as usize] = is;
-            (rest, last) = (after, Some(tag));
+            rest = after;
+            last = Some(tag);
         }
         let [_, only_nodes, only_authorities, _, is_indirect, only_attributes] = is_set;
         if is_indirect {

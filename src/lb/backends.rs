@@ -94,7 +94,8 @@ impl Backend {
     pub fn set_pools(&mut self, pools: impl IntoIterator<Item = impl Into<String>>) {
         let mut seen = BTreeSet::<String>::new();
         let mut pools = pools.into_iter().map(Into::into).filter(|pool: &String| seen.insert(pool.clone()));
-        (self.pool, self.other_pools) = (pools.next(), pools.collect());
+        self.pool = pools.next();
+        self.other_pools = pools.collect();
     }
 
     /// The entry as a server of each of its pools; none if it has no address.
@@ -315,7 +316,8 @@ impl Backends {
             self.0.set_private(name, Some(backend.normalised()));
             return Ok(());
         }
-        let (driver, past) = (self.0.driver().ok_or(Error::NotRunning)?, self.0.look(|list| list.past(name)));
+        let driver = self.0.driver().ok_or(Error::NotRunning)?;
+        let past = self.0.look(|list| list.past(name));
         let stamp = |core: &mut Core, now| {
             let last = core.last_write(&StateType::shared(TYPE), name);
             core.version_above(past.current(last.as_ref(), self.0.node()).latest(), last.as_ref(), now)

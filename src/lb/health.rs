@@ -603,7 +603,8 @@ impl HealthTable {
     /// Returns a function that sets whether this node checks a target even if it is not its turn. The function takes no
     /// table's lock.
     pub(super) fn extra_checks(&self) -> impl Fn(&Arc<str>, bool) + Send + Sync + use<> {
-        let (judge, turns) = (Arc::clone(&self.0.judge), Arc::clone(&self.0.turns));
+        let judge = Arc::clone(&self.0.judge);
+        let turns = Arc::clone(&self.0.turns);
         move |target, is_wanted| {
             if judge.check_here(target, is_wanted) {
                 turns.publish(Turns([Arc::clone(target)].into()));

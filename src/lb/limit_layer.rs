@@ -181,7 +181,8 @@ where
 }
 
 fn denial<B: Default>(request: &HeaderMap, rate: Rate, retry_after: Duration) -> Response<B> {
-    let (mut response, retry_after) = (Response::default(), seconds(retry_after).max(1));
+    let mut response = Response::default();
+    let retry_after = seconds(retry_after).max(1);
     report(&mut response, rate, 0, retry_after);
     let headers = response.headers_mut();
     headers.insert(RETRY_AFTER, retry_after.into());

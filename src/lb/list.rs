@@ -127,7 +127,8 @@ impl<V: ListEntry> SharedList<V> {
     }
 
     pub(super) fn put(&mut self, record: &SyncableState, changes: &mut Changes<V>) {
-        let (key, version) = (record.key.as_str(), (record.version, record.source_node.clone()));
+        let key = record.key.as_str();
+        let version = (record.version, record.source_node.clone());
         // A local write is applied before the store delivers older changes.
         if self.stored.get(key).is_some_and(|stored| {
             stored.version > version || (stored.is_removed && stored.version == version)
@@ -145,7 +146,8 @@ impl<V: ListEntry> SharedList<V> {
         self.repairs.remove(&*key);
         if let Some((value, options)) = repair {
             // The next version, so that any write that is on its way wins, and is read here.
-            let (state_type, version) = (self.state_type.clone(), Some(record.version.saturating_add(1)));
+            let state_type = self.state_type.clone();
+            let version = Some(record.version.saturating_add(1));
             let write = TableWrite { state_type, key: key.to_string(), value: Some(value), options, version };
             self.repairs.insert(key.to_string(), write);
         }

@@ -96,7 +96,8 @@ impl Live {
         members: impl IntoIterator<Item = (NodeId, Presence, Moment)>,
         now: Moment,
     ) -> (Self, Option<Moment>) {
-        let (mut nodes, mut next) = (BTreeMap::new(), None::<Moment>);
+        let mut nodes = BTreeMap::new();
+        let mut next = None::<Moment>;
         for (id, Presence { status, is_doubtful, epoch, returns, zone, .. }, ends) in members {
             let is_recent = now < ends;
             let standing = match status {
@@ -128,7 +129,8 @@ impl Live {
     pub(crate) fn stopped(&self) -> Self {
         let mut live = Self { sight: Sight::None, ..self.clone() };
         for (_, peer) in live.nodes.iter_mut().filter(|(node, peer)| **node != self.me && peer.may_live()) {
-            (peer.standing, peer.is_recent) = (Liveness::Unreachable, true);
+            peer.standing = Liveness::Unreachable;
+            peer.is_recent = true;
         }
         live
     }

@@ -34,7 +34,8 @@ impl IpNetwork {
     /// Whether the address lies in the network. An IPv4-mapped IPv6 address counts as its IPv4 address.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        let ((network, len), (address, address_len)) = (bits(self.address), bits(address.to_canonical()));
+        let (network, len) = bits(self.address);
+        let (address, address_len) = bits(address.to_canonical());
         len == address_len && (network ^ address).checked_shr(len - self.prefix).unwrap_or(0) == 0
     }
 }

@@ -193,7 +193,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         }
         match decode(&record.value) {
             Ok(value) => {
-                let (version, reading) = (record.version, self.reading);
+                let version = record.version;
+                let reading = self.reading;
                 let register = Register { version, value, epoch, is_outdated: false, reading };
                 Some(self.insert(key, record.source_node.clone(), register))
             }
@@ -247,7 +248,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     /// Starts a full read. If the store `is_new`, this node's reports are written again.
     pub(super) fn begin_reading(&mut self, is_new: bool) {
         self.reading += 1;
-        (self.linked, self.is_complete) = (true, false);
+        self.linked = true;
+        self.is_complete = false;
         if is_new {
             self.dirty.extend(self.mine.keys().cloned());
         }
@@ -257,7 +259,9 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     pub(super) fn end_reading(&mut self) -> Vec<Arc<str>> {
         self.is_complete = true;
         self.withdrawn.retain(|key| self.dirty.contains(key));
-        let (me, mine, reading) = (&self.me, &self.mine, self.reading);
+        let me = &self.me;
+        let mine = &self.mine;
+        let reading = self.reading;
         let mut changed = Vec::new();
         self.keys.retain(|key, registers| {
             let before = registers.len();
@@ -368,7 +372,8 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         let write = |key: Arc<str>| {
             let mine = self.mine.get(&key);
             let ttl = mine.and_then(|mine| mine.ends).map(|ends| ends.saturating_sub(now));
-            let (state_type, value) = (self.state_type.clone(), mine.map(|mine| mine.value.clone()));
+            let state_type = self.state_type.clone();
+            let value = mine.map(|mine| mine.value.clone());
             TableWrite {
                 state_type,
                 key: key.to_string(),

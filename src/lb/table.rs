@@ -203,7 +203,9 @@ impl<H: TableLogic> AttachedTable<H> {
     /// Attaches the logic and feeds it the cluster's current records.
     pub(super) fn attach(cluster: &Cluster, logic: H) -> Result<Self, Error> {
         let driver = cluster.driver();
-        let (types, views, node) = (logic.types(), logic.views(), driver.node_id());
+        let types = logic.types();
+        let views = logic.views();
+        let node = driver.node_id();
         driver.attach(&types)?;
         let shared = Arc::new(Shared {
             driver: Arc::downgrade(driver),
@@ -360,7 +362,8 @@ impl<H: TableLogic> TableHandle<H> {
 impl<H: TableLogic> Shared<H> {
     fn act<R>(&self, act: impl FnOnce(&mut H, Moment, &mut Changes<H::View>) -> R) -> R {
         let (result, wakes, writes) = self.with(|logic, now, changes| {
-            let (before, busy) = (logic.next_timeout(), logic.has_writes());
+            let before = logic.next_timeout();
+            let busy = logic.has_writes();
             let result = act(logic, now, changes);
             let next = logic.next_timeout();
             let sooner = next.is_some_and(|next| before.is_none_or(|before| next < before));
@@ -421,11 +424,13 @@ impl<H: TableLogic> Shared<H> {
             return Flush::Whole; // another table may be there by now
         }
         let writes = write(&self.logic).take_writes(self.now());
-        let (mut refused, mut fault) = (Vec::new(), None);
+        let mut refused = Vec::new();
+        let mut fault = None;
         if let Some(driver) = self.driver.upgrade() {
             driver.command(|protocol, now| {
                 for write in writes.iter().filter(|write| driver.switch_off(&write.state_type).is_none()) {
-                    let (of, key) = (&write.state_type, write.key.as_str());
+                    let of = &write.state_type;
+                    let key = write.key.as_str();
                     let written = match (write.value.clone(), write.version) {
                         (Some(value), None) => {
                             protocol.broadcast(of, key, value, write.options, now).map(Some)
@@ -575,7 +580,8 @@ impl<H: TableLogic> Feeder<H> {
         let Some(slice) = self.read_slice(cx) else { return Turn::Over };
         let is_full = slice.len() >= SLICE;
         let mut members = self.live_until.is_some_and(|until| until <= shared.now());
-        let (mut records, mut lagged) = (Vec::new(), false);
+        let mut records = Vec::new();
+        let mut lagged = false;
         for news in slice {
             match news {
                 TableInput::Record(StateChange::Lagged { .. }, _) => lagged = true,

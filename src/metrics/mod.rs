@@ -148,7 +148,8 @@ impl Meter {
 
 /// Records the time a provider took to apply a batch.
 pub(crate) fn applied(node_id: &NodeId, state_type: &StateType, took: Duration) {
-    let (node_id, state_type) = (node_id.to_string(), state_type.to_string());
+    let node_id = node_id.to_string();
+    let state_type = state_type.to_string();
     histogram!(PROVIDER_APPLY, "node_id" => node_id, "type" => state_type).record(took);
 }
 

@@ -171,7 +171,8 @@ impl Reporter {
 
     fn measure_levels(&mut self, stats: &Stats, levels: &Levels) {
         let score = usize::try_from(stats.gossip.counters.health_score).unwrap_or(usize::MAX);
-        let (running, isolated) = (usize::from(stats.gossip.running), usize::from(levels.is_isolated));
+        let running = usize::from(stats.gossip.running);
+        let isolated = usize::from(levels.is_isolated);
         for (name, unit, about, value) in [
             ("phalanx_running", Unit::Count, "1 while the node runs.", running),
             ("phalanx_isolated", Unit::Count, "1 while cut off from most of the cluster.", isolated),

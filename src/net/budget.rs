@@ -67,7 +67,8 @@ impl Bucket {
     }
 
     fn refill(&mut self, now: Instant) {
-        (self.left, self.at) = (self.left_at(now), now);
+        self.left = self.left_at(now);
+        self.at = now;
     }
 
     fn left_at(&self, now: Instant) -> f64 {
@@ -218,7 +219,8 @@ pub(crate) struct HandshakeGate {
 
 impl HandshakeGate {
     pub(crate) fn new(RateBudget { per_second, burst }: RateBudget, all: u32, now: Instant) -> Self {
-        let (all, unproven) = (Bucket::new(all, all, now), Bucket::new(per_second, burst, now));
+        let all = Bucket::new(all, all, now);
+        let unproven = Bucket::new(per_second, burst, now);
         Self { per_second, burst, all, unproven, addresses: BTreeMap::new() }
     }
 

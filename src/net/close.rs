@@ -87,7 +87,8 @@ impl Closed {
 
     /// Converts to the error of a dial.
     pub(crate) fn refusal(self, address: SocketAddr) -> Error {
-        let (address, reason) = (address.to_string(), self.reason.clone());
+        let address = address.to_string();
+        let reason = self.reason.clone();
         if self.is_refusal() {
             Error::Refused { address, code: self.cause.number(), reason }
         } else {

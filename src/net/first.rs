@@ -79,14 +79,17 @@ fn closes(mut frames: &[u8]) -> bool {
 }
 
 fn skip_crypto(frames: &mut &[u8]) -> Option<()> {
-    let (_offset, len) = (varint(frames)?, varint(frames)?);
+    let _offset = varint(frames)?;
+    let len = varint(frames)?;
     *frames = frames.get(usize::try_from(len).ok()?..)?;
     Some(())
 }
 
 fn skip_ack(frames: &mut &[u8], kind: u64) -> Option<()> {
-    let (_largest, _delay, ranges, _first) =
-        (varint(frames)?, varint(frames)?, varint(frames)?, varint(frames)?);
+    let _largest = varint(frames)?;
+    let _delay = varint(frames)?;
+    let ranges = varint(frames)?;
+    let _first = varint(frames)?;
     let counts = if kind == frame::ACK_ECN { 3 } else { 0 };
     // Each varint takes at least a byte, so the packet's length bounds the loop.
     for _ in 0..ranges.checked_mul(2)?.checked_add(counts)? {

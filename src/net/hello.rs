@@ -242,13 +242,15 @@ async fn vet(
     connection: &Connection,
 ) -> Result<(), Closed> {
     let ours = shared.host.introduce(Some(&theirs.node_id));
-    let ((min, max), (our_min, our_max)) = (theirs.versions, ours.versions);
+    let (min, max) = theirs.versions;
+    let (our_min, our_max) = ours.versions;
     if min > max || max < our_min || min > our_max {
         let reason = format!("wire versions {min} to {max} of the one, {our_min} to {our_max} of the other");
         return Err(Closed::ours(CloseCode::VERSION_UNSUPPORTED, reason));
     }
     if theirs.cluster != certificate.cluster {
-        let (said, proved) = (&theirs.cluster, &certificate.cluster);
+        let said = &theirs.cluster;
+        let proved = &certificate.cluster;
         let reason = format!("said to be of cluster {said}, the certificate is of {proved}");
         return Err(Closed::ours(CloseCode::WRONG_CLUSTER, reason));
     }
@@ -404,7 +406,8 @@ async fn answer<R>(
             None => std::future::pending().await, // a network in memory
         }
     };
-    let (mut dialling, mut looking) = (pin!(dialling), pin!(looking));
+    let mut dialling = pin!(dialling);
+    let mut looking = pin!(looking);
     loop {
         tokio::select! {
             biased;
@@ -484,7 +487,8 @@ impl Shared {
         if !closed.is_refusal() {
             return;
         }
-        let (code, by_peer) = (closed.cause.number(), closed.by_peer);
+        let code = closed.cause.number();
+        let by_peer = closed.by_peer;
         // If one peer refuses this node, all will: log that as one fault.
         let refused = (!by_peer).then(|| remote.ip().to_canonical());
         if let Some(times) = lock(&self.refusals).note((name, refused), clock::monotonic()) {

@@ -66,7 +66,8 @@ pub(crate) struct Weather {
 
 impl Default for Weather {
     fn default() -> Self {
-        let (latency, jitter) = (Duration::from_millis(1), Duration::ZERO);
+        let latency = Duration::from_millis(1);
+        let jitter = Duration::ZERO;
         Self { latency, jitter, loss: 0.0, duplication: 0.0, mtu: 1_500 }
     }
 }

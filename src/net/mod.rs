@@ -331,7 +331,8 @@ impl Transport {
         if !lock(&self.shared.pool).begin_missing_dial(peer) {
             return;
         }
-        let (shared, peer) = (Arc::clone(&self.shared), peer.clone());
+        let shared = Arc::clone(&self.shared);
+        let peer = peer.clone();
         self.shared.spawn(async move {
             let end = clock::monotonic() + limits::ANSWER;
             let failure = loop {
@@ -520,7 +521,8 @@ impl Shared {
 
     /// Spawns a dial that the pool has registered.
     fn dial(self: &Arc<Self>, peer: &NodeId, address: SocketAddr) {
-        let (shared, peer) = (Arc::clone(self), peer.clone());
+        let shared = Arc::clone(self);
+        let peer = peer.clone();
         self.spawn(async move {
             let result = match shared.ban_of(&peer) {
                 None => hello::dial(&shared, address, Some(&peer), limits::HANDSHAKE).await.map(drop),
@@ -595,7 +597,8 @@ async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
             incoming.ignore();
             continue;
         };
-        let (now, mut unvalidated) = (clock::monotonic(), None);
+        let now = clock::monotonic();
+        let mut unvalidated = None;
         if incoming.remote_address_validated() {
             if !lock(&shared.gate).take(incoming.remote_address().ip(), now) {
                 shared.counters.handshakes_ignored.one();

@@ -95,7 +95,9 @@ impl Inflow {
 impl Shared {
     fn log_slow_link(&self, conn: &Conn, bytes_per_second: u128) {
         let Some(times) = lock(&self.slow_links).note(clock::monotonic()) else { return };
-        let (node, peer, rtt_ms) = (&self.config.node_id, &conn.peer, conn.connection.rtt().as_millis());
+        let node = &self.config.node_id;
+        let peer = &conn.peer;
+        let rtt_ms = conn.connection.rtt().as_millis();
         tracing::warn!(
             target: "phalanx::net",
             %node, %peer, zone = conn.zone, bytes_per_second, rtt_ms, times,
@@ -145,7 +147,8 @@ pub(super) async fn write_long(
         && let Some(socket) = &shared.socket
         && !conn.is_watched.swap(true, Relaxed)
     {
-        let (shapers, is_watched) = (Arc::clone(&socket.shapers), Arc::clone(&conn.is_watched));
+        let shapers = Arc::clone(&socket.shapers);
+        let is_watched = Arc::clone(&conn.is_watched);
         shared.spawn(shaper::watch(shapers, conn.connection.clone(), is_watched));
     }
     while_delivering(&conn.connection, limit, FRAME_LEN_MAX as u64, write_unlimited(send, bytes)).await

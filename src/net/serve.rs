@@ -208,8 +208,12 @@ impl Shared {
         }
         drop(pool);
         self.counters.closed(closed.cause.label());
-        let (node, peer, name) = (&self.config.node_id, &conn.peer, closed.cause.label());
-        let (code, reason, by_peer) = (closed.cause.number(), closed.reason, closed.by_peer);
+        let node = &self.config.node_id;
+        let peer = &conn.peer;
+        let name = closed.cause.label();
+        let code = closed.cause.number();
+        let reason = closed.reason;
+        let by_peer = closed.by_peer;
         // Only `debug`: cluster events report a lost peer.
         tracing::debug!(
             target: "phalanx::net",
@@ -230,8 +234,10 @@ async fn until(then: Option<Instant>) {
 /// Reads a connection to its end.
 async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
     let pause = || lock(&conn.budgets).streams.pause(clock::monotonic());
-    let (mut unread, mut paused) = (None, None);
-    let (mut read, mut was_over) = (0, false);
+    let mut unread = None;
+    let mut paused = None;
+    let mut read = 0;
+    let mut was_over = false;
     let mut accepting = std::pin::pin!(conn.connection.accept_bi());
     let error = loop {
         tokio::select! {
@@ -284,7 +290,8 @@ fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Instant> 
             pause.max(Some(until))
         }
         Spent::Over => {
-            let (rate, seconds) = (limits::DATAGRAMS.per_second, limits::OVER_BUDGET.as_secs());
+            let rate = limits::DATAGRAMS.per_second;
+            let seconds = limits::OVER_BUDGET.as_secs();
             shared.limit(conn, format!("over {rate} datagrams a second for more than {seconds} s"));
             None
         }

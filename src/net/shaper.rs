@@ -127,11 +127,14 @@ impl Estimate {
 
 /// Shapes a connection as needed, until it has sent no long packets for a while. Then clears `is_watched`.
 pub(super) async fn watch(shapers: Arc<Shapers>, connection: Connection, is_watched: Arc<AtomicBool>) {
-    let (mut estimate, mut shaped) = (Estimate::default(), None);
-    let (mut since, mut before) = (clock::monotonic(), connection.stats());
+    let mut estimate = Estimate::default();
+    let mut shaped = None;
+    let mut since = clock::monotonic();
+    let mut before = connection.stats();
     let mut busy_at = since;
     while timeout(SAMPLE_SPAN, connection.closed()).await.is_err() && clock::monotonic() < busy_at + FRAME {
-        let (now, stats) = (clock::monotonic(), connection.stats());
+        let now = clock::monotonic();
+        let stats = connection.stats();
         let sent = stats.udp_tx.bytes - before.udp_tx.bytes;
         let packets = stats.udp_tx.datagrams - before.udp_tx.datagrams;
         if packets < SAMPLE_PACKETS {
@@ -145,7 +148,8 @@ pub(super) async fn watch(shapers: Arc<Shapers>, connection: Connection, is_watc
             shapers.set(peer, rate);
             busy_at = now;
         }
-        (since, before) = (now, stats);
+        since = now;
+        before = stats;
     }
     if let Some(peer) = shaped {
         shapers.set(peer, None);

@@ -161,7 +161,8 @@ impl AsyncUdpSocket for ClosableSocket {
         }
         let full_batches = self.full_batches.swap(0, Relaxed);
         let used = bufs.len().min(RECEIVED_AT_ONCE << (full_batches / DOUBLES_AFTER).min(DOUBLINGS_MAX));
-        let (bufs, meta) = (&mut bufs[..used], &mut meta[..used]);
+        let bufs = &mut bufs[..used];
+        let meta = &mut meta[..used];
         loop {
             let open = read(&self.live);
             let Some(live) = &*open else { return Poll::Pending };

@@ -73,7 +73,8 @@ impl Turn {
 
 /// Returns `false` if the queue is full or the message exceeds a frame.
 pub(crate) fn send_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool {
-    let (size, queue) = (bytes.len(), &conn.messages);
+    let size = bytes.len();
+    let queue = &conn.messages;
     let waiting = queue.bytes.load(Relaxed);
     if size > FRAME_LEN_MAX || (waiting > 0 && waiting + size > MESSAGE_BYTES_MAX) {
         return false;
@@ -128,7 +129,8 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
         conn.close(Closed::ours(CloseCode::PROTOCOL_VIOLATION, "a second message stream"));
         return;
     }
-    let (mut turn, mut inflow) = (Turn::begin(), Inflow::default());
+    let mut turn = Turn::begin();
+    let mut inflow = Inflow::default();
     let report = |_| {
         shared.host.part_of_message(&conn.peer);
         Ok(())
@@ -224,7 +226,8 @@ impl Streams {
 pub(crate) fn open(shared: &Arc<Shared>, peer: &NodeId, stream: StreamId) {
     let conn = lock(&shared.pool).current(peer);
     let orders = shared.streams.begin(stream);
-    let (shared, peer) = (Arc::clone(shared), peer.clone());
+    let shared = Arc::clone(shared);
+    let peer = peer.clone();
     shared.clone().spawn(async move {
         let Some(conn) = conn else { return lost(&shared, &peer, stream) };
         match open_kind(&conn, EXCHANGE).await {
@@ -370,7 +373,9 @@ impl<'a> Exchange<'a> {
 
     async fn read(&self, recv: &mut RecvStream) -> Result<(), FrameFault> {
         let Self { shared, conn, .. } = *self;
-        let (begun, mut turn, mut inflow) = (clock::monotonic(), Turn::begin(), Inflow::default());
+        let begun = clock::monotonic();
+        let mut turn = Turn::begin();
+        let mut inflow = Inflow::default();
         // An exchange that trickles would block other peers' exchanges.
         let check_rate = |partial: usize| {
             let age = clock::monotonic().saturating_duration_since(begun);

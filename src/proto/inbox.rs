@@ -153,7 +153,8 @@ impl Protocol {
     /// Handles a message from a peer's stream. A malformed one spoils the stream, so the connection is closed.
     pub(crate) fn handle_message(&mut self, from: &NodeId, bytes: &Bytes, now: Now) {
         if let Err(Malformed(fault)) = self.take_message(from, bytes, now) {
-            let (peer, code) = (from.clone(), CloseCode::PROTOCOL_VIOLATION);
+            let peer = from.clone();
+            let code = CloseCode::PROTOCOL_VIOLATION;
             self.io.outputs.push_back(Output::Close { peer, code, reason: fault });
         }
     }

@@ -124,7 +124,8 @@ impl Protocol {
     pub(crate) fn new(config: ProtocolConfig, crypto: Arc<dyn CoreCrypto>, seed: u64, now: Now) -> Self {
         let me = config.node_id.clone();
         let hash_key = key_of(&config.cluster);
-        let (mut rng, mut own) = (fastrand::Rng::with_seed(seed), fastrand::Rng::with_seed(!seed));
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut own = fastrand::Rng::with_seed(!seed);
         let shared = config.has(Rule::SharedSchedule);
         let schedule_key = if shared { hash_key } else { (rng.u64(..), rng.u64(..)) };
         let store = Store::new(StoreConfig {
@@ -328,7 +329,8 @@ impl Protocol {
     }
 
     pub(crate) fn counters(&self) -> ProtoCounters {
-        let (health_score, records_held) = (self.swim.health_score(), self.store.len());
+        let health_score = self.swim.health_score();
+        let records_held = self.store.len();
         ProtoCounters { health_score, records_held, ..self.io.counters.clone() }
     }
 

@@ -183,7 +183,8 @@ impl Lists {
     pub(super) fn on_need_piece(&mut self, peer: &mut PeerIo<'_>, need: NeedPiece, now: Now) {
         let NeedPiece { issuer, index } = need;
         let Some(List { age, bytes: list, .. }) = self.held.get(&issuer).cloned() else { return };
-        let (key, is_long) = ((issuer, peer.id.clone()), list.len() > limits::LIST_LEN_MAX);
+        let key = (issuer, peer.id.clone());
+        let is_long = list.len() > limits::LIST_LEN_MAX;
         let is_repeated = self.served.get(&key).is_some_and(|(sent, piece, at)| {
             *sent == age && (index <= *piece || !is_long) && now.time.since(*at) < SERVE_EVERY
         });
@@ -197,7 +198,8 @@ impl Lists {
         if !is_long {
             peer.send_part(kind::LIST, &TheList { issuer, list });
         } else if let Some(piece) = pieces.nth(index as usize) {
-            let (is_last, bytes) = (pieces.next().is_none(), list.slice_ref(piece));
+            let is_last = pieces.next().is_none();
+            let bytes = list.slice_ref(piece);
             peer.send_part(kind::LIST_PIECE, &ListPiece { issuer, age, index, last: is_last, bytes });
         }
     }
@@ -249,7 +251,8 @@ impl Lists {
             // A second copy would only queue behind the first.
             let is_arriving = asked.arriving.is_some_and(|at| now.time.since(at) < limits::FRAME);
             if is_lacking && !is_arriving && asked.times < TIMES_MAX && now.time.since(asked.last) >= wait {
-                (asked.last, asked.times) = (now.time, asked.times + 1);
+                asked.last = now.time;
+                asked.times = asked.times + 1;
                 match asked.pieces {
                     0 => io.send_part(members, peer, kind::NEED_LIST, &NeedList { issuer }),
                     index => io.send_part(members, peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
@@ -268,7 +271,8 @@ impl Lists {
 
     /// Collects a requested piece, and requests the next.
     pub(super) fn on_piece(&mut self, peer: &mut PeerIo<'_>, piece: &ListPiece, now: Now) {
-        let (issuer, key) = (piece.issuer, (piece.issuer, peer.id.clone()));
+        let issuer = piece.issuer;
+        let key = (piece.issuer, peer.id.clone());
         let is_next = self.asked.get(&key).is_some_and(|of| of.is_open(now) && of.pieces == piece.index);
         let Some(mut asked) = is_next.then(|| self.asked.remove(&key)).flatten() else {
             peer.io.counters.lists_unasked += 1;

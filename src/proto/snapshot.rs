@@ -157,7 +157,8 @@ impl Protocol {
 
     /// Encodes the slice that follows those of all types.
     pub(crate) fn closing_slice(&self, now: Now) -> Bytes {
-        let (mut packet, mut chains) = (Packet::new(), BTreeSet::new());
+        let mut packet = Packet::new();
+        let mut chains = BTreeSet::new();
         for batch in self.restored.guesses.lapsed(&self.store) {
             self.signatures.chains.add_all(&self.config, &self.members, &batch, &mut chains, &mut packet);
             packet.push(kind::LAPSED, &batch);
@@ -213,7 +214,8 @@ impl Protocol {
                 kind::RECORDS | kind::LAPSED => {
                     // The time to live of a lapsed record is the wall time of its expiry.
                     let written_ms = if kind == kind::LAPSED { 0 } else { written_ms };
-                    let (store, guesses) = (&mut self.store, &mut self.restored.guesses);
+                    let store = &mut self.store;
+                    let guesses = &mut self.restored.guesses;
                     let batch = codec::decode_records(&body)?;
                     if let Some(effects) =
                         refused.restore_records(store, guesses, &self.config, batch, written_ms, now)

@@ -60,7 +60,8 @@ impl Sub<Duration> for Time {
 
 impl fmt::Debug for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (sign, micros) = (if self.0 < 0 { "-" } else { "" }, self.0.unsigned_abs());
+        let sign = if self.0 < 0 { "-" } else { "" };
+        let micros = self.0.unsigned_abs();
         write!(f, "{sign}{}.{:06}s", micros / 1_000_000, micros % 1_000_000)
     }
 }

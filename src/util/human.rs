@@ -16,7 +16,8 @@ pub(crate) const UNITS: [(u64, &[&str]); 5] = [
 #[cfg_attr(not(all(feature = "control", unix)), allow(unreachable_pub, reason = "`control` exports it"))]
 pub fn duration(text: &str) -> Option<Duration> {
     let is_numeral = |c: char| c.is_ascii_digit() || c == '.';
-    let (mut rest, mut sum) = (text.trim(), None);
+    let mut rest = text.trim();
+    let mut sum = None;
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|c| !is_numeral(c))?);
         let (unit, after) = after.split_at(after.find(is_numeral).unwrap_or(after.len()));
@@ -26,7 +27,8 @@ pub fn duration(text: &str) -> Option<Duration> {
             Ok(whole) => unit.checked_mul(whole)?,
             Err(_) => Duration::try_from_secs_f64(number.parse::<f64>().ok()? * unit.as_secs_f64()).ok()?,
         };
-        (rest, sum) = (after, Some(part.checked_add(sum.unwrap_or_default())?));
+        rest = after;
+        sum = Some(part.checked_add(sum.unwrap_or_default())?);
     }
     sum
 }

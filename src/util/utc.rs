@@ -12,8 +12,13 @@ pub fn utc(time: SystemTime) -> String {
     let Ok(time) = time::OffsetDateTime::from_unix_timestamp(seconds) else {
         return format!("{seconds} s after 1970");
     };
-    let (date, clock) = (time.date(), time.time());
-    let (year, month, day) = (date.year(), u8::from(date.month()), date.day());
-    let (hour, minute, second) = (clock.hour(), clock.minute(), clock.second());
+    let date = time.date();
+    let clock = time.time();
+    let year = date.year();
+    let month = u8::from(date.month());
+    let day = date.day();
+    let hour = clock.hour();
+    let minute = clock.minute();
+    let second = clock.second();
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }

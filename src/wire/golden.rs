@@ -35,7 +35,9 @@ where
 fn all() -> Vec<(&'static str, Vec<u8>)> {
     let digests = Digests { state: 0x0102_0304_0506_0708, members: 300, settled: true };
     let of = TypeName { name: "routes".into(), per_node: false };
-    let (node_id, epoch, incarnation) = (id("lb-1"), 1_767_225_600_000, 3);
+    let node_id = id("lb-1");
+    let epoch = 1_767_225_600_000;
+    let incarnation = 3;
     let body = ClaimBody {
         node_id: node_id.clone(),
         epoch,

@@ -20,7 +20,8 @@ fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
         out.extend(header);
         return (0..children).for_each(|_| extend(plain, named, out));
     }
-    let (mut fields, mut keys) = (Vec::new(), Vec::new());
+    let mut fields = Vec::new();
+    let mut keys = Vec::new();
     for _ in 0..children {
         keys.push(str::from_utf8(&take(named).0[1..]).unwrap());
         extend(plain, named, &mut fields);

@@ -56,7 +56,9 @@ pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
     if bytes.len() < records.len() * MEAN_LEN_MIN {
         return false;
     }
-    let (state_type, source, carried) = (state_type.clone(), source.clone(), carried.clone());
+    let state_type = state_type.clone();
+    let source = source.clone();
+    let carried = carried.clone();
     let body =
         PackedBatch { state_type, source, epoch: *epoch, records: serde_bytes::Bytes::new(&bytes), carried };
     packet.push_long(kind::PACKED, &body, bytes.len() + 256);
@@ -152,8 +154,10 @@ type Unpacked<'a> = RecordBatch<WireRecord<Range<usize>, &'a [u8]>>;
 fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
     let PackedBatch { state_type, source, epoch, records: bytes, carried } = codec::decode(body)?;
     let (mut rest, most): (&[u8], _) = (bytes, bytes.len() / MEAN_LEN_MIN);
-    let (mut records, mut keys) = (Vec::with_capacity(most / 4), Vec::with_capacity(bytes.len()));
-    let (mut numbers, mut key) = (Numbers::default(), 0..0);
+    let mut records = Vec::with_capacity(most / 4);
+    let mut keys = Vec::with_capacity(bytes.len());
+    let mut numbers = Numbers::default();
+    let mut key = 0..0;
     while !rest.is_empty() {
         if records.len() == most {
             return Err(Malformed("more packed records than their size allows"));
@@ -170,8 +174,10 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
         keys.extend_from_within(key.start..key.start + usize::from(prefix));
         keys.extend_from_slice(take(&mut rest, key_len - u64::from(prefix))?);
         key = key.end..keys.len();
-        let (deleted, ttl_ms) = (flags & DELETED != 0, (flags & HAS_TTL != 0).then_some(ttl_ms));
-        let (key, value) = (key.clone(), take(&mut rest, value_len)?);
+        let deleted = flags & DELETED != 0;
+        let ttl_ms = (flags & HAS_TTL != 0).then_some(ttl_ms);
+        let key = key.clone();
+        let value = take(&mut rest, value_len)?;
         records.push(WireRecord { seq, key, version, timestamp_ms, deleted, ttl_ms, value, proof: &[] });
     }
     let keys = String::from_utf8(keys).map_err(|_| BAD_KEY)?;

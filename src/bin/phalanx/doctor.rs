@@ -49,7 +49,10 @@ pub(crate) fn doctor(config: &Path) -> Report {
     let listed: Vec<serde_json::Value> = faults
         .iter()
         .map(|fault| {
-            let (key, value, text, remedy) = (&fault.key, &fault.value, &fault.fault, &fault.remedy);
+            let key = &fault.key;
+            let value = &fault.value;
+            let text = &fault.fault;
+            let remedy = &fault.remedy;
             json!({ "key": key, "value": value, "fault": text, "remedy": remedy })
         })
         .chain(

@@ -226,8 +226,10 @@ impl Failure {
 
     /// Prints the failure, but gives up after `limit`, so that a full pipe cannot keep a service from exiting.
     pub(crate) fn print_within(self, limit: Duration, command: &str, json: bool) -> ExitCode {
-        let (code, (done, printed)) = (self.code, sync_channel(1));
-        let (failure, name) = (self.clone(), command.to_owned());
+        let code = self.code;
+        let (done, printed) = sync_channel(1);
+        let failure = self.clone();
+        let name = command.to_owned();
         let thread = thread::Builder::new().spawn(move || done.send(failure.print(&name, json)));
         if thread.is_err() {
             return self.print(command, json);

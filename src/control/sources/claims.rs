@@ -61,7 +61,8 @@ impl SourceSeat {
             (Ok(_), None) if self.has_turn() => (SourceState::Writing, trouble.into()),
             (Ok(_), None) => (SourceState::Standby, String::new()),
         };
-        let (cluster, now) = (self.service.cluster(), clock::monotonic());
+        let cluster = self.service.cluster();
+        let now = clock::monotonic();
         self.claimed_at = (state == SourceState::Writing).then(|| self.claimed_at.unwrap_or(now));
         let record = SourceRecord { state, why, found: answer.ok() };
         if self.shared.as_ref().is_none_or(|(shared, at)| *shared != record || at.elapsed() >= RENEW_AFTER) {

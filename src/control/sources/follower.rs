@@ -109,7 +109,8 @@ impl SourceFollower {
 
     /// Lists the new backends, and updates the others. Returns whether it wrote, or `None` if the list is full.
     fn add(&mut self, fleet: &Fleet, found: &[DeclaredBackend]) -> Result<Option<bool>, Error> {
-        let (mut writes, mut foreign) = (Vec::new(), Vec::new());
+        let mut writes = Vec::new();
+        let mut foreign = Vec::new();
         for backend in found {
             let old = fleet.backends().listing(&backend.name);
             if old.owner != self.owner && plan::is_declared(&old) {
@@ -129,7 +130,8 @@ impl SourceFollower {
 
     /// Cancels this source's drains of the backends that have returned, or were removed. Returns whether one has returned.
     fn undrain(&mut self, fleet: &Fleet, wanted: &BTreeSet<&str>, gone: &[String]) -> Result<bool, Error> {
-        let (cluster, earlier) = (self.service.cluster(), std::mem::take(&mut self.lingering));
+        let cluster = self.service.cluster();
+        let earlier = std::mem::take(&mut self.lingering);
         let mut has_returned = false;
         for (name, view) in
             fleet.drains().all().into_iter().filter(|(name, _)| gone.binary_search(name).is_err())
@@ -163,7 +165,8 @@ impl SourceFollower {
                 if since.elapsed() < self.drain_timeout {
                     continue;
                 }
-                let (backend, open) = (shown::bare(name), drain.open);
+                let backend = shown::bare(name);
+                let open = drain.open;
                 tracing::warn!(
                     backend,
                     open,

@@ -46,7 +46,8 @@ struct Issuing {
 
 impl Driver {
     pub(crate) fn serve_issuer(&self, issuer: Issuer, socket: UdpSocket) -> Result<(), Error> {
-        let (run, now) = (self.run().ok_or(Error::NotRunning)?, clock::wall_now());
+        let run = self.run().ok_or(Error::NotRunning)?;
+        let now = clock::wall_now();
         let unfit = |fault: String, remedy: &str| Error::Identity {
             what: format!("issuer {}", issuer.info().name),
             fault,
@@ -58,7 +59,8 @@ impl Driver {
         };
         // From now on the node passes the issuer's empty list to peers that require one.
         self.learn(vec![issuer.certificate().clone()]);
-        let (in_force, credentials) = (run.crypto.in_force.clone(), run.crypto.in_force.get());
+        let in_force = run.crypto.in_force.clone();
+        let credentials = run.crypto.in_force.get();
         if credentials.identity.lists().is_empty() {
             return Err(unfit("its node has no revocation list".into(), "set tls.crl"));
         }

@@ -109,7 +109,8 @@ impl Token {
     pub async fn enrol(&self, dir: impl AsRef<Path>) -> Result<Identity, Error> {
         let [ca, cert, key, crl] =
             ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.as_ref().join(name));
-        let (token, files) = (self.clone(), FilePaths { ca, cert, key, crl: Some(crl) });
+        let token = self.clone();
+        let files = FilePaths { ca, cert, key, crl: Some(crl) };
         apart(move || async move {
             if let Some(identity) = enrolled_by(&token, &files, clock::wall_now()) {
                 return Ok(identity);
@@ -139,8 +140,10 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
         let answer = Enrolment { chain, roots, lists, seeds, roles: roles.as_ref() };
         newcomer.complete(&answer, policy, clock::wall_now())
     };
-    let (made, begun) = (newcomer.store_key()?, clock::monotonic());
-    let (mut may_be_recorded, mut pause) = (false, PAUSE);
+    let made = newcomer.store_key()?;
+    let begun = clock::monotonic();
+    let mut may_be_recorded = false;
+    let mut pause = PAUSE;
     loop {
         let misses = match ask(&applicant, issuers, &request, complete).await {
             Ok(identity) => return Ok(identity),
@@ -284,7 +287,8 @@ fn failure(what: String, mut misses: Vec<(String, Miss)>, remedy_if_refused: &st
         Miss::Stranger(_) => 3,
         Miss::Unavailable(_) => 4,
     });
-    let (mut reasons, mut remedy) = (Vec::new(), None);
+    let mut reasons = Vec::new();
+    let mut remedy = None;
     for (address, miss) in misses {
         let (reason, then) = match miss {
             Miss::Unusable(error) => return error,

@@ -162,7 +162,8 @@ fn frames(file: &Bytes) -> Option<Vec<Bytes>> {
     if SipHasher13::new().hash(hashed).to_be_bytes() != *hash {
         return None;
     }
-    let (mut rest, mut frames) = (hashed.strip_prefix(MAGIC)?, Vec::new());
+    let mut rest = hashed.strip_prefix(MAGIC)?;
+    let mut frames = Vec::new();
     while rest != END {
         let (len, after) = rest.split_first_chunk()?;
         let (frame, after) = after.split_at_checked(usize::try_from(u32::from_be_bytes(*len)).ok()?)?;

@@ -65,7 +65,9 @@ impl Authority {
     /// See [`Authority::issue_granted`].
     #[must_use]
     pub fn operators(&self) -> BTreeSet<NodeId> {
-        let (mut issued, mut tokens, issuers) = (self.issued(), self.tokens(), self.issuers());
+        let mut issued = self.issued();
+        let mut tokens = self.tokens();
+        let issuers = self.issuers();
         issued.retain(|leaf| leaf.grants.is_operator() && leaf.standing == Standing::Valid);
         tokens.retain(|token| {
             let node = (!token.is_group).then_some(&token.name);

@@ -231,7 +231,8 @@ fn request(der: &[u8]) -> Result<InspectedRequest, String> {
     let (_, request) =
         X509CertificationRequest::from_der(der).map_err(|error| format!("it cannot be read ({error})"))?;
     let info = &request.certification_request_info;
-    let (mut asks_for, mut asks_for_authority) = (Vec::new(), false);
+    let mut asks_for = Vec::new();
+    let mut asks_for_authority = false;
     for extension in request.requested_extensions().into_iter().flatten() {
         match extension {
             ParsedExtension::SubjectAlternativeName(names) => {

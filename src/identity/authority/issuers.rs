@@ -174,7 +174,8 @@ impl Authority {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn write_crl_with_issuers(&self, path: impl AsRef<Path>) -> Result<(), Error> {
-        let (mut all, records) = (self.crl_pem(), self.ledger().others(ISSUERS));
+        let mut all = self.crl_pem();
+        let records = self.ledger().others(ISSUERS);
         for record in records {
             if self.describe_issuer(&record).is_some_and(|issuer| issuer.standing == Standing::Valid) {
                 let lists = pem::revocation_lists(&record.pem, "the record of an issuer")?;
@@ -196,7 +197,8 @@ impl Authority {
     /// # Examples
     /// See [`Token`].
     pub fn create_token(&self, terms: &TokenTerms) -> Result<Token, Error> {
-        let (now, mut marks) = (clock::wall_now(), terms.marks()?);
+        let now = clock::wall_now();
+        let mut marks = terms.marks()?;
         let issuers = self.issuers_for(terms)?;
         let mut since = seconds(now);
         if let Some(node) = terms.node_id() {
@@ -211,11 +213,12 @@ impl Authority {
         marks.push(("since", since.to_string()));
         let end = now.checked_add(terms.lifetime()).unwrap_or(self.current.not_after);
         let params = parameters(self.within_life(Validity::between(now - BACKDATED, end))?)?;
-        let (serial, mut subject) = (serial_of(&params), rcgen::DistinguishedName::new());
+        let serial = serial_of(&params);
+        let mut subject = rcgen::DistinguishedName::new();
         SubjectMarks::put(&mut subject, &marks);
         let name = format!("spiffe://{}/token/{serial}", self.cluster);
-        let (params, key) =
-            (of_leaf(params, &name, subject, &[ExtendedKeyUsagePurpose::ClientAuth])?, new_key()?);
+        let params = of_leaf(params, &name, subject, &[ExtendedKeyUsagePurpose::ClientAuth])?;
+        let key = new_key()?;
         let der = self.current.certify(&params, &key, terms.grants())?;
         let pins = self.roots().filter_map(|root| pin_of(&root.certificate)).collect();
         let addresses = issuers.into_iter().map(|issuer| issuer.address).collect();
@@ -308,7 +311,8 @@ impl Authority {
 
     /// Revokes an issuer or a token, and returns its serial number in normal form.
     fn revoke_other(&self, kind: &str, serial: &str, remedy: &str) -> Result<String, Error> {
-        let (wanted, records) = (ledger::serial(serial), self.ledger().others(kind));
+        let wanted = ledger::serial(serial);
+        let records = self.ledger().others(kind);
         let mut all = records.iter().filter_map(|record| x509::facts(&record.der).ok());
         let Some(facts) = all.find(|facts| Some(&facts.serial) == wanted.as_ref()) else {
             let what = format!("serial number {:?}", shown::beginning(serial, 64));

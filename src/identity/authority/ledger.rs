@@ -159,8 +159,8 @@ impl IssueLedger {
     }
 
     fn read(&mut self, kind: &'static str, path: &Path) -> Result<(), Error> {
-        let (what, pem) =
-            (named("issued certificate", path), file::read(path, "issued certificate", PEM_LEN_MAX)?);
+        let what = named("issued certificate", path);
+        let pem = file::read(path, "issued certificate", PEM_LEN_MAX)?;
         let der = pem::certificates(&pem, &what)?.swap_remove(0);
         let added = match kind {
             DIR => Leaf::read(der).map(|leaf| self.add(leaf)),

@@ -340,7 +340,8 @@ impl Authority {
 
     /// Caps `validity` at the expiry of the issuing root.
     fn within_life(&self, validity: Validity) -> Result<Validity, Error> {
-        let (now, end) = (clock::wall_now(), self.current.not_after);
+        let now = clock::wall_now();
+        let end = self.current.not_after;
         if validity.not_after <= end {
             return Ok(validity);
         }

@@ -89,7 +89,8 @@ fn unit(word: &str) -> Vec<u8> {
 
 /// The elements of a sequence, each with its header.
 fn elements(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
-    let (mut rest, mut elements) = (Any::from_der(sequence).ok()?.1.data, Vec::new());
+    let mut rest = Any::from_der(sequence).ok()?.1.data;
+    let mut elements = Vec::new();
     while !rest.is_empty() {
         let (after, _) = Any::from_der(rest).ok()?;
         elements.push(rest[..rest.len() - after.len()].into());

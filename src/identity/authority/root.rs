@@ -81,7 +81,8 @@ impl Root {
             .map_err(|text| fault("the authority's certificate", text, "make a new authority"))?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the authority"))?;
         let revocations = Mutex::new(revocations(&NamedSigner { issuer: &issuer, name: &facts.subject })?);
-        let (not_after, subject) = (facts.not_after, facts.subject);
+        let not_after = facts.not_after;
+        let subject = facts.subject;
         Ok(Self { certificate, not_after, subject, issuer, revocations })
     }
 
@@ -104,10 +105,8 @@ impl Root {
             let remedy = "sign it again with pathlen:1 by the program that made it, or move to a new root: phalanx ca rotate begin";
             fault("the authority's certificate", text, remedy)
         };
-        let (old, facts) = (
-            x509::parse(&self.certificate).map_err(foreign)?,
-            x509::facts(&self.certificate).map_err(foreign)?,
-        );
+        let old = x509::parse(&self.certificate).map_err(foreign)?;
+        let facts = x509::facts(&self.certificate).map_err(foreign)?;
         // Key identifiers, key usage, alternative names and basic constraints.
         let is_kept =
             |oid: &str| matches!(oid, "2.5.29.14" | "2.5.29.35" | "2.5.29.15" | "2.5.29.17" | "2.5.29.19");
@@ -255,7 +254,8 @@ impl Revocations {
 fn copy_of(name: &X509Name<'_>) -> Option<DistinguishedName> {
     let mut copy = DistinguishedName::new();
     for attribute in name.iter_attributes() {
-        let (kind, text) = (attribute.attr_type().iter()?.collect::<Vec<_>>(), attribute.as_str().ok()?);
+        let kind = attribute.attr_type().iter()?.collect::<Vec<_>>();
+        let text = attribute.as_str().ok()?;
         let value = match attribute.attr_value().tag() {
             Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
             Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),

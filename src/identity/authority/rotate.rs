@@ -144,7 +144,8 @@ impl Shown {
             |source| Error::file("read", dir, source, "let the user this process runs as read it");
         for entry in fs::read_dir(dir).map_err(unreadable)? {
             let entry = entry.map_err(unreadable)?;
-            let (path, kind) = (entry.path(), entry.file_type().map_err(unreadable)?);
+            let path = entry.path();
+            let kind = entry.file_type().map_err(unreadable)?;
             let is_pem = path.extension().is_some_and(|end| end == "pem" || end == "crt");
             if kind.is_dir() && depth > 0 {
                 self.add_directory(&path, depth - 1)?;
@@ -226,7 +227,8 @@ impl Authority {
     pub fn rotation(&self, shown: &Shown) -> Option<Rotation> {
         let old = self.previous.as_ref()?;
         let now = clock::wall_now();
-        let (mut seen_old, mut seen_new) = (Vec::new(), Vec::new());
+        let mut seen_old = Vec::new();
+        let mut seen_new = Vec::new();
         for certificate in &shown.0 {
             let Ok(leaf) = Leaf::read(certificate.clone()) else { continue };
             // These come from outside, so check the signature and not only the issuer's name.

@@ -47,8 +47,10 @@ impl Authority {
     pub fn load(dir: impl AsRef<Path>) -> Result<Self, Error> {
         let dir = dir.as_ref();
         format::check(dir)?;
-        let (ca, list) = (dir.join(CA), dir.join(LISTS));
-        let (ca_name, list_name) = (named("CA file", &ca), named("revocation list", &list));
+        let ca = dir.join(CA);
+        let list = dir.join(LISTS);
+        let ca_name = named("CA file", &ca);
+        let list_name = named("revocation list", &list);
         let certificates = roots(&file::read(&ca, "CA file", PEM_LEN_MAX)?, &ca_name)?;
         if certificates.len() > 2 {
             let text = format!("it holds {} certificates", certificates.len());
@@ -102,8 +104,10 @@ impl Authority {
         format::mark(dir)?;
         // A certificate is on record before anybody can have it.
         ledger.write_to(dir)?;
-        let (ca, lists) = (self.ca_pem(), self.crl_pem());
-        let (issuing, old) = (self.current.key_pem(), self.previous.as_ref().map(Root::key_pem));
+        let ca = self.ca_pem();
+        let lists = self.crl_pem();
+        let issuing = self.current.key_pem();
+        let old = self.previous.as_ref().map(Root::key_pem);
         let draft = |name, bytes, secret| Draft { name, bytes, secret };
         let ca = draft(CA, ca, false);
         let lists = draft(LISTS, lists, false);

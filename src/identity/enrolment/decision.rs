@@ -74,7 +74,8 @@ impl Issuer {
     /// Checks that the node's peers would accept this issuer's certificates.
     pub(crate) fn check_usable(&self, trust: &Trust, now: SystemTime) -> Result<(), String> {
         let key = new_key().map_err(|error| error.to_string())?;
-        let (cluster, node) = (self.info().cluster.clone(), NodeId::random());
+        let cluster = self.info().cluster.clone();
+        let node = NodeId::random();
         let enrolled = Enrolled { node: node.as_str(), token: "0", since: seconds(now) };
         let name = SpiffeName { cluster, zone: None, node: Some(node.clone()) };
         if self.info().not_after < now {

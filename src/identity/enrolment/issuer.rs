@@ -187,8 +187,10 @@ impl Issuer {
     /// [`Error::File`] if one cannot be read; [`Error::Identity`] if one is invalid, they do not match, or others may read
     /// the key.
     pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
-        let (cert, key) = (cert.as_ref(), key.as_ref());
-        let (what, key_name) = (named("issuer", cert), named("issuer's key", key));
+        let cert = cert.as_ref();
+        let key = key.as_ref();
+        let what = named("issuer", cert);
+        let key_name = named("issuer's key", key);
         let certificate = pem::certificates(&file::read(cert, "issuer", PEM_LEN_MAX)?, &what)?.swap_remove(0);
         let secret = pem::private_key(&file::read_secret(key, "issuer's key", PEM_LEN_MAX)?, &key_name)?;
         Self::new(certificate, key_pair(&secret, &key_name)?, &what)
@@ -261,8 +263,8 @@ impl Issuer {
                 "use the ca.pem that was written with it",
             )
         })?;
-        let (params, key) =
-            (parameters(Validity::between(self.facts.not_before, self.facts.not_after))?, new_key()?);
+        let params = parameters(Validity::between(self.facts.not_before, self.facts.not_after))?;
+        let key = new_key()?;
         let uri = format!("spiffe://{cluster}/issuer/{name}");
         let params = of_leaf(params, &uri, DistinguishedName::new(), &[ExtendedKeyUsagePurpose::ServerAuth])?;
         let mut chain = self.sign(&params, &key, &Grants::default())?;

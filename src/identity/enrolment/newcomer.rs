@@ -158,8 +158,8 @@ impl Newcomer {
     }
 
     pub(crate) fn applicant(&self) -> Applicant {
-        let (cluster, roots) =
-            (self.token.info().cluster.clone(), ExpectedRoots::Pinned(self.token.pins.clone()));
+        let cluster = self.token.info().cluster.clone();
+        let roots = ExpectedRoots::Pinned(self.token.pins.clone());
         Applicant { certified: self.token.certified(), cluster, roots }
     }
 
@@ -237,8 +237,8 @@ impl Newcomer {
         roots: Vec<CertificateDer<'static>>,
         chain: Vec<CertificateDer<'static>>,
     ) -> Result<Identity, Error> {
-        let (labels, info) =
-            (Labels { cert: "the issuer's answer".into(), ..Labels::of_texts() }, self.token.info());
+        let labels = Labels { cert: "the issuer's answer".into(), ..Labels::of_texts() };
+        let info = self.token.info();
         let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
         if chain.is_empty() || roots.is_empty() {
             return Err(wrong("it lacks the certificate or the token's root"));
@@ -294,7 +294,8 @@ fn check_replaceable(
     cert: &Path,
     now: SystemTime,
 ) -> Result<(), Error> {
-    let (node, info) = (SpiffeName::from_certificate(der).ok().and_then(|name| name.node), token.info());
+    let node = SpiffeName::from_certificate(der).ok().and_then(|name| name.node);
+    let info = token.info();
     if facts.not_after < now || !info.is_group && node.as_ref() == Some(&info.name) {
         return Ok(());
     }

@@ -259,7 +259,8 @@ impl TokenInfo {
 
     /// Reads the terms of a certificate, without verifying it.
     pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
-        let (facts, uri) = (x509::facts(der)?, x509::only_uri(der)?);
+        let facts = x509::facts(der)?;
+        let uri = x509::only_uri(der)?;
         let read = || {
             let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
             let mark = |name| facts.marks.get(name);
@@ -440,8 +441,9 @@ fn payload_of(bytes: &[u8]) -> Result<&str, (&'static str, &'static str)> {
     }
     let (line, more) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let mut parts = line.splitn(3, '.');
-    let (version, payload, sum) =
-        (parts.next(), parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    let version = parts.next();
+    let payload = parts.next().unwrap_or_default();
+    let sum = parts.next().unwrap_or_default();
     match version {
         _ if sum.len() < CHECKSUM_LEN && more.is_empty() => again("it is cut short"),
         _ if sum.len() < CHECKSUM_LEN => {

@@ -41,7 +41,8 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
     if boundaries.peek().is_none() {
         return Ok(Vec::new()); // no PEM at all
     }
-    let (mut found, mut looked_at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut looked_at = 0;
     while let Some(begin) = boundaries.next() {
         let line = lines.of(begin.start);
         let is_left_out = is_commented(text, begin.start);
@@ -121,7 +122,8 @@ enum Form {
 
 /// Finds all boundaries, at any position in a line.
 fn boundaries(text: &[u8], is_known: fn(&str) -> bool) -> Vec<Boundary> {
-    let (mut found, mut at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut at = 0;
     while let Some(next) = text[at..].iter().position(|byte| matches!(byte, b'-' | 0xe2)) {
         let start = at + next;
         let (count, len) = dashes(&text[start..], usize::MAX);
@@ -168,7 +170,8 @@ fn boundary(text: &[u8], start: usize, len: usize) -> Option<Boundary> {
 
 /// Counts up to `max` leading dashes, and their bytes.
 fn dashes(text: &[u8], max: usize) -> (usize, usize) {
-    let (mut count, mut len) = (0, 0);
+    let mut count = 0;
+    let mut len = 0;
     while count < max {
         len += match &text[len..] {
             [b'-', ..] => 1,
@@ -192,7 +195,8 @@ fn is_commented(text: &[u8], at: usize) -> bool {
 fn contents(body: &[u8]) -> Result<(Zeroizing<Vec<u8>>, bool), usize> {
     // Allocated at once: a growing buffer would leave copies of a secret behind.
     let mut base64 = Zeroizing::new(Vec::with_capacity(body.len()));
-    let (mut at, mut is_encrypted) = (0, false);
+    let mut at = 0;
+    let mut is_encrypted = false;
     while at < body.len() {
         let rest = &body[at..];
         let line = &rest[..rest.iter().position(|byte| is_line_end(*byte)).map_or(rest.len(), |end| end + 1)];

@@ -87,7 +87,8 @@ impl Backends {
 
     /// Performs validated writes in their order, in one step of the core. A refusal hits the first write, or none.
     pub(crate) fn write_all(&self, writes: &[EntryWrite]) -> Result<(), Error> {
-        let (driver, of) = (self.0.driver().ok_or(Error::NotRunning)?, StateType::shared(TYPE));
+        let driver = self.0.driver().ok_or(Error::NotRunning)?;
+        let of = StateType::shared(TYPE);
         let _paused = self.0.pause_feeder();
         let pasts: Vec<_> = self.0.look(|list| writes.iter().map(|write| list.past(&write.name)).collect());
         // A tombstone is never urgent, so urgent records would overtake it on their way to the peers.

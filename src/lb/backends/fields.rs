@@ -145,7 +145,8 @@ impl EntryPast {
 
     /// Merges the record that has won. Returns whether it must be written again.
     fn merge(&mut self, record: &SyncableState, is_own: bool) -> Result<bool, Error> {
-        let (known, mut new) = (&self.merged, Stamped::whole(record.value.decode()?, record.version));
+        let known = &self.merged;
+        let mut new = Stamped::whole(record.value.decode()?, record.version);
         let mut needs_repair = false;
         match record.value.decode() {
             Ok(Bookkeeping {
@@ -221,7 +222,8 @@ impl EntryPast {
 
     /// Adds the fields that earlier releases drop.
     fn with_unknown_fields(&self, written: &Listing) -> Listing {
-        let (known, mut new) = (&self.merged.listing, written.clone());
+        let known = &self.merged.listing;
+        let mut new = written.clone();
         EntryField::Owner.copy(known, &mut new);
         if new.entry.labels.is_empty() {
             EntryField::Labels.copy(known, &mut new);
@@ -239,7 +241,9 @@ impl EntryPast {
 
     /// Adds the edits that the writer of an entry without versions has not known, or has left as they are.
     fn keep_unknown_edits(&self, new: &mut Stamped) {
-        let (known, written, unset) = (&self.merged, new.base, Listing::default());
+        let known = &self.merged;
+        let written = new.base;
+        let unset = Listing::default();
         let changed = known.listing.differences(&new.listing);
         // Earlier releases drop `below_floor` unasked.
         let is_one_command = changed.iter().filter(|field| **field != EntryField::BelowFloor).count() == 1;

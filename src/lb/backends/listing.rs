@@ -131,7 +131,8 @@ impl EntryField {
     }
 
     pub(crate) fn copy(self, source: &Listing, target: &mut Listing) {
-        let (from, to) = (&source.entry, &mut target.entry);
+        let from = &source.entry;
+        let to = &mut target.entry;
         match self {
             Self::Address => to.address.clone_from(&from.address),
             Self::Weight => to.weight = from.weight,
@@ -152,7 +153,8 @@ impl EntryField {
     }
 
     pub(super) fn differs(self, first: &Listing, second: &Listing) -> bool {
-        let (one, other) = (&first.entry, &second.entry);
+        let one = &first.entry;
+        let other = &second.entry;
         match self {
             Self::Address => one.address != other.address,
             Self::Weight => one.weight != other.weight,

@@ -268,7 +268,8 @@ impl Claim {
     pub(crate) fn to_value(&self) -> Result<Value, Error> {
         let flow = &self.flow;
         let nat = flow.nat.map(|nat| if nat.is_ipv4() { NAT_V4 } else { NAT_V6 });
-        let (created, last_seen) = (seconds(flow.created), seconds(flow.last_seen));
+        let created = seconds(flow.created);
+        let last_seen = seconds(flow.last_seen);
         let mut bytes = Vec::with_capacity(32);
         bytes.push(if self.closed { CLOSED } else { 0 } | nat.unwrap_or(0));
         put_number(&mut bytes, self.generation.into());
@@ -296,7 +297,8 @@ impl Claim {
         let generation = u32::try_from(take_number(&mut bytes)?).ok()?;
         let created = take_number(&mut bytes)?;
         let last_seen = created.checked_add(take_number(&mut bytes)?)?;
-        let (packets, of_bytes) = (take_number(&mut bytes)?, take_number(&mut bytes)?);
+        let packets = take_number(&mut bytes)?;
+        let of_bytes = take_number(&mut bytes)?;
         let nat = match flags & (NAT_V4 | NAT_V6) {
             0 => None,
             NAT_V4 => Some(address(bytes.split_off(..6)?)?),
@@ -307,7 +309,8 @@ impl Claim {
             return None;
         }
         let time = |seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds));
-        let (created, last_seen) = (time(created)?, time(last_seen)?);
+        let created = time(created)?;
+        let last_seen = time(last_seen)?;
         let flow = Flow { nat, created, last_seen, packets, bytes: of_bytes, extra: bytes.to_vec() };
         Some(Self { generation, closed: flags & CLOSED != 0, flow })
     }

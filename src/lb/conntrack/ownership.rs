@@ -334,7 +334,8 @@ impl Flows {
         let min_age = self.rules.min_age.min(self.rules.ttl);
         // A pending removal means that the store still has a record.
         let withdrawn = self.withdrawn.remove(&key);
-        let (mut is_new, reading) = (false, self.reading);
+        let mut is_new = false;
+        let reading = self.reading;
         self.change(&key, changes, |entry| {
             entry.forget(&me);
             entry.claims.push(NodeClaim { node: me, claim, reading, expired: None });
@@ -529,7 +530,8 @@ impl Flows {
         }
         let claim = claim.succeeding();
         let since = *entry.orphaned.get_or_insert(now);
-        let (me, bytes) = (&self.live.me, key.to_bytes());
+        let me = &self.live.me;
+        let bytes = key.to_bytes();
         let turn = u32::try_from(self.live.turn_of(me, &bytes)).unwrap_or(u32::MAX);
         let before =
             self.successors.iter().filter(|(successor, _)| rank(successor, &bytes) > rank(me, &bytes));
@@ -766,7 +768,8 @@ impl TableLogic for Flows {
     }
 
     fn take_writes(&mut self, now: Moment) -> Vec<TableWrite> {
-        let (me, ttl) = (self.live.me.clone(), self.rules.ttl);
+        let me = self.live.me.clone();
+        let ttl = self.rules.ttl;
         let mut writes = Vec::new();
         for (_, key) in std::iter::from_fn(|| self.work.pop(FlowTask::TableWrite, now)).take(PAGE) {
             let entry = self.entries.get_mut(&key);

@@ -346,7 +346,8 @@ impl Counters {
 
     /// Combines a counter's parts, with this node's window in place of the part that it shared last.
     fn fold(&self, name: &str, combine: fn(u64, u64) -> u64) -> u64 {
-        let (views, me) = (self.0.table.views(), self.0.table.node());
+        let views = self.0.table.views();
+        let me = self.0.table.node();
         let own = self.0.windows.part(name).map(|part| part.value);
         views.look(name, |view| {
             let parts = view.into_iter().flat_map(|view| &view.parts);

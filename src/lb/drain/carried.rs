@@ -107,7 +107,8 @@ impl Locals {
         let mut balancers = write(&self.balancers);
         let Some(balancer) = balancers.get_mut(name) else { return false };
         let is_news = !balancer.is_silent || balancer.fault.as_ref() != Some(&fault);
-        (balancer.is_silent, balancer.fault) = (true, Some(fault));
+        balancer.is_silent = true;
+        balancer.fault = Some(fault);
         is_news
     }
 

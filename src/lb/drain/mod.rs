@@ -281,7 +281,8 @@ impl Drains {
     pub fn attach_with(cluster: &Cluster, rules: DrainRules) -> Result<Self, Error> {
         check::period("the absence", rules.absence)?;
         let logic = Drained::new(cluster.node_id(), rules.absence).doubting_leavers(rules.doubts_leavers);
-        let (asked, locals) = (logic.asked(), logic.locals());
+        let asked = logic.asked();
+        let locals = logic.locals();
         Ok(Self(Arc::new(Inner { table: AttachedTable::attach(cluster, logic)?, asked, locals })))
     }
 

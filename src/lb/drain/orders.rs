@@ -595,7 +595,8 @@ impl TableLogic for Drained {
     }
 
     fn end_reading(&mut self, _: Moment, changes: &mut Changes<DrainView>) {
-        let (touched, reading) = (self.progress.end_reading().into_iter().collect(), self.reading);
+        let touched = self.progress.end_reading().into_iter().collect();
+        let reading = self.reading;
         self.end_orders(|stored| stored.reading != reading, touched, changes);
     }
 

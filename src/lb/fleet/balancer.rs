@@ -39,7 +39,8 @@ impl Balancer {
     /// Reports the balancer's current load on all its backends, replacing the previous report.
     pub fn report(&self, carried: BTreeMap<String, Carried>) {
         let is_news = self.fleet.drains.locals().update(&self.name, |balancer| {
-            (balancer.carried, balancer.is_silent) = (carried, false);
+            balancer.carried = carried;
+            balancer.is_silent = false;
         });
         if is_news {
             self.fleet.drains.note_locals(None);

@@ -148,7 +148,8 @@ impl Fleet {
         let asking = async move {
             let mut asking = JoinSet::new();
             for (node, limit) in nodes {
-                let (driver, question) = (Arc::clone(&asked), question.clone());
+                let driver = Arc::clone(&asked);
+                let question = question.clone();
                 asking.spawn(async move {
                     // Every order would otherwise wait the whole limit for an answer that cannot come.
                     let answer = match driver.read(|protocol| protocol.node(&node)?.reached_through).flatten()

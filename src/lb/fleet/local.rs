@@ -153,7 +153,8 @@ impl Fleet {
     /// Lets a backend leave its pool at all nodes, even below their floor.
     pub(crate) fn waive_floor(&self, name: &str) -> Result<(), Error> {
         let driver = self.0.steering.driver().ok_or(Error::NotRunning)?;
-        let (value, options) = (Value::encode(&true)?, Options { ttl: Some(WAIVER_LASTS), urgent: true });
+        let value = Value::encode(&true)?;
+        let options = Options { ttl: Some(WAIVER_LASTS), urgent: true };
         let write =
             |core: &mut Core, now| core.broadcast(&StateType::shared(WAIVER), name, value, options, now);
         driver.command(write).ok_or(Error::NotRunning)??;
@@ -168,8 +169,8 @@ impl Fleet {
         let allowed: Vec<_> =
             resolved.iter().copied().filter(|at| network::allows(networks, at.ip())).collect();
         if !networks.is_empty() {
-            let (name, outside) =
-                (Arc::from(name.as_ref()), resolved.first().copied().filter(|_| allowed.is_empty()));
+            let name = Arc::from(name.as_ref());
+            let outside = resolved.first().copied().filter(|_| allowed.is_empty());
             self.0
                 .steering
                 .act(|steering, now, changes| steering.learn(&name, Fact::Resolved(outside), now, changes));

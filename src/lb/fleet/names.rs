@@ -135,7 +135,8 @@ impl Names {
         let (found, lookups) = (Vec::from_iter(found), &mut lock(&self.known).lookups);
         let Some(lookup) = lookups.get_mut(&text) else { return };
         if !lookup.has_ended || (!found.is_empty() && found != lookup.found) {
-            (lookup.found, lookup.has_ended) = (found, true);
+            lookup.found = found;
+            lookup.has_ended = true;
             self.ended.send_replace(());
         }
     }

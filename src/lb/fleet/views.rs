@@ -410,7 +410,8 @@ impl FleetViews {
         steered: &Steered,
         marks: Option<Marks>,
     ) -> (BackendState, String, Option<SystemTime>) {
-        let (since, held) = (marks.map(|marks| marks.since), view.held.as_ref().map(|held| held.why.clone()));
+        let since = marks.map(|marks| marks.since);
+        let held = view.held.as_ref().map(|held| held.why.clone());
         if steered.is_disabled {
             return (BackendState::Disabled, view.entry.off().unwrap_or_default().into(), since);
         }

@@ -82,7 +82,8 @@ impl HealthLogic {
 
     /// The nodes that should check a target if they have it: the first ones of each zone, or of the whole cluster.
     pub(super) fn checkers(&self, target: &str) -> BTreeSet<NodeId> {
-        let (live, rules) = (&self.observations.live, &self.observations.rules.rules);
+        let live = &self.observations.live;
+        let rules = &self.observations.rules.rules;
         let zones: BTreeSet<_> = live.nodes.values().map(|peer| peer.zone.as_deref()).collect();
         let first = |zone| chosen(self.candidates(zone), target.as_bytes(), rules.checkers);
         zones.into_iter().flat_map(first).cloned().collect()
@@ -117,7 +118,8 @@ impl HealthLogic {
         changes: &mut Changes<HealthView>,
     ) {
         if let Some(duty) = self.duties.get_mut(target) {
-            (duty.is_notified, duty.is_rechecking) = (true, false);
+            duty.is_notified = true;
+            duty.is_rechecking = false;
         }
         if let Some((_, checked)) = &mut self.stopped {
             checked.insert(target.into());
@@ -156,7 +158,8 @@ impl HealthLogic {
 
     /// Whether a report needs to be written.
     fn is_news(&self, target: &str, found: &Health) -> bool {
-        let (live, rule) = (&self.observations.live, &self.observations.rules.rules.rule);
+        let live = &self.observations.live;
+        let rule = &self.observations.rules.rules.rule;
         let is_said = |own: &&Register<Health>| live.get(&live.me).is_some_and(|me| is_present(own, me));
         let Some(own) = self.observations.registers.own(target).filter(is_said) else { return true };
         // A custom rule may use the streak counters.
@@ -184,7 +187,8 @@ impl HealthLogic {
     /// Whether another node may be about to replace a checker that has just gone. Until then this node's failing check
     /// must not overrule that checker: the fault may be in this node's own route.
     fn awaits_successor(&self, target: &str) -> bool {
-        let (live, reports) = (&self.observations.live, self.observations.registers.get(target));
+        let live = &self.observations.live;
+        let reports = self.observations.registers.get(target);
         let has_reported = |node: &NodeId| {
             let report = reports.and_then(|reports| reports.get(node));
             report.zip(live.get(node)).is_some_and(|(report, peer)| is_present(report, peer))
@@ -234,7 +238,8 @@ impl HealthLogic {
 
     /// This node's report, if it is outdated or the later report of an absent node contradicts it.
     fn in_question(&self, target: &str) -> Option<&Health> {
-        let (live, reports) = (&self.observations.live, self.observations.registers.get(target)?);
+        let live = &self.observations.live;
+        let reports = self.observations.registers.get(target)?;
         let own = reports.get(&live.me)?;
         let contradicts = |(node, report): (&NodeId, &Register<Health>)| {
             report.version >= own.version
@@ -265,7 +270,8 @@ impl HealthLogic {
         }
         let live: &Live = &self.observations.live;
         let rules = &self.observations.rules.rules;
-        let (zone, count) = (live.my_zone(), rules.checkers);
+        let zone = live.my_zone();
+        let count = rules.checkers;
         let own = self.observations.registers.own(target);
         let me = rank(&live.me, target.as_bytes());
         let stands_before = |node: &NodeId| *node != live.me && rank(node, target.as_bytes()) > me;
@@ -276,7 +282,8 @@ impl HealthLogic {
                 };
                 *node != live.me && is_known(report) && live.get(node).is_some_and(is_near)
             });
-        let (mut reporters, mut before) = (0, 0);
+        let mut reporters = 0;
+        let mut before = 0;
         for (node, report) in others {
             reporters += 1;
             before += usize::from(stands_before(node) && own.is_none_or(|own| takes_over(report, own)));
@@ -408,7 +415,8 @@ impl TableLogic for HealthLogic {
             self.observations.withdraw_earlier_epochs(changes);
         }
         self.outdated = self.duties.keys().cloned().collect();
-        (self.outdated_since, self.succession_until) = (now, Some(now + 2 * PATIENCE));
+        self.outdated_since = now;
+        self.succession_until = Some(now + 2 * PATIENCE);
         self.process_page(now, changes);
     }
 

@@ -33,7 +33,8 @@ impl Judge {
 
     /// Whether the share of unhealthy targets exceeds the panic threshold.
     pub(in crate::lb) fn fails_open(&self) -> bool {
-        let (unhealthy, targets) = (self.unhealthy.load(SeqCst), self.targets.load(SeqCst));
+        let unhealthy = self.unhealthy.load(SeqCst);
+        let targets = self.targets.load(SeqCst);
         // Whole numbers on both sides that a float holds exactly: the same at every node.
         #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 targets")]
         let share = unhealthy as f64 / targets.max(1) as f64;
@@ -47,7 +48,8 @@ impl Judge {
         if view.verdict != HealthStatus::Unhealthy || !self.fails_open() {
             return view;
         }
-        let (unhealthy, targets) = (self.unhealthy.load(SeqCst), self.targets.load(SeqCst));
+        let unhealthy = self.unhealthy.load(SeqCst);
+        let targets = self.targets.load(SeqCst);
         let reason = format!(
             "{unhealthy} of {targets} targets are unhealthy, more than the share of {}: the checks are doubted; {}",
             self.rules.unhealthy_max, view.reason
@@ -159,7 +161,9 @@ impl ViewRule for Judge {
         live: &Live,
         lines: &mut DeferredLogs<'_>,
     ) -> Option<HealthView> {
-        let (mut present, mut back, mut past) = (Vec::new(), Vec::new(), Vec::new());
+        let mut present = Vec::new();
+        let mut back = Vec::new();
+        let mut past = Vec::new();
         for (node, register) in said {
             let Some(peer) = live.get(node) else { continue };
             let opinion = |is_past| Opinion {

@@ -64,7 +64,8 @@ pub struct LimitUsage {
 
 /// Asks a bucket's keeper for its state, and has it refill the bucket afterwards if `resets`.
 pub(super) async fn inspect(cluster: &Cluster, charge: &Charge, resets: bool) -> Result<LimitUsage, Error> {
-    let (driver, name) = (cluster.driver(), charge.name());
+    let driver = cluster.driver();
+    let name = charge.name();
     let mut registry = SeatRegistry::default();
     registry.read(driver);
     if registry.has_old_seats() {
@@ -77,7 +78,8 @@ pub(super) async fn inspect(cluster: &Cluster, charge: &Charge, resets: bool) ->
     let used = TokenReply::decode_all(&answer).and_then(|replies| replies.first().map(TokenReply::used));
     let used = used.ok_or(Error::NoKeeper { reason: "its answer is malformed; see that node's log" })?;
     let terms = BucketTerms::of(charge.rate.0);
-    let (remaining, debt) = (whole(terms.size - used), whole((used - terms.size).round()));
+    let remaining = whole(terms.size - used);
+    let debt = whole((used - terms.size).round());
     let lacking = whole(terms.size).saturating_sub(remaining).saturating_add(debt);
     Ok(LimitUsage { used: lacking, remaining, full_in: terms.time_to_gain(used), keeper })
 }

@@ -142,7 +142,8 @@ impl Limits {
     /// # Panics
     /// Outside a tokio runtime with timers.
     pub async fn check_all(&self, charges: &[Charge], wait: Duration) -> Vec<Decision> {
-        let (state, now) = (self.state(), self.state().now());
+        let state = self.state();
+        let now = self.state().now();
         let preview = |charge: &Charge| state.store.preview(&charge.name(), charge.cost, now);
         let mut decisions: Vec<_> = charges.iter().map(preview).collect();
         if !decisions.iter().all(Decision::is_allowed) {
@@ -185,7 +186,8 @@ impl Limits {
     /// Puts back the tokens of a request that was allowed but not served.
     #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
     pub fn refund(&self, key: impl AsRef<str>, rate: Rate, cost: u64) {
-        let (state, key) = (self.state(), key.as_ref());
+        let state = self.state();
+        let key = key.as_ref();
         state.store.draw(&BucketName::new(key, rate.0, false), -(cost as f64), state.now());
         if self.needs_escrow(rate.0, Duration::ZERO) {
             state.escrow.refund(self.fingerprint(key, rate.0), rate.0, cost, state.now());
@@ -278,7 +280,8 @@ impl Limits {
         if self.needs_escrow(limit, Duration::ZERO) {
             return self.check_by_escrow(key, limit, keeps_use, cost);
         }
-        let (state, name) = (self.state(), BucketName::new(key, limit, keeps_use));
+        let state = self.state();
+        let name = BucketName::new(key, limit, keeps_use);
         state.store.decide(key, &name, cost, state.clock.seconds())
     }
 
@@ -329,7 +332,8 @@ impl Limits {
     }
 
     fn denial_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
-        let (store, now) = (&self.state().store, self.state().now());
+        let store = &self.state().store;
+        let now = self.state().now();
         let denial = Some(store.preview(name, cost, now)).filter(|decision| !decision.is_allowed())?;
         Some(store.count(key, name, cost, denial, now))
     }
@@ -340,7 +344,8 @@ impl Limits {
         if !decision.is_allowed() {
             return decision;
         }
-        let (store, now) = (&self.state().store, self.state().now());
+        let store = &self.state().store;
+        let now = self.state().now();
         store.draw(name, cost as f64, now);
         store.preview(name, 0, now)
     }
@@ -353,7 +358,8 @@ impl Limits {
 
     async fn decide_within(&self, key: &str, limit: Allowance, cost: u64, wait: Duration) -> Decision {
         let state = self.state();
-        let (mut progress, begun) = (state.progress.notified(), state.now());
+        let mut progress = state.progress.notified();
+        let begun = state.now();
         if let Some(decision) = state.escrow.request(&shortened(key), limit, cost, !wait.is_zero(), begun) {
             return decision;
         }

@@ -188,7 +188,9 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
     let mut words = text.split_whitespace();
     let (count, period) = words.next().and_then(|word| word.split_once('/')).ok_or("it has no period")?;
     let count = count.parse().map_err(|_| "the count is not a whole number")?;
-    let (period, mut burst, mut mode) = (parse_period(period)?, None, None);
+    let period = parse_period(period)?;
+    let mut burst = None;
+    let mut mode = None;
     while let Some(word) = words.next() {
         match word {
             "burst" if burst.is_none() => {

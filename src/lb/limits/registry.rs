@@ -89,7 +89,9 @@ impl SeatRegistry {
     pub(super) fn read(&mut self, driver: &Driver) -> &Roster {
         let me = driver.node_id();
         if driver.read(|core| self.read_from(core, &me)).is_none() {
-            (self.own, self.due, self.roster.is_synced) = (None, None, !driver.config().enabled);
+            self.own = None;
+            self.due = None;
+            self.roster.is_synced = !driver.config().enabled;
         }
         &self.roster
     }
@@ -115,7 +117,8 @@ impl SeatRegistry {
     }
 
     fn read_from(&mut self, core: &Core, me: &NodeId) {
-        let (mut records, mut page) = (BTreeMap::new(), Some(0));
+        let mut records = BTreeMap::new();
+        let mut page = Some(0);
         while let Some((stored, next)) = page.map(|first| core.states_from(&seat_type(), first)) {
             let seats = stored.into_iter().filter(|record| record.key == KEY);
             records.extend(
@@ -126,7 +129,8 @@ impl SeatRegistry {
         self.roster = Roster { is_synced: core.is_synced(), ..Roster::default() };
         self.nodes.clear();
         (self.candidates, self.has_old_seats, self.is_remote) = Default::default();
-        let (balancers, mut silent) = (core.presences(has_tables), Vec::new());
+        let balancers = core.presences(has_tables);
+        let mut silent = Vec::new();
         for (node, member) in core.presences(|_| true) {
             let record = records.remove(&node).filter(|record| record.epoch >= member.epoch);
             let is_live = member.status == NodeStatus::Alive
@@ -154,7 +158,8 @@ impl SeatRegistry {
 
     /// Reserves the place of each silent node, until the fleet is again as large as that node last saw it.
     fn note_silent(&mut self, silent: Vec<(Record, Option<Candidate>)>) {
-        let (before, nodes) = (std::mem::take(&mut self.replaced), self.roster.live.len() + 1);
+        let before = std::mem::take(&mut self.replaced);
+        let nodes = self.roster.live.len() + 1;
         for (record, candidate) in silent {
             let is_replaced =
                 before.contains(&record.run()) || record.candidacy.is_some_and(|of| of.nodes <= nodes);

@@ -87,7 +87,8 @@ impl LimitService {
         let clock = LimitClock::new(core_clock::paused());
         driver.attach(&[seat_type()])?;
         let read = |channel| driver.read_channel(channel).inspect_err(|_| driver.detach(&[seat_type()]));
-        let (inbox, wake) = ([read(CHANNEL)?, read(message::CHANNEL)?], Arc::new(Notify::new()));
+        let inbox = [read(CHANNEL)?, read(message::CHANNEL)?];
+        let wake = Arc::new(Notify::new());
         let waker = || {
             let wake = Arc::clone(&wake);
             Box::new(move || wake.notify_one())
@@ -282,7 +283,8 @@ impl Worker {
     }
 
     fn read_seats(&mut self, driver: &Driver) {
-        let (roster, now) = (self.registry.read(driver), self.state.now());
+        let roster = self.registry.read(driver);
+        let now = self.state.now();
         self.has_news = false;
         self.next_reading = now + READING_PAUSE * u32::try_from(roster.members).unwrap_or(u32::MAX);
         self.broker.set_division(&self.seating.update(roster, now), now);
@@ -306,8 +308,9 @@ impl Worker {
 
     /// Gives the keeper protocol the candidates, with this node as it is and not as its record shows it.
     fn update_candidates(&mut self, driver: &Driver, now: Moment) {
-        let (mut candidates, node, config) =
-            (self.registry.candidates().clone(), driver.node_id(), driver.config());
+        let mut candidates = self.registry.candidates().clone();
+        let node = driver.node_id();
+        let config = driver.config();
         let me = if config.enabled { self.run_id() } else { Some(0) };
         let candidacy = self.registry.candidacy(self.is_seeded());
         candidates.is_complete = self.seating.knows_all_seats();

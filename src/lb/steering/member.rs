@@ -54,7 +54,8 @@ impl Orders {
         self.is_drained = false;
         if let Some(entry) = self.entry.as_mut().filter(|it| it.off().is_some() || it.below_floor) {
             let entry = Arc::make_mut(entry);
-            (entry.disabled, entry.below_floor) = (None, false);
+            entry.disabled = None;
+            entry.below_floor = false;
             entry.weight = if entry.weight == Some(0) { weight } else { entry.weight };
         }
         self

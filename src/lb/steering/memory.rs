@@ -61,7 +61,8 @@ impl Steering {
             // The networks may have been narrowed since.
             member.listed = obeyed.entry.take();
             obeyed.entry = member.wanted(&self.rules.networks).entry;
-            (member.listed, member.obeyed) = (None, obeyed);
+            member.listed = None;
+            member.obeyed = obeyed;
         }
         self.revise_all(self.members.keys().cloned().collect(), now, changes);
     }

@@ -124,7 +124,9 @@ impl Steering {
                     |new: &Backend| member.listed.as_ref().is_some_and(|old| old.pools().ne(new.pools()));
                 member.is_waived &= entry.as_deref().is_none_or(changes_pool);
                 member.awaits_check = member.awaits_check.filter(|_| entry.is_some());
-                (member.listed, member.listed_at, member.resolved_outside) = (entry, Some(at), None);
+                member.listed = entry;
+                member.listed_at = Some(at);
+                member.resolved_outside = None;
             }
             Fact::Drain(drain) => member.drain = drain,
             Fact::Health(health) => member.health = health,
@@ -177,7 +179,8 @@ impl Steering {
             if state == find(&before, pool, name) {
                 continue;
             }
-            let (name, key) = (Arc::from(name.as_str()), (pool.clone(), balancer.to_owned()));
+            let name = Arc::from(name.as_str());
+            let key = (pool.clone(), balancer.to_owned());
             let configured = &mut self.members.entry(Arc::clone(&name)).or_default().configured;
             match state {
                 Some(state) => configured.insert(key, state),

@@ -113,7 +113,8 @@ pub(crate) async fn ask<T>(
     request: &EnrolRequest,
     take: impl Fn(&EnrolAnswer) -> Result<T, Error>,
 ) -> Result<T, Vec<(String, Miss)>> {
-    let (mut dials, mut misses) = (JoinSet::new(), Vec::new());
+    let mut dials = JoinSet::new();
+    let mut misses = Vec::new();
     for (turn, address) in (0..).zip(issuers.iter().cloned()) {
         let applicant = Arc::clone(applicant);
         dials.spawn(async move {

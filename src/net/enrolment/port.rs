@@ -68,7 +68,8 @@ impl IssuerPort {
     /// Serves until it is dropped, within the budgets of the cluster's port.
     pub(crate) async fn serve(self, decide: Arc<Decide>) {
         let mut gate = HandshakeGate::new(HANDSHAKES, HANDSHAKES_ALL, clock::monotonic());
-        let (clients, mut tasks) = (Arc::<Mutex<ClientBudgets>>::default(), JoinSet::new());
+        let clients = Arc::<Mutex<ClientBudgets>>::default();
+        let mut tasks = JoinSet::new();
         while let Some(incoming) = self.0.accept().await {
             while tasks.try_join_next().is_some() {}
             if !incoming.remote_address_validated() {
@@ -92,7 +93,8 @@ async fn serve_one(
     decide: Arc<Decide>,
 ) -> Option<()> {
     let connection = timeout(HANDSHAKE, incoming).await.ok()?.ok()?;
-    let (remote, chain) = (connection.remote_address(), peer_chain(&connection)?);
+    let remote = connection.remote_address();
+    let chain = peer_chain(&connection)?;
     let exchange = async {
         let (mut send, mut recv) = connection.accept_bi().await.ok()?;
         let request: EnrolRequest = codec::decode(&recv.read_to_end(REQUEST_LEN_MAX).await.ok()?).ok()?;

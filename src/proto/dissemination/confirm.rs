@@ -123,7 +123,8 @@ impl Protocol {
         confirm.asked += 1;
         confirm.wait = (confirm.wait * 2).min(ASK_MAX);
         confirm.plan_poll(&mut self.io, now);
-        let (ask, poll) = (confirm.ask.clone(), confirm.asked);
+        let ask = confirm.ask.clone();
+        let poll = confirm.asked;
         let unconfirmed = self.confirms.0[&ticket]
             .unconfirmed(&self.members, |member| self.swim.isolation.is_doubted(member));
         for node in unconfirmed.cloned().collect::<Vec<_>>() {
@@ -150,7 +151,8 @@ impl Protocol {
             self.swim.indirect.helpers_into(&self.members, &self.config, std::slice::from_ref(&place));
         if helpers.is_empty() && self.zone_helper(id).is_some() {
             // In the overlay, only some members of a zone have paths.
-            let (part, ring) = (self.members.part_of(&place.zone), self.members.take_ring());
+            let part = self.members.part_of(&place.zone);
+            let ring = self.members.take_ring();
             helpers = self.swim.indirect.helpers_into(&self.members, &self.config, &ring[part]);
             self.members.put_ring(ring);
         }

@@ -137,7 +137,9 @@ impl Protocol {
         let number = self.spreader.last_handoff;
         let wait = self.retry_wait().of(&self.members, &to, batch.payload.len());
         self.send_handoff(number, batch, &to, &span);
-        let (batch, tried, sent) = (Arc::clone(batch), Vec::new(), now.time);
+        let batch = Arc::clone(batch);
+        let tried = Vec::new();
+        let sent = now.time;
         let handoff = Handoff { batch, span, to, tried, sent, wait, leaf, may_detour, excused: false };
         self.io.timers.set(Timer::Handoff(number), now.time + wait);
         self.spreader.handoffs.insert(number, handoff);

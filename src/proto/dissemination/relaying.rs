@@ -101,8 +101,8 @@ impl Protocol {
         }
         let key = (head.origin.clone(), head.epoch, head.number, self.members.hash_of(&payload));
         let spans = self.spreader.seen.spans.get(&key).map_or(&[][..], Vec::as_slice);
-        let (known, repetitions) =
-            (!spans.is_empty(), if self.members.is_meshed(&self.config) { 0 } else { spans.len() });
+        let known = !spans.is_empty();
+        let repetitions = if self.members.is_meshed(&self.config) { 0 } else { spans.len() };
         let is_needless =
             if known && self.spreader.help_requests.is_handed_back(&self.members, from, &head.span, now) {
                 is_repeated(&head.span, spans)

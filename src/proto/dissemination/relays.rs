@@ -36,7 +36,8 @@ impl Protocol {
         now: Now,
     ) {
         let ring = self.members.take_ring();
-        let (is_meshed, help_requests) = (self.members.is_meshed(&self.config), self.spreader.help_requests);
+        let is_meshed = self.members.is_meshed(&self.config);
+        let help_requests = self.spreader.help_requests;
         let mut routing = Routing { batch, is_meshed, help_requests, now, routes: Vec::new() };
         if let Some(span) = span {
             if (span.lo, span.hi) == (0, u64::MAX) && span.zone != *self.members.my_zone() {

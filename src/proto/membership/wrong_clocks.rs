@@ -28,7 +28,8 @@ impl WrongClocks {
         named.retain(|_, at| now.time.since(*at) < NAMED_EVERY);
         if named.len() < NAMED_MAX && !named.contains_key(node) {
             named.insert(node.clone(), now.time);
-            let (by, is_ahead) = (Duration::from_millis(by_ms), wall_ms > now.wall_ms);
+            let by = Duration::from_millis(by_ms);
+            let is_ahead = wall_ms > now.wall_ms;
             io.outputs.push_back(Output::ClockDiffers { node: node.clone(), by, is_ahead });
         }
     }

@@ -111,8 +111,10 @@ impl Bootstrap {
         if now.time.since(begun) < FOUNDING_WAIT || self.refused_among(members) > 0 {
             return false;
         }
-        let (mut others, mut founders) = (0, 0);
-        let (mut oldest, mut newest) = (Duration::ZERO, Duration::MAX);
+        let mut others = 0;
+        let mut founders = 0;
+        let mut oldest = Duration::ZERO;
+        let mut newest = Duration::MAX;
         for (id, member) in members.others().filter(|(_, member)| member.is_live()) {
             if self.has_exchanged(id) {
                 if !member.unsynced {
@@ -122,7 +124,8 @@ impl Bootstrap {
             }
             others += usize::from(will_meet(id));
             let age = now.time.since(member.since);
-            (oldest, newest) = (oldest.max(age), newest.min(age));
+            oldest = oldest.max(age);
+            newest = newest.min(age);
         }
         let is_calm = newest >= NEWCOMER || oldest >= NEWCOMERS_MAX;
         let is_any_absent =

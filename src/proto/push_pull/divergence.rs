@@ -192,7 +192,8 @@ impl Protocol {
         }
         for (dots, stays) in wants.vectors.iter().zip(&wants.stays) {
             let Some(of) = self.store.kept_type(&dots.state_type) else { continue };
-            let (source, epoch) = (&dots.source, dots.epoch);
+            let source = &dots.source;
+            let epoch = dots.epoch;
             let mine = self.store.stays(&of, source, epoch);
             if mine == *stays || purging.contains(&of) {
                 continue;

@@ -140,7 +140,8 @@ impl Protocol {
     pub(super) fn make_plan(&mut self, stream: StreamId, now: Now) {
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
         let wants = exchange.theirs.take();
-        let (peer, memory) = (exchange.peer.clone(), exchange.memory.clone());
+        let peer = exchange.peer.clone();
+        let memory = exchange.memory.clone();
         let is_new = exchange.unsynced && memory.is_none();
         let mut plan = Plan::default();
         if wants.members.is_some() {

@@ -192,7 +192,8 @@ impl Protocol {
         if exchange.opened.is_some() || types > limits::TYPES_MAX {
             return Err(Malformed("a second opening of one exchange, or one with too many types"));
         }
-        let (inbound, peer) = (exchange.inbound, exchange.peer.clone());
+        let inbound = exchange.inbound;
+        let peer = exchange.peer.clone();
         let disabled = open.disabled.iter().map(Into::into).collect();
         self.members.note(&peer, |member| (member.notes_mut().disabled, member.unsynced) = (disabled, false));
         exchange.opened = Some(open);

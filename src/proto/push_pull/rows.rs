@@ -42,8 +42,8 @@ pub(super) fn claims_for(
 ) -> VecDeque<NodeId> {
     let is_needed = |(id, member): &(&NodeId, &Member)| {
         let Some(row) = rows.get(*id) else { return true };
-        let (ours, theirs) =
-            (rank(&member.body), (row.epoch, row.incarnation, row.standing == RowStatus::Left));
+        let ours = rank(&member.body);
+        let theirs = (row.epoch, row.incarnation, row.standing == RowStatus::Left);
         // Differing claims under one incarnation are sent both ways.
         ours > theirs
             || ours == theirs && row.claim != members.hash_of(member.signed.body())
@@ -69,13 +69,16 @@ impl Protocol {
     /// Acts on members whose incarnation is equal on both sides but whose status differs.
     pub(super) fn consider_rows(&mut self, peer: &NodeId, rows: &BTreeMap<NodeId, MemberRow>, now: Now) {
         self.members.adopt_ages(rows.values(), now);
-        let (first, mut pings) = (self.io.rng.usize(..=rows.len()), 0);
+        let first = self.io.rng.usize(..=rows.len());
+        let mut pings = 0;
         for (id, row) in rows.iter().cycle().skip(first).take(rows.len()) {
             let Some(member) = self.members.get(id) else { continue };
             if (member.body.epoch, member.body.incarnation) != (row.epoch, row.incarnation) {
                 continue;
             }
-            let (status, linked, is_gone) = (member.status, member.linked, member.is_gone_unsigned());
+            let status = member.status;
+            let linked = member.linked;
+            let is_gone = member.is_gone_unsigned();
             let doubted = row.standing != RowStatus::Alive;
             if *id == self.me {
                 if doubted && !member.body.left {

@@ -56,7 +56,8 @@ impl Transfer {
     }
 
     pub(super) fn note_part(&mut self, len: usize, now: Time) {
-        (self.partial, self.received_at) = (len, Some(now));
+        self.partial = len;
+        self.received_at = Some(now);
     }
 
     pub(super) fn note_sending(&mut self, now: Time) {
@@ -135,7 +136,9 @@ impl PushPull {
             return;
         }
         let is_faster = rival.rate(now) > WAIT_FOR_RATE.min(2 * source.best_rate(now));
-        let (first, second, age) = (source.stream, rival.stream, source.fetched_for(now));
+        let first = source.stream;
+        let second = rival.stream;
+        let age = source.fetched_for(now);
         if rival.delivers(now) && (is_faster || age >= TURN) {
             // An abort must not waste more of a frame than the rival has made up for.
             if rival.progress.received() > source.progress.partial {

@@ -45,7 +45,8 @@ impl Protocol {
     pub(super) fn send_wants(&mut self, stream: StreamId) {
         let Some(exchange) = self.sync.exchanges.get(&stream) else { return };
         let disabled = self.members.get(&exchange.peer).map(|member| &member.notes().disabled);
-        let (roles, orphans) = (&self.config.roles, &self.guard.orphans);
+        let roles = &self.config.roles;
+        let orphans = &self.guard.orphans;
         // The peer may have a valid signature for an orphan. A joiner's first peer can choose which orders to withhold, and
         // so can make its digest match.
         let is_doubted = |of: &StateType| {
@@ -58,7 +59,9 @@ impl Protocol {
                 && !self.sync_state.is_purging(of)
         });
         let Some(exchange) = self.sync.exchanges.get_mut(&stream) else { return };
-        let (io, members, store) = (&mut self.io, &self.members, &self.store);
+        let io = &mut self.io;
+        let members = &self.members;
+        let store = &self.store;
         exchange.asked = Some(io.entered);
         exchange.progress.note_asked();
         let members_differ = exchange.opened.as_ref().is_some_and(|open| open.members != members.hash());
@@ -164,8 +167,10 @@ impl Exchange {
         store: &Store,
         compared: &mut Vec<StateType>,
     ) {
-        let (mut held, mut sums) = (Vec::new(), Vec::new());
-        let (mut entries, mut ranges) = (0, 0);
+        let mut held = Vec::new();
+        let mut sums = Vec::new();
+        let mut entries = 0;
+        let mut ranges = 0;
         compared.sort_by_key(|of| !of.is_per_node());
         compared.retain(|of| {
             let holdings = store.holdings(of);
@@ -175,7 +180,8 @@ impl Exchange {
             if of.is_per_node() && !fits {
                 return false;
             }
-            (entries, ranges) = (entries + holdings.dots.len(), ranges + more);
+            entries = entries + holdings.dots.len();
+            ranges = ranges + more;
             held.push((of.clone(), holdings.dots));
             sums.push((of.clone(), holdings.sums));
             true
@@ -258,7 +264,9 @@ pub(super) fn cut_into_frames<E>(
     mut room: usize,
     entry: impl Fn(&EntryKey, Vec<(u64, u64)>) -> E,
 ) -> Vec<Vec<E>> {
-    let (mut frames, mut frame, mut items) = (Vec::new(), Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut frame = Vec::new();
+    let mut items = 0;
     for (key, mut list) in lists {
         list.truncate(room);
         room -= list.len();

@@ -36,7 +36,8 @@ impl ExpiryGuesses {
         now: Now,
     ) -> Vec<u64> {
         self.restored = now.time;
-        let (ago_ms, mut lapsed) = (now.wall_ms.saturating_sub(written_ms), Vec::new());
+        let ago_ms = now.wall_ms.saturating_sub(written_ms);
+        let mut lapsed = Vec::new();
         let place = (of.clone(), batch.source.clone(), batch.epoch);
         let amount = self.amounts.entry(of.clone()).or_default();
         batch.records.retain_mut(|record| {

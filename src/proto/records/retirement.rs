@@ -33,7 +33,8 @@ impl Retirement {
     /// Returns `false` for one wait after the wall clock has jumped ahead by over a day, which would make all entries due.
     pub(super) fn believe_clock(&mut self, store: &Store, now: Now) -> bool {
         let before = self.believed;
-        let (elapsed, by_wall) = (now.time.since(before.time), now.wall_ms.saturating_sub(before.wall_ms));
+        let elapsed = now.time.since(before.time);
+        let by_wall = now.wall_ms.saturating_sub(before.wall_ms);
         let has_jumped = Duration::from_millis(by_wall.saturating_sub(AHEAD_MAX_MS)) > elapsed
             && elapsed < store.retirement_wait();
         if !has_jumped {
@@ -93,7 +94,8 @@ impl Protocol {
         if self.members.others().any(|(_, member)| member.is_live() && !member.speaks_v2()) {
             return;
         }
-        let (members, me) = (&self.members, &self.me);
+        let members = &self.members;
+        let me = &self.me;
         let member =
             |id: &NodeId| members.get(id).map(|member| (member.body.epoch, member.is_live() || id == me));
         let is_complete = self.retirement.founded.is_none_or(|at| now.time.since(at) >= STRAGGLERS.min(wait));

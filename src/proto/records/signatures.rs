@@ -143,7 +143,8 @@ impl Protocol {
             return Vec::new();
         }
         let Some(of) = self.store.kept_type(&batch.state_type) else { return Vec::new() };
-        let (mut refused, is_order) = (Vec::new(), self.config.roles.guards(of.as_str()));
+        let mut refused = Vec::new();
+        let is_order = self.config.roles.guards(of.as_str());
         let check = if is_order { Self::check_order } else { Self::check_record };
         for mut record in std::mem::take(&mut batch.records) {
             match check(self, from, &of, batch, &mut record, way, now) {
@@ -174,7 +175,9 @@ impl Protocol {
         (mut fault, way): (RecordFault, RecordPath),
         now: Now,
     ) {
-        let (source, name, of) = (&batch.source, &batch.state_type.name, StateType::from(&batch.state_type));
+        let source = &batch.source;
+        let name = &batch.state_type.name;
+        let of = StateType::from(&batch.state_type);
         let is_order = self.config.roles.enforces(name);
         match fault {
             RecordFault::Unknown if !is_order => {

@@ -121,13 +121,16 @@ impl SigningQueue {
         urgent: bool,
         now: Now,
     ) -> bool {
-        let (of, epoch, len) = (StateType::from(&batch.state_type), batch.epoch, batch.records.len());
+        let of = StateType::from(&batch.state_type);
+        let epoch = batch.epoch;
+        let len = batch.records.len();
         for record in &batch.records {
             if key.keeps_proof(batch, record, key.chain_hash()) {
                 continue;
             }
             let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
-            let (of, record) = (of.clone(), record.clone());
+            let of = of.clone();
+            let record = record.clone();
             self.push(Entry { of, epoch, record, read: now.time, carried, urgent });
         }
         batch.records.retain(|record| !record.proof.is_empty());
@@ -165,7 +168,8 @@ impl SigningQueue {
         let signing = self.signing.as_ref().map(|(_, signing, _)| (&signing.of, signing.dot()));
         if signing != Some((&entry.of, entry.dot())) {
             self.last_number += 1;
-            let (is_renewal, lane) = (!entry.record.proof.is_empty(), SendLane::of(&entry.of, entry.urgent));
+            let is_renewal = !entry.record.proof.is_empty();
+            let lane = SendLane::of(&entry.of, entry.urgent);
             self.insert(Rank { is_renewal, lane, number: self.last_number }, entry);
         }
     }

@@ -16,7 +16,8 @@ impl Store {
     /// Adopts a page of records from epochs after `absence_ms`. Returns whether there were any.
     pub(crate) fn adopt(&mut self, of: &StateType, absence_ms: u64) -> bool {
         let Some(table) = self.tables.get(of).filter(|_| !of.stops_counting_at_death()) else { return false };
-        let (me, after) = (&self.config.me, if table.entries() > SPENT_MAX { 0 } else { absence_ms });
+        let me = &self.config.me;
+        let after = if table.entries() > SPENT_MAX { 0 } else { absence_ms };
         let own = table.summaries().filter(|entry| entry.source == me && table.stays(me, entry.epoch) != 0);
         let earlier = own.filter(|entry| after < entry.epoch && entry.epoch < self.config.epoch);
         let mut earlier: Vec<_> = earlier.map(|entry| (entry.stored, entry.epoch)).collect();

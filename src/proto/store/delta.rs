@@ -166,7 +166,8 @@ impl Store {
         let class = postponed.next_class();
         let (mut batches, more) = self.lacking(state_type, (theirs, Some(postponed)), bytes_max, &mut encode);
         postponed.is_due = !more;
-        let (mut bytes, mut entry) = (0, None);
+        let mut bytes = 0;
+        let mut entry = None;
         while bytes < bytes_max
             && class.is_some()
             && postponed.next_class().is_some_and(|next| Some(next) <= class)
@@ -197,7 +198,8 @@ impl Store {
         bytes_max: usize,
         mut encode: impl FnMut(RecordRef<'a>) -> R,
     ) -> (Vec<RecordBatch<R>>, bool) {
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         let Some(table) = self.tables.get(state_type) else { return (batches, false) };
         for (source, epoch, ours) in table.vector() {
             let lacking = match theirs.get(&(source.clone(), epoch)) {
@@ -249,7 +251,8 @@ impl Store {
         let Some(table) = self.tables.get(state_type) else { return (None, false) };
         let known = wanted.count() - wanted.minus(self.ranges(state_type, source, epoch)).count();
         let mut records = Vec::new();
-        let (mut bytes, mut room) = (0, BytesMut::new());
+        let mut bytes = 0;
+        let mut room = BytesMut::new();
         for (lo, hi) in wanted.iter() {
             for held in table.at(source, epoch, lo, hi) {
                 // Several peers may be pulled at once, but only one is asked in a push-pull.
@@ -300,7 +303,8 @@ impl Store {
         first: Option<&Cursor>,
     ) -> (Vec<Dots>, Option<Cursor>) {
         let mut slice = Vec::new();
-        let (mut walked, mut ranges) = (0, 0);
+        let mut walked = 0;
+        let mut ranges = 0;
         let Some(table) = self.tables.get(state_type) else { return (slice, None) };
         for (source, epoch, ours) in table.vector() {
             let Some(theirs) = theirs.get(&(source.clone(), epoch)) else { continue };
@@ -388,7 +392,8 @@ impl Store {
         now: Now,
     ) -> Unheld {
         let mut unheld = Unheld::default();
-        let (mut bytes, mut room) = (0, BytesMut::with_capacity(ROOM));
+        let mut bytes = 0;
+        let mut room = BytesMut::with_capacity(ROOM);
         let Some(table) = self.tables.get(state_type) else { return unheld };
         for (number, record) in table.from(first) {
             if number - first >= PAGE || bytes >= bytes_max {

@@ -394,7 +394,8 @@ impl Store {
     /// Drops a page of records, except this epoch's own, and returns the start of the next. The last page also drops
     /// their vector entries.
     pub(crate) fn drop_page(&mut self, state_type: &StateType, first: u32) -> Option<u32> {
-        let (me, epoch) = (self.config.me.clone(), self.config.epoch);
+        let me = self.config.me.clone();
+        let epoch = self.config.epoch;
         self.tables.get_mut(state_type)?.drop_page(first, PAGE, |source, of| *source == me && of == epoch)
     }
 

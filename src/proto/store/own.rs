@@ -140,7 +140,8 @@ impl Store {
         now: Now,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let (key, StoreConfig { me, epoch, begun_ms, .. }) = (earlier.key.as_ref(), &self.config);
+        let key = earlier.key.as_ref();
+        let StoreConfig { me, epoch, begun_ms, .. } = &self.config;
         if state_type.is_per_node() {
             return false; // they are ordered by epochs
         }
@@ -177,7 +178,8 @@ impl Store {
     ) {
         let hash = self.table(state_type).key_hash(key, &record.source);
         let seq = self.next_seq(state_type);
-        (record.epoch, record.head.seq) = (self.config.epoch, seq);
+        record.epoch = self.config.epoch;
+        record.head.seq = seq;
         let size = key.len() + record.value.len() + RECORD_OVERHEAD + self.proof_room(state_type);
         self.table(state_type).learn(&record.source, record.epoch, |known| known.add(seq, seq, usize::MAX));
         let interest = self.listeners.interest_in(state_type);
@@ -300,9 +302,12 @@ impl Store {
         bytes_max: usize,
         now: Now,
     ) -> Option<(RecordBatch, bool)> {
-        let (mut records, mut urgent, mut bytes) = (Vec::new(), false, 0);
+        let mut records = Vec::new();
+        let mut urgent = false;
+        let mut bytes = 0;
         let mut of: Option<(StateType, SendLane)> = None;
-        let (mut room, mut carried) = (BytesMut::new(), Ranges::default());
+        let mut room = BytesMut::new();
+        let mut carried = Ranges::default();
         while let Some((dirty, lane)) = self.outbox.pop(of.as_ref().map(|(of, lane)| (of, *lane))) {
             let held = self.tables.get(&dirty.state_type).and_then(|table| table.at_number(dirty.place));
             let own = held.filter(|held| held.dot() == (&self.config.me, self.config.epoch, dirty.seq));

@@ -37,7 +37,8 @@ fn is_same_write(held: RecordRef<'_>, record: &WireRecord) -> bool {
         (Fate::Stays, true) => false,
         (Fate::Stays | Fate::Ends(_), false) => held.value() == &record.value[..],
     };
-    let (place, received) = ((held.key(), held.version()), (&*record.key, record.version));
+    let place = (held.key(), held.version());
+    let received = (&*record.key, record.version);
     says_so && (place, held.timestamp_ms()) == (received, record.timestamp_ms)
 }
 
@@ -104,7 +105,8 @@ impl Store {
             let lo = first.filter(|first| (&first.0, first.1) == (of, epoch)).map_or(0, |first| first.2);
             self.tables[of].at(source, epoch, lo, u64::MAX).map(move |held| (of, held))
         });
-        let (mut page, mut found) = (Outdated::default(), 0);
+        let mut page = Outdated::default();
+        let mut found = 0;
         for (looked, (of, held)) in (0..).zip(records) {
             if looked == PAGE || found == most {
                 page.next = Some((of.clone(), held.epoch(), held.seq()));
@@ -121,7 +123,8 @@ impl Store {
     /// Queues a page of this epoch's own records that the chain has not signed. Returns the start of the next page.
     pub(crate) fn resend_page(&mut self, of: &StateType, first: u32, chain_hash: u64) -> Option<u32> {
         let table = self.tables.get(of)?;
-        let (room, is_guarded) = (self.proof_room(of), self.roles.guards(of.as_str()));
+        let room = self.proof_room(of);
+        let is_guarded = self.roles.guards(of.as_str());
         for (number, held) in table.from(first) {
             if number - first >= PAGE {
                 return Some(number);

@@ -98,7 +98,8 @@ impl Store {
 
     /// Retires the entries that are due. Returns the observations that went with them, each with its epoch.
     pub(crate) fn retire(&mut self, attendance: &Attendance<'_>, now: Now) -> Vec<(SyncableState, u64)> {
-        let (round, mut dropped) = (self.round(now), Vec::new());
+        let round = self.round(now);
+        let mut dropped = Vec::new();
         for (of, table) in &mut self.tables {
             let due = if of.stops_counting_at_death() {
                 due_observations(table, attendance, round)
@@ -218,7 +219,8 @@ fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId,
     let spent = table.summaries().filter_map(|entry| Some((entry.spent_ms?, entry.epoch, entry.source)));
     let mut spent: Vec<_> = spent.collect();
     spent.sort_unstable_by_key(|entry| Reverse(*entry));
-    let (mut for_absent, mut others) = (0, 0);
+    let mut for_absent = 0;
+    let mut others = 0;
     spent.retain(|(spent_ms, epoch, _)| {
         if *epoch <= absence_ms {
             for_absent += 1;
@@ -234,7 +236,9 @@ fn due_spent(table: &RecordTable, absence_ms: u64, round: Round) -> Vec<(NodeId,
 /// The entries of nodes that are forgotten or restarted a wait ago. Nobody sees their observations, so these go too,
 /// except while one has time left to live, as an open circuit has.
 fn due_observations(table: &RecordTable, attendance: &Attendance<'_>, round: Round) -> Vec<(NodeId, u64)> {
-    let (mut due, mut waiting, mut next) = (Vec::new(), Vec::new(), None::<EntrySummary<'_>>);
+    let mut due = Vec::new();
+    let mut waiting = Vec::new();
+    let mut next = None::<EntrySummary<'_>>;
     for entry in table.summaries().rev() {
         let successor = next.replace(entry).filter(|next| next.source == entry.source);
         let ended_ms = match (attendance.member)(entry.source) {

@@ -263,7 +263,8 @@ impl Slots {
 
     /// The slots in use from that number on, with their numbers.
     pub(super) fn from(&self, first: u32) -> impl Iterator<Item = (u32, Stored<'_>)> {
-        let (chunk, rest) = (first as usize / CHUNK, first as usize % CHUNK);
+        let chunk = first as usize / CHUNK;
+        let rest = first as usize % CHUNK;
         let numbers = first..;
         let chunks = self.chunks.iter().skip(chunk).flatten().skip(rest);
         numbers.zip(chunks).filter_map(|(number, slot)| Some((number, self.stored(number, slot.as_ref()?))))

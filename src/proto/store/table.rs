@@ -141,7 +141,8 @@ impl RecordTable {
     pub(super) fn wins(per_node: bool, incoming: &Incoming<'_>, held: RecordRef<'_>) -> bool {
         let Incoming { source, epoch, head: RecordHead { seq, version, fate, .. }, value, .. } = *incoming;
         // Timestamps are ignored: versions follow the wall clock but never fall behind what their writer has seen.
-        let (new, old) = ((epoch, seq), (held.epoch(), held.seq()));
+        let new = (epoch, seq);
+        let old = (held.epoch(), held.seq());
         let said = (version, source, incoming.is_deleted(), value);
         let before = (held.version(), held.source(), held.is_deleted(), held.value());
         // The later fields break ties: a reused dot, one value under two dots, one write with and without an expiry.
@@ -191,7 +192,8 @@ impl RecordTable {
     /// Removes a record without leaving a tombstone.
     pub(super) fn take_out(&mut self, number: u32) -> Option<OwnedRecord> {
         let held = self.at_number(number)?;
-        let (record, hash) = (held.to_record(), self.key_hash(held.key(), held.source()));
+        let record = held.to_record();
+        let hash = self.key_hash(held.key(), held.source());
         self.unindex(number);
         self.slots.remove(number);
         self.index.remove(hash, number);
@@ -235,7 +237,8 @@ impl RecordTable {
     pub(super) fn expire_next(&mut self, now: Time, kept: Duration) -> Option<(String, OwnedRecord)> {
         let (_, number) = self.expiries.first().copied().filter(|(at, _)| *at <= now)?;
         let stored = self.at_number(number)?;
-        let (key, record) = (stored.key().to_owned(), stored.to_record());
+        let key = stored.key().to_owned();
+        let record = stored.to_record();
         let head = RecordHead { fate: Fate::Ended(now + kept), ..record.head };
         // The proof stays, since it attests the expiry time.
         self.rewrite(number, &Incoming { head, value: &[], ..record.under(&key) });
@@ -245,7 +248,8 @@ impl RecordTable {
     /// Changes when a record expires. Returns `false` if it has expired already.
     pub(super) fn move_expiry(&mut self, number: u32, at: Time) -> bool {
         let Some(held) = self.at_number(number).filter(|held| !held.is_deleted()) else { return false };
-        let (key, mut record) = (held.key().to_owned(), held.to_record());
+        let key = held.key().to_owned();
+        let mut record = held.to_record();
         record.head.fate = Fate::Ends(at);
         self.rewrite(number, &record.under(&key));
         true

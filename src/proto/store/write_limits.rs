@@ -16,7 +16,8 @@ impl Store {
         let bound = lamport::bound(now.wall_ms);
         for (index, record) in states.iter().enumerate() {
             if record.source_node != self.config.me {
-                let (key, source_node) = (record.key.clone(), record.source_node.clone());
+                let key = record.key.clone();
+                let source_node = record.source_node.clone();
                 return Err(Error::ForeignSource {
                     index,
                     key,
@@ -39,7 +40,8 @@ impl Store {
         &self,
         types: impl IntoIterator<Item = &'a StateType>,
     ) -> Result<(), Error> {
-        let (mut new, mut last) = (BTreeSet::new(), None);
+        let mut new = BTreeSet::new();
+        let mut last = None;
         for state_type in types {
             // Most records of a long batch share one type.
             if last.replace(state_type) == Some(state_type) || self.has_type(state_type) {
@@ -47,7 +49,8 @@ impl Store {
             }
             new.insert(state_type);
             if self.tables.len() + new.len() > limits::TYPES_MAX {
-                let (state_type, limit) = (state_type.to_string(), limits::TYPES_MAX);
+                let state_type = state_type.to_string();
+                let limit = limits::TYPES_MAX;
                 return Err(Error::TooManyTypes { state_type, limit });
             }
         }

@@ -74,7 +74,8 @@ pub(super) async fn send(
     mode: HttpMode,
     request: Request<Bytes>,
 ) -> io::Result<HttpReply> {
-    let (tasks, request) = (Arc::default(), request.map(Full::new));
+    let tasks = Arc::default();
+    let request = request.map(Full::new);
     let spawner = Spawner(Arc::downgrade(&tasks));
     let response = async {
         if mode == HttpMode::Http2 {

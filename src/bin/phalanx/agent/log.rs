@@ -69,7 +69,8 @@ impl Log {
 
 impl Drop for Log {
     fn drop(&mut self) {
-        let (queue, (done, written)) = (self.queue.clone(), sync_channel(1));
+        let queue = self.queue.clone();
+        let (done, written) = sync_channel(1);
         // A separate thread, because sending blocks while the queue is full.
         let last = thread::Builder::new().spawn(move || {
             let missed = queue.missed.swap(0, SeqCst);

@@ -149,7 +149,8 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
     }
     let mut signals = Signals::new().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let config = read_config(&options.config, settings)?;
-    let (host, memory_file) = (config.bind_address, settings.memory_file(&config));
+    let host = config.bind_address;
+    let memory_file = settings.memory_file(&config);
     let issuer = settings
         .issuer
         .as_ref()
@@ -171,7 +172,8 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
     settings.ready_file().map_or(Ok(()), |path| ReadyFile::make_room(path, host))?;
     let limit_ports = LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
     let sites = web::sites(settings.metrics, settings.ui)?;
-    let (checks, shared_pools) = (&settings.checks, settings.policy().shared_pools());
+    let checks = &settings.checks;
+    let shared_pools = settings.policy().shared_pools();
     let setup =
         BalancerSetup { settings: &settings.balancers, checks, shared_pools, memory_file: &memory_file };
     let balancers = Balancers::new(&cluster, &fleet, &names, setup, &ended).await;
@@ -302,7 +304,9 @@ fn commands(
     orders: &mpsc::Sender<Order>,
     ended: &watch::Receiver<bool>,
 ) -> Control {
-    let (reload, leave, ended) = (orders.clone(), orders.clone(), ended.clone());
+    let reload = orders.clone();
+    let leave = orders.clone();
+    let ended = ended.clone();
     Control::new(cluster)
         .with_fleet(fleet)
         .with_config_file(std::path::absolute(config).unwrap_or_else(|_| config.into()))
@@ -311,7 +315,8 @@ fn commands(
             async move { ordered(orders, Order::Reload).await.and_then(|reloaded| reloaded) }
         })
         .on_leave(move || {
-            let (orders, ended) = (leave.clone(), ended.clone());
+            let orders = leave.clone();
+            let ended = ended.clone();
             async move {
                 if ordered(orders, Order::Leave).await.is_err() {
                     has_ended(&ended).await; // the node is already leaving

@@ -25,7 +25,8 @@ fn apply(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, St
         // A setting that needs a restart must not block a new certificate.
         Err(Error::NeedsRestart { changes }) => {
             let mut waiting = text(changes);
-            let (now, kept) = (without_fixed_changes(config.clone(), cluster), cluster.config());
+            let now = without_fixed_changes(config.clone(), cluster);
+            let kept = cluster.config();
             if now.persist_state != config.persist_state {
                 waiting.push(format!("persist-state: {} to {}", kept.persist_state, config.persist_state));
             }
@@ -48,7 +49,8 @@ fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
     now.bind_port = kept.bind_port;
     if now.state_dir != kept.state_dir {
         // `persist-state` is invalid without a directory, so both change together.
-        (now.state_dir, now.persist_state) = (kept.state_dir, kept.persist_state);
+        now.state_dir = kept.state_dir;
+        now.persist_state = kept.persist_state;
     }
     now.zone = kept.zone;
     now.sign = kept.sign;

@@ -204,7 +204,9 @@ impl AgentSettings {
         for given in [&mut settings.socket, &mut settings.ready_file].into_iter().flatten() {
             *given = path_below(dir, given);
         }
-        (settings.checks, settings.pools, settings.health) = (check, pool, health);
+        settings.checks = check;
+        settings.pools = pool;
+        settings.health = health;
         for check in &mut settings.checks {
             check.load_files(dir).map_err(|fault| format!("configuration {shown}: {fault}"))?;
         }
@@ -213,7 +215,8 @@ impl AgentSettings {
         for source in &mut settings.sources {
             source.dir = dir.into();
         }
-        (settings.haproxy_peer, settings.issuer) = (haproxy_peer, issuer.map(|issuer| issuer.below(dir)));
+        settings.haproxy_peer = haproxy_peer;
+        settings.issuer = issuer.map(|issuer| issuer.below(dir));
         settings.balancers = balancers::BalancerSettings { haproxy, envoy, template }.below(dir);
         settings.balancers.check().map_err(|fault| format!("configuration {shown}: {fault}"))?;
         settings.log()?;

@@ -29,7 +29,8 @@ pub(crate) fn init(cluster: &str, dir: &Path) -> Result<Report, Failure> {
 
 pub(crate) fn allow_issuers(dir: &Path) -> Result<Report, Failure> {
     let mut authority = Authority::load(dir)?;
-    let (changed, ca) = (authority.allow_issuers()?, shell(&dir.join("ca.pem")));
+    let changed = authority.allow_issuers()?;
+    let ca = shell(&dir.join("ca.pem"));
     authority.write_to(dir)?;
     let report = if changed {
         Report::new("signed the root again, with room for issuers; all certificates stay valid").next(
@@ -55,7 +56,8 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
     let mut lists = Vec::new();
     for found in Inspected::read_file(out)? {
         let Inspected::List(list) = found else { continue };
-        let (number, revoked) = (&list.number, list.revoked.len());
+        let number = &list.number;
+        let revoked = list.revoked.len();
         report = report.line(format!("  of {}: number {number}, {revoked} revoked", list.issuer));
         lists.push(serde_json::json!({
             "issuer": list.issuer, "number": number, "revoked": revoked, "this_update": utc(list.this_update),

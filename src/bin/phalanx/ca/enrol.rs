@@ -28,7 +28,8 @@ tls.crl = \"crl.pem\"
 
 /// Enrols into the directory of `config`, and writes that file unless it exists.
 pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, Failure> {
-    let (token, dir) = (read_token(token_file)?, config.parent().unwrap_or(Path::new("")));
+    let token = read_token(token_file)?;
+    let dir = config.parent().unwrap_or(Path::new(""));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|error| Failure::new(format!("cannot start threads: {error}; raise the thread limit")))?;
@@ -38,7 +39,8 @@ pub(crate) fn enrol(token_file: Option<&Path>, config: &Path) -> Result<Report, 
         let of_issuer = settings_of_issuer(&dir.join("cert.pem"));
         write_new(config, &format!("{NODE_SETTINGS}{of_issuer}\n[agent]\n"))?;
     }
-    let (node, end) = (identity.node_id(), utc(identity.not_after()));
+    let node = identity.node_id();
+    let end = utc(identity.not_after());
     let node = node.as_ref().map_or("", NodeId::as_str);
     Ok(Report::new(format!("enrolled {node} in cluster {}", identity.cluster_name()))
         .line(format!("  in {}", dir.display()))

@@ -32,7 +32,8 @@ pub(crate) fn inspect(file: &Path) -> Result<Report, Failure> {
 fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
     let InspectedCertificate { name, subject, issuer, serial, not_before, not_after, .. } = found;
     let InspectedCertificate { is_authority, key, public_key, fingerprint, fault, grants, .. } = found;
-    let (not_before, not_after) = (utc(*not_before), utc(*not_after));
+    let not_before = utc(*not_before);
+    let not_after = utc(*not_after);
     let whose = match name.as_deref().and_then(|name| name.split('/').nth(3)) {
         _ if *is_authority => "an authority's certificate",
         Some("token") => "a token, whose key is not shown",

@@ -28,7 +28,8 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
             taken.display()
         )));
     }
-    let (authority, validity) = (Authority::load(&home.dir)?, Validity::days(new.days));
+    let authority = Authority::load(&home.dir)?;
+    let validity = Validity::days(new.days);
     let seeds = if new.seed.is_empty() { agents_of_others(&authority, name) } else { new.seed.clone() };
     let grants = new.grant.iter().cloned().collect();
     let issuer = authority.create_issuer_granted(name, address, validity, &grants)?;
@@ -194,7 +195,8 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
     let is_meant = |issuer: &IssuerInfo| issuer.name == what || issuer.serial.eq_ignore_ascii_case(what);
     let meant = || authority.issuers().into_iter().filter(is_meant).collect::<Vec<_>>();
     if meant().is_empty() {
-        let (what, dir) = (crate::shown::quoted(what), dir_option(dir));
+        let what = crate::shown::quoted(what);
+        let dir = dir_option(dir);
         return Err(Failure::new(format!(
             "issuer {what}: none has that name or serial number; see phalanx issuer list{dir}"
         )));
@@ -204,7 +206,8 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
     for issuer in meant() {
         authority.revoke_issuer(&issuer.serial)?;
         // Its agent's certificate was made with it, and lay beside its key.
-        let (node, issued) = (Some(node_of(&issuer.name)?), authority.issued());
+        let node = Some(node_of(&issuer.name)?);
+        let issued = authority.issued();
         for own in issued.iter().filter(|it| {
             // The key of an expired operator can still backdate an order.
             let has_rights =

@@ -18,7 +18,9 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
     let authority = Authority::load(dir)?;
     let in_force = |leaf: &Issued| leaf.node_id.as_ref() == Some(&id) && leaf.standing == Standing::Valid;
     if let Some(leaf) = authority.issued().iter().find(|leaf| in_force(leaf)) {
-        let (serial, out, dir) = (&leaf.serial, shell(out), dir_option(dir));
+        let serial = &leaf.serial;
+        let out = shell(out);
+        let dir = dir_option(dir);
         let grants: Vec<_> =
             terms.grant.iter().map(|it| format!(" --grant {}", shell(it.to_string().as_ref()))).collect();
         return Err(Failure::new(format!(
@@ -218,7 +220,8 @@ pub(crate) fn list(dir: &Path) -> Result<Report, Failure> {
     let mut report = Report::new(format!("{count} on record for cluster {}", authority.cluster_name()));
     for leaf in &issued {
         let old = if leaf.under_old_root { "  under the old root" } else { "" };
-        let (standing, end) = (leaf.standing, utc(leaf.not_after));
+        let standing = leaf.standing;
+        let end = utc(leaf.not_after);
         report =
             report.line(format!("  {}  {standing:<7}  until {end}  {}{old}", leaf.serial, of_whom(leaf)));
     }
@@ -279,7 +282,8 @@ impl<'a> Fresh<'a> {
     }
 
     fn report(&self, done: String, out: &Path) -> Report {
-        let (serial, end) = (self.serial.as_str(), self.end.as_str());
+        let serial = self.serial.as_str();
+        let end = self.end.as_str();
         Report::new(done + &suffix(&self.grants))
             .line(format!("  in {}", out.display()))
             .line(format!("  cert.pem   serial number {serial}, valid until {end}"))
@@ -295,7 +299,8 @@ impl<'a> Fresh<'a> {
 
     /// The failure for a certificate that is already on record, but whose files could not be written.
     fn unwritten(&self, error: &phalanx::Error) -> Failure {
-        let (id, serial) = (self.id, &self.serial);
+        let id = self.id;
+        let serial = &self.serial;
         Failure::new(format!(
             "{error}; certificate {serial} is on record, but nobody has it: once that is fixed, phalanx \
                  node renew {id}, and phalanx node revoke {serial}"

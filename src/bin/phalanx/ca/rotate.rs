@@ -15,7 +15,8 @@ pub(crate) fn begin(dir: &Path) -> Result<Report, Failure> {
     let mut authority = Authority::load(dir)?;
     authority.begin_rotation()?;
     authority.write_to(dir)?;
-    let (bundle, end) = (dir.join("ca.pem"), utc(authority.not_after()));
+    let bundle = dir.join("ca.pem");
+    let end = utc(authority.not_after());
     let waiting = authority.rotation(&Shown::default()).map_or(0, |rotation| rotation.waiting.len());
     let has_issuers = authority.issuers().iter().any(|issuer| issuer.standing == Standing::Valid);
     Ok(Report::new(format!("made a second root for cluster {}", authority.cluster_name()))

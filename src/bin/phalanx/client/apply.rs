@@ -39,9 +39,11 @@ pub(super) fn exported(items: Vec<Value>, json: bool) -> Result<Report, Failure>
 /// The request without the file's contents.
 pub(super) fn request(options: &ApplyOptions) -> ApplyRequest {
     let mut request = ApplyRequest::default();
-    (request.prune, request.dry_run, request.allow_empty) =
-        (options.prune, options.dry_run, options.allow_empty);
-    (request.below_floor, request.who) = (options.floor.below_floor, orders::who());
+    request.prune = options.prune;
+    request.dry_run = options.dry_run;
+    request.allow_empty = options.allow_empty;
+    request.below_floor = options.floor.below_floor;
+    request.who = orders::who();
     request
 }
 
@@ -50,14 +52,17 @@ pub(super) async fn apply(options: &ApplyOptions, socket: Option<PathBuf>) -> Re
     let refused = |fault: String| Failure::new(format!("{}; nothing was changed", clean(&fault)));
     let (file, list) = ListFile::read(&options.file).map_err(refused)?;
     let mut agent = Agent::connect(socket).await?;
-    let (mut backends, mut limits) =
-        (list.backends.into_iter().peekable(), list.limits.into_iter().peekable());
+    let mut backends = list.backends.into_iter().peekable();
+    let mut limits = list.limits.into_iter().peekable();
     let mut sent = 0;
     loop {
-        let (mut part, mut len) = (request(options), 0);
-        (part.backends, part.limits) = (fitting(&mut backends, &mut len), fitting(&mut limits, &mut len));
+        let mut part = request(options);
+        let mut len = 0;
+        part.backends = fitting(&mut backends, &mut len);
+        part.limits = fitting(&mut limits, &mut len);
         let more = backends.peek().is_some() || limits.peek().is_some();
-        (part.part, part.more) = (sent, more);
+        part.part = sent;
+        part.more = more;
         let (_, answer) = agent.ask(&Request::Apply(part)).await?;
         match answer.get("mistake") {
             Some(mistake) => return Err(refused(file.locate(&typed(mistake.clone())?))),

@@ -145,7 +145,9 @@ fn about_backend(command: BackendsCommand, who: String) -> Request {
         BackendsCommand::Show { backend } => Request::Backends { backend: Some(backend) },
         BackendsCommand::Add { backend, address, weight, zone, pool, label, remove_label, floor } => {
             let mut pools = pool.into_iter();
-            let (pool, other_pools, below_floor) = (pools.next(), pools.collect(), floor.below_floor);
+            let pool = pools.next();
+            let other_pools = pools.collect();
+            let below_floor = floor.below_floor;
             let set = label.into_iter().map(|(name, text)| (name, Some(text)));
             let labels = remove_label.into_iter().map(|name| (name, None)).chain(set).collect();
             Request::AddBackend {
@@ -333,7 +335,8 @@ fn records(state_type: &str, key: Option<&str>, items: Vec<Value>, answer: &Valu
         }
         (_, records) => {
             let rows = records.iter().map(|record| {
-                let (key, by) = (value(&record["key"]), value(&record["source_node"]));
+                let key = value(&record["key"]);
+                let by = value(&record["source_node"]);
                 [key, shortened(&record["value"]), by, ago(&record["age"])]
             });
             Report::new(amount(records.len(), "record", state_type, answer))
@@ -348,8 +351,9 @@ fn written(name: &str, mut answer: Value) -> Report {
     let writer = record["source_node"].clone();
     let report = Report::new(format!("{name} = {}", value(&record["value"]))).field("record", record);
     let report = report.warning(answer["warning"].as_str().map(clean));
-    let (reached, missing, silent) =
-        (answer["reached"].take(), answer["missing"].take(), answer["silent"].take());
+    let reached = answer["reached"].take();
+    let missing = answer["missing"].take();
+    let silent = answer["silent"].take();
     let (Some(known), Some(unknown)) = (reached.as_array(), missing.as_array()) else { return report };
     let mut report = report.line(format!("  known to {}", plural(known.len(), "node")));
     let second_hand = answer["second_hand"].take();
@@ -378,7 +382,8 @@ fn written(name: &str, mut answer: Value) -> Report {
 }
 
 fn reloaded(mut answer: Value) -> Report {
-    let (changes, waiting) = (answer["changes"].take(), answer["needs_restart"].take());
+    let changes = answer["changes"].take();
+    let waiting = answer["needs_restart"].take();
     let lines = |of: &Value| array(of).iter().map(|one| format!("  {}", value(one))).collect();
     let (taken, kept): (Vec<_>, Vec<_>) = (lines(&changes), lines(&waiting));
     let text = if taken.is_empty() { "nothing new was taken over" } else { "taken over:" };

@@ -51,7 +51,8 @@ pub(super) fn sort(all: &mut [&BackendRow]) {
 }
 
 pub(super) fn matches(one: &BackendRow, filter: &str) -> bool {
-    let (state, Backend { address, zone, pool, .. }) = (one.state.to_string(), &one.entry);
+    let state = one.state.to_string();
+    let Backend { address, zone, pool, .. } = &one.entry;
     has_text(
         [&one.name, &state]
             .into_iter()
@@ -176,7 +177,8 @@ fn noted(mut report: Report, answer: &BackendList) -> Report {
 /// The fields that an entry has, by name.
 pub(super) fn entry_fields(entry: &Backend) -> impl Iterator<Item = (&'static str, String)> {
     let Backend { address, weight, zone, disabled, below_floor, .. } = entry.clone();
-    let (weight, below_floor) = (weight.map(|weight| weight.to_string()), below_floor.then(|| "true".into()));
+    let weight = weight.map(|weight| weight.to_string());
+    let below_floor = below_floor.then(|| "true".into());
     let fields = [
         ("address", address),
         ("below_floor", below_floor),
@@ -207,7 +209,8 @@ pub(super) fn one(mut answer: BackendList) -> Report {
         lines.push(format!("  {what}{by} at {}", author.given_at));
     }
     for opinion in shown.health.opinions.iter().flatten() {
-        let (node, health) = (&opinion.node, &opinion.health);
+        let node = &opinion.node;
+        let health = &opinion.health;
         lines.push(format!(
             "  {node} reported {} ago that it is {}{}",
             ago(&health.checked_ago),

@@ -30,7 +30,8 @@ pub(super) fn rows(all: &[&BalancerRow], colours: bool) -> Vec<String> {
     }
     let heads = ["BALANCER", "CONDITION", "ZONE", "BACKENDS", "OPEN", "DETAIL"];
     let cells = all.iter().map(|row| {
-        let (backends, open) = (row.backends.map(|it| it.to_string()), row.open.map(|it| it.to_string()));
+        let backends = row.backends.map(|it| it.to_string());
+        let open = row.open.map(|it| it.to_string());
         let [zone, backends, open] =
             [row.zone.clone(), backends, open].map(|cell| cell.unwrap_or_else(|| "-".into()));
         [
@@ -48,6 +49,7 @@ pub(super) fn rows(all: &[&BalancerRow], colours: bool) -> Vec<String> {
 }
 
 pub(super) fn matches(row: &BalancerRow, filter: &str) -> bool {
-    let (name, condition) = (format!("{}/{}", row.node_id, row.balancer), row.condition.to_string());
+    let name = format!("{}/{}", row.node_id, row.balancer);
+    let condition = row.condition.to_string();
     has_text([&name, &condition].into_iter().chain(&row.zone), filter)
 }

@@ -55,7 +55,8 @@ impl Agent {
         if let Ok(greeting) = timeout(GREETING_WITHIN, agent.ask(&Request::Latency {})).await {
             return greeting.map(|(_, end)| Self { is_older: end.get("version").is_none(), ..agent });
         }
-        let (shown, seconds) = (place.display(), GREETING_WITHIN.as_secs());
+        let shown = place.display();
+        let seconds = GREETING_WITHIN.as_secs();
         let process = process.map(|id| format!(" (process {id})")).unwrap_or_default();
         let fault = format!(
             "the agent at {shown}{process} has not answered within {seconds} s: it is stopped, or the machine is \

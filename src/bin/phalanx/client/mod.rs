@@ -75,7 +75,8 @@ async fn asked(ask: &Ask, name: &str, socket: Option<PathBuf>, json: bool) -> Re
 
 /// Completes on SIGINT or SIGTERM, so that the command can restore the terminal.
 fn stop_signal() -> Pin<Box<dyn Future<Output = ()>>> {
-    let (interrupt, terminate) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
+    let interrupt = signal(SignalKind::interrupt());
+    let terminate = signal(SignalKind::terminate());
     Box::pin(async move {
         // Without a handler, the signal's default action ends the process.
         let heard = async |signal: std::io::Result<tokio::signal::unix::Signal>| match signal {

@@ -80,7 +80,8 @@ pub(super) fn removed(answer: &EntryRemoval) -> Report {
 
 /// The report of `freeze` and `thaw`.
 pub(super) fn frozen(answer: &FreezeState) -> Report {
-    let (node, already) = (&answer.node_id, if answer.changed { "" } else { " (unchanged)" });
+    let node = &answer.node_id;
+    let already = if answer.changed { "" } else { " (unchanged)" };
     let report = if answer.frozen {
         Report::new(format!("{node} is frozen: its balancers ignore the fleet{already}")).next("phalanx thaw")
     } else {
@@ -147,7 +148,9 @@ pub(super) fn drained(waited: Option<Duration>, answer: &ForEach<DrainReport>) -
 }
 
 fn drain_lines(waited: Option<Duration>, one: &DrainReport) -> Vec<String> {
-    let (progress, backend, answer) = (&one.progress, &one.progress.backend, one.answer());
+    let progress = &one.progress;
+    let backend = &one.progress.backend;
+    let answer = one.answer();
     let lost: Vec<_> = progress.unconfirmed.iter().map(NodeId::as_str).collect();
     let is_obeyed = progress.held_by.is_empty() && !matches!(answer, DrainAnswer::Unknown { .. });
     let mut lines = vec![match (&answer, waited) {

@@ -105,7 +105,9 @@ fn quiet_keyboard() -> Option<Termios> {
 
 /// Clips a line to `columns`, keeping all its colour codes.
 pub(super) fn fitted(line: &str, columns: usize) -> String {
-    let (mut fitted, mut width, mut is_colour) = (String::with_capacity(line.len()), 0, false);
+    let mut fitted = String::with_capacity(line.len());
+    let mut width = 0;
+    let mut is_colour = false;
     for c in line.chars() {
         is_colour |= c == '\x1b';
         if is_colour {

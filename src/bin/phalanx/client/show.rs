@@ -47,7 +47,8 @@ fn width(text: &str) -> usize {
 /// A value truncated for a table, with an ellipsis.
 pub(super) fn shortened(of: &Value) -> String {
     let text = value(of);
-    let (mut width, mut end) = (0, 0);
+    let mut width = 0;
+    let mut end = 0;
     for (at, c) in text.char_indices() {
         width += columns(c);
         if width > VALUE_COLUMNS_MAX {
@@ -249,7 +250,8 @@ pub(super) fn happening(item: &Value) -> String {
 
 /// An item of a watch of backends.
 fn backend_change(item: &Value) -> Option<String> {
-    let (backend, text) = (&item["backend"], |of: &Value| clean(of.as_str().unwrap_or_default()));
+    let backend = &item["backend"];
+    let text = |of: &Value| clean(of.as_str().unwrap_or_default());
     match item["kind"].as_str()? {
         "backend" if backend.is_object() => {
             let why = text(&backend["why"]);

@@ -25,7 +25,8 @@ fn is_me_or_root(user: u32) -> bool {
 fn is_reserved(path: &Path, listener: u32, links_left: u8) -> io::Result<bool> {
     let path = std::path::absolute(path)?;
     for (part, parent) in path.ancestors().zip(path.ancestors().skip(1)) {
-        let (entry, dir) = (part.symlink_metadata()?, parent.metadata()?);
+        let entry = part.symlink_metadata()?;
+        let dir = parent.metadata()?;
         // Only its owner can replace an entry of a sticky directory. A file there may be a stranger's hard link.
         let is_pinned = dir.mode() & STICKY != 0 && entry.is_dir() && is_me_or_root(entry.uid());
         let is_protected = dir.mode() & WRITABLE_BY_OTHERS == 0 || is_pinned;

@@ -72,7 +72,8 @@ pub(super) async fn top(socket: Option<PathBuf>, filter: String) -> Result<(), F
     }
     let mut screen = Screen::open();
     let colours = has_colours();
-    let (mut keys, mut stop) = (keys(&screen), stop_signal());
+    let mut keys = keys(&screen);
+    let mut stop = stop_signal();
     let mut ticks = interval(EVERY);
     loop {
         let size = screen.is_terminal().then(Screen::size);
@@ -141,8 +142,8 @@ pub(super) async fn poll(agent: &mut Agent, records: Option<usize>) -> Result<To
     let BalancerList { balancers, .. } = agent.ask_for(&Request::Balancers {}).await.unwrap_or_default();
     let events = list(agent, Request::Events { limit: ROWS_MAX }, "events").await.unwrap_or_default();
     let (_, mut answer) = agent.ask(&Request::Members {}).await?;
-    let (summary, members) =
-        (serde_json::from_value(answer["summary"].take()).ok(), rows_of(answer["members"].take()));
+    let summary = serde_json::from_value(answer["summary"].take()).ok();
+    let members = rows_of(answer["members"].take());
     let latencies = list(agent, Request::Latency {}, "latencies").await?;
     let state = if let Some(limit) = records { Some(state(agent, limit).await?) } else { None };
     Ok(TopSnapshot { summary, members, backends, balancers, events, latencies, state })
@@ -213,9 +214,11 @@ impl Picture {
         if !answer.events.is_empty() {
             self.events = answer.events.iter().rev().map(happening).collect();
         }
-        (self.summary, self.members, self.balancers) =
-            (answer.summary.unwrap_or_default(), answer.members, answer.balancers);
-        (self.backends, self.latencies) = (answer.backends, answer.latencies);
+        self.summary = answer.summary.unwrap_or_default();
+        self.members = answer.members;
+        self.balancers = answer.balancers;
+        self.backends = answer.backends;
+        self.latencies = answer.latencies;
         if let Some(state) = answer.state {
             self.state = state;
         }
@@ -237,7 +240,8 @@ impl Picture {
         let (columns, rows) = size.unwrap_or((usize::MAX, usize::MAX));
         let name = |field: &str| clean(self.info[field].as_str().unwrap_or("?"));
         let counted = counted(&self.members.iter());
-        let (level, summary) = (self.summary.level.as_str(), clean(&self.summary.text));
+        let level = self.summary.level.as_str();
+        let summary = clean(&self.summary.text);
         let mut lines: Vec<_> =
             wrapped(&summary, columns).iter().map(|line| painted(level, line, colours)).collect();
         lines.push(format!("{} of cluster {}: {counted}", name("node_id"), name("cluster")));
@@ -297,8 +301,8 @@ impl Picture {
         }
         let mut groups = Vec::new();
         for (pool, mut all) in pools {
-            let (ready, size) =
-                (all.iter().filter(|one| one.state == BackendState::Ready).count(), all.len());
+            let ready = all.iter().filter(|one| one.state == BackendState::Ready).count();
+            let size = all.len();
             all.retain(|one| backends::matches(one, &self.filter));
             backends::sort(&mut all);
             let name =
@@ -317,7 +321,8 @@ impl Picture {
         }];
         lines.extend(rows.next());
         // Each pool that is shown gets its heading, a row and the count of the rest.
-        let (room, count) = (room.saturating_sub(lines.len()), groups.len());
+        let room = room.saturating_sub(lines.len());
+        let count = groups.len();
         groups.truncate((room / 3).max(1));
         let more =
             (count > groups.len()).then(|| format!("and {}", plural(count - groups.len(), "more pool")));
@@ -351,7 +356,8 @@ impl Picture {
             return vec!["No other state is shared yet.".into()];
         }
         let cells = shown.iter().copied().flat_map(items).map(|record| {
-            let (key, by) = (value(&record["key"]), value(&record["source_node"]));
+            let key = value(&record["key"]);
+            let by = value(&record["source_node"]);
             [key, by, ago(&record["age"]), shortened(&record["value"])]
         });
         let mut rows = indented(table(&["KEY", "WRITER", "AGE", "VALUE"], cells));

@@ -45,10 +45,12 @@ pub(super) async fn refresh(
     socket: Option<PathBuf>,
     json: bool,
 ) -> Result<(), Failure> {
-    let (request, mut stop) = (request(ask, json)?, stop_signal());
+    let request = request(ask, json)?;
+    let mut stop = stop_signal();
     let mut screen = (!json).then(Screen::open);
     let mut ticks = tokio::time::interval(every);
-    let (mut before, mut lines) = (None, Vec::new());
+    let mut before = None;
+    let mut lines = Vec::new();
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
@@ -64,7 +66,8 @@ pub(super) async fn refresh(
             };
             agent.ask(&request).await
         };
-        let (mut asked, mut silent) = (pin!(asked), Duration::ZERO);
+        let mut asked = pin!(asked);
+        let mut silent = Duration::ZERO;
         let (items, end) = loop {
             tokio::select! {
                 answer = &mut asked => break answer?,

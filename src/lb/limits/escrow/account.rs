@@ -41,7 +41,9 @@ pub(super) struct Account {
 
 impl Account {
     pub(super) fn new(terms: BucketTerms, home: f64, used: f64, now: Moment) -> Self {
-        let (held, lent, borrowed) = (Portion::even(home), BTreeMap::new(), BTreeMap::new());
+        let held = Portion::even(home);
+        let lent = BTreeMap::new();
+        let borrowed = BTreeMap::new();
         Self { terms, home, held, used, inflow: 0.0, now, next_expiry: Moment::MAX, lent, borrowed }
     }
 
@@ -122,7 +124,8 @@ impl Account {
 
     /// Changes the home share. A gain comes as full as the bucket is, as it does for a cold key.
     pub(super) fn set_home(&mut self, home: f64) {
-        let (capacity, is_first) = (self.capacity(), self.home <= 0.0 && !self.has_loans());
+        let capacity = self.capacity();
+        let is_first = self.home <= 0.0 && !self.has_loans();
         let fill = if is_first { 1.0 } else { self.fill() };
         self.home = home;
         self.rebalance();
@@ -154,7 +157,8 @@ impl Account {
     /// Renews a loan and raises it towards `wanted`, out of the home share that exceeds `keep`. Returns the loan, and the
     /// tokens for which no room is left here.
     pub(super) fn lend(&mut self, borrower: NodeNumber, wanted: Portion, keep: Portion) -> (Portion, f64) {
-        let (home, lent) = (Portion::even(self.home), total(&self.lent));
+        let home = Portion::even(self.home);
+        let lent = total(&self.lent);
         let old = self.lent.get(&borrower).map_or(Portion::NONE, |loan| loan.portion);
         let spare = home.above(lent).min(self.held.above(keep)).min(self.unoccupied());
         let portion = old + wanted.above(old).min(spare);

@@ -118,7 +118,8 @@ impl Buckets {
         may_wait: bool,
         now: Moment,
     ) -> Option<Decision> {
-        let (fingerprint, terms) = (self.fingerprint(key, limit), BucketTerms::of(limit));
+        let fingerprint = self.fingerprint(key, limit);
+        let terms = BucketTerms::of(limit);
         let shard = &mut *self.shard(fingerprint, now);
         let has_room = self.has_room(&shard.division);
         if !shard.hot.contains_key(&fingerprint) {
@@ -155,7 +156,8 @@ impl Buckets {
         let shard = &mut *self.shard(fingerprint, now);
         let home = shard.division.home(limit.mode);
         if self.change(shard, fingerprint, |slot| slot.key.refund(cost)).is_none() && home > 0.0 {
-            let (terms, now) = (BucketTerms::of(limit), shard.now.as_secs_f64());
+            let terms = BucketTerms::of(limit);
+            let now = shard.now.as_secs_f64();
             let cold = &mut shard.cold[limit.mode as usize];
             cold.store(fingerprint, &terms, cold.used(fingerprint, &terms, now) - cost as f64 / home, now);
         }
@@ -205,10 +207,12 @@ impl Buckets {
         fingerprint: u64,
         change: impl FnOnce(&mut Slot) -> R,
     ) -> Option<R> {
-        let (slot, now) = (shard.hot.get_mut(&fingerprint)?, shard.now);
+        let slot = shard.hot.get_mut(&fingerprint)?;
+        let now = shard.now;
         slot.key.advance(now);
         let result = change(slot);
-        let (round, is_rate) = (slot.key.round_due(), slot.key.account().terms().is_rate());
+        let round = slot.key.round_due();
+        let is_rate = slot.key.account().terms().is_rate();
         let is_wanted = || (round.is_some() || slot.key.denials(now) > 0) && self.has_room(&shard.division);
         if slot.due.is_some() || is_rate || is_wanted() {
             let due = round.map(|due| due.max(now)).or(slot.due).unwrap_or(now + TERM_MIN);
@@ -269,7 +273,8 @@ impl Buckets {
         slot.key.advance(shard.now);
         let (lenders, next) = slot.key.tick(&shard.division);
         let account = slot.key.account();
-        let (terms, used) = (account.terms(), account.used());
+        let terms = account.terms();
+        let used = account.used();
         let cold = &mut shard.cold[terms.limit.mode as usize];
         if let Some(next) = next {
             self.set_timer(slot, fingerprint, next);
@@ -346,7 +351,8 @@ impl Shard {
         if !terms.is_rate() {
             return None;
         }
-        let (home, now) = (self.division.home(terms.limit.mode), self.now.as_secs_f64());
+        let home = self.division.home(terms.limit.mode);
+        let now = self.now.as_secs_f64();
         let cold = &mut self.cold[terms.limit.mode as usize];
         let used = cold.used(fingerprint, terms, now);
         let level = (terms.size - used) * home;
@@ -376,7 +382,8 @@ impl Shard {
 
     /// Takes a bucket out of its cold table.
     fn open_account(&mut self, fingerprint: u64, terms: BucketTerms) -> Account {
-        let (home, cold) = (self.division.home(terms.limit.mode), &mut self.cold[terms.limit.mode as usize]);
+        let home = self.division.home(terms.limit.mode);
+        let cold = &mut self.cold[terms.limit.mode as usize];
         let used = cold.used(fingerprint, &terms, self.now.as_secs_f64()) * home;
         cold.remove(fingerprint);
         Account::new(terms, home, used, self.now)

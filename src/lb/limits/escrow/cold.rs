@@ -63,7 +63,8 @@ impl ColdKeys {
         }
         let wait = used / terms.rate;
         let full_at = now + wait;
-        let (residue, pressure) = ((wait - (full_at - now)) as f32, (used / terms.size) as f32);
+        let residue = (wait - (full_at - now)) as f32;
+        let pressure = (used / terms.size) as f32;
         let new = Entry { fingerprint, full_at, residue, pressure };
         if let Some(place) = self.find(fingerprint) {
             self.places[place] = new;
@@ -86,7 +87,8 @@ impl ColdKeys {
     pub(super) fn sweep(&mut self, now: f64) {
         let kept = self.in_use(now);
         if kept.is_empty() {
-            (self.places, self.len) = (Box::default(), 0);
+            self.places = Box::default();
+            self.len = 0;
         } else if kept.len() < self.len {
             self.rebuild(kept);
         }
@@ -122,7 +124,8 @@ impl ColdKeys {
 
     fn rebuild(&mut self, entries: Vec<Entry>) {
         let places = (2 * entries.len()).next_power_of_two().clamp(16, ENTRIES_MAX * 4 / 3);
-        (self.places, self.len) = (vec![Entry::default(); places].into(), 0);
+        self.places = vec![Entry::default(); places].into();
+        self.len = 0;
         for entry in entries {
             self.insert(entry);
         }
@@ -141,7 +144,8 @@ impl ColdKeys {
 
     /// The place that has the fingerprint, or else the empty one where it belongs.
     fn probe(&self, fingerprint: u64) -> Option<usize> {
-        let (first, count) = ((fingerprint & 0xffff) as usize, self.places.len());
+        let first = (fingerprint & 0xffff) as usize;
+        let count = self.places.len();
         let mut places = (first..first + count).map(|place| place & (count - 1));
         places.find(|place| [fingerprint, 0].contains(&self.places[*place].fingerprint))
     }

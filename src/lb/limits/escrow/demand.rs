@@ -76,7 +76,8 @@ impl Demand {
         if now >= self.cost_at + self.linger {
             return std::mem::take(&mut self.cost) > 0.0;
         }
-        let (change, greater) = ((self.count - self.stated).abs(), self.count.max(self.stated));
+        let change = (self.count - self.stated).abs();
+        let greater = self.count.max(self.stated);
         // The variance of the count is half its mean, so this is about four standard deviations.
         if change * change > 8.0 * self.cost * greater && change > greater / 3.0 {
             self.state(self.count, now);
@@ -90,6 +91,8 @@ impl Demand {
     }
 
     const fn state(&mut self, count: f64, now: Moment) {
-        (self.stated, self.stated_at, self.since_stated) = (count, now, 0.0);
+        self.stated = count;
+        self.stated_at = now;
+        self.since_stated = 0.0;
     }
 }

@@ -66,7 +66,8 @@ impl KeyPeers {
 
     /// Follows the membership, and forgets positions that are older than a term.
     pub(super) fn refresh(&mut self, terms: &BucketTerms, division: &Division, now: Moment) {
-        let (home, term) = (1.0 / (division.live.len() + 1) as f64, terms.term());
+        let home = 1.0 / (division.live.len() + 1) as f64;
+        let term = terms.term();
         let position = Position { home, level: home * terms.size, ..Position::default() };
         let lasts = |position: &Position| if position.home > 0.0 { term } else { TERM_MIN };
         self.known.retain(|peer| division.live.contains(&peer.node));
@@ -88,7 +89,8 @@ impl KeyPeers {
         let Some(peer) = self.find(node) else { return false };
         let gist = |of: &Position| (of.revision, of.home > 0.0);
         let has_changed = gist(&peer.position) != gist(&position) || position.urgency == Urgency::Waiting;
-        (peer.position, peer.heard) = (position, Some(now));
+        peer.position = position;
+        peer.heard = Some(now);
         self.add_up();
         has_changed
     }

@@ -70,7 +70,8 @@ fn divide_rate(active: &mut [&mut Part], whole: f64, size: f64) {
     active.sort_by_key(|Part { node, position, .. }| {
         (position.urgency != Urgency::Waiting, !is_busy(position), *node)
     });
-    let (mut room, mut rate) = (whole, 0.0);
+    let mut room = whole;
+    let mut rate = 0.0;
     for Part { position, need, .. } in active.iter_mut() {
         if covers(room * size, position.floor) {
             let least = position.floor / size;

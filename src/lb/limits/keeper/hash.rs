@@ -31,9 +31,12 @@ pub(super) fn hash(text: &str) -> u64 {
 /// Mixes `word` into the state with one round.
 #[inline]
 const fn round([a, b, c, d]: [u64; 4], word: u64) -> [u64; 4] {
-    let (a, c) = (a.wrapping_add(b), c.wrapping_add(d ^ word));
-    let (b, d) = (b.rotate_left(13) ^ a, (d ^ word).rotate_left(16) ^ c);
-    let (a, c) = (a.rotate_left(32).wrapping_add(d), c.wrapping_add(b));
+    let a = a.wrapping_add(b);
+    let c = c.wrapping_add(d ^ word);
+    let b = b.rotate_left(13) ^ a;
+    let d = (d ^ word).rotate_left(16) ^ c;
+    let a = a.rotate_left(32).wrapping_add(d);
+    let c = c.wrapping_add(b);
     [a ^ word, b.rotate_left(17) ^ c, c.rotate_left(32), d.rotate_left(21) ^ a]
 }
 

@@ -34,7 +34,8 @@ pub(super) struct AddressBlock {
 impl AddressBlock {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let Some((address, bits)) = text.split_once('/') else { return text.parse().ok().map(Self::single) };
-        let (single, bits) = (Self::single(address.parse().ok()?), bits.parse().ok()?);
+        let single = Self::single(address.parse().ok()?);
+        let bits = bits.parse().ok()?;
         (bits <= single.bits).then(|| single.widened(bits))
     }
 

@@ -185,7 +185,8 @@ impl Index {
         }
         if let Some(rule) = rule.cloned().map(Arc::new) {
             let pattern = KeyPattern::new(&rule.keys);
-            let (prefix, specificity) = (pattern.prefix(), pattern.specificity());
+            let prefix = pattern.prefix();
+            let specificity = pattern.specificity();
             let rules = self.by_prefix.entry(prefix.len()).or_default().entry(prefix.clone()).or_default();
             rules.insert(Arc::clone(name), IndexedRule { rule, pattern, specificity });
             self.prefixes.insert(Arc::clone(name), prefix);
@@ -193,8 +194,8 @@ impl Index {
     }
 
     fn matching(&self, key: &str) -> Vec<NamedRule> {
-        let (split, start) =
-            (SplitKey::new(key), key.as_bytes()[..key.len().min(TEXT_LEN_MAX)].to_ascii_lowercase());
+        let split = SplitKey::new(key);
+        let start = key.as_bytes()[..key.len().min(TEXT_LEN_MAX)].to_ascii_lowercase();
         let candidates = self.by_prefix.iter().filter_map(|(len, prefixes)| prefixes.get(start.get(..*len)?));
         let mut rules: Vec<_> = candidates.flatten().filter(|(_, it)| it.pattern.matches(&split)).collect();
         rules.sort_by_key(|(name, it)| (Reverse(it.specificity), *name));
@@ -207,7 +208,8 @@ impl Index {
 /// A dry run is selected if it would be as an enforced rule, but it displaces no enforced rule.
 fn applying(mut matching: Vec<NamedRule>) -> Vec<NamedRule> {
     let mut own = matching.iter().map(|(_, rule)| rule).filter(|rule| !rule.shared);
-    let (first, enforced) = (own.clone().next().cloned(), own.find(|rule| !rule.dry_run).cloned());
+    let first = own.clone().next().cloned();
+    let enforced = own.find(|rule| !rule.dry_run).cloned();
     matching.retain(|(_, rule)| {
         let best = if rule.dry_run { &first } else { &enforced };
         rule.shared || best.as_ref().is_some_and(|best| is_same_pattern(&best.keys, &rule.keys))
@@ -251,7 +253,8 @@ impl LimitRules {
     /// # Errors
     /// [`Error::TableAttached`] if the cluster has one; [`Error::NoThread`].
     pub fn attach(cluster: &Cluster) -> Result<Self, Error> {
-        let (list, index) = (SharedList::new(TYPE, cluster.node_id()), Arc::<RwLock<Index>>::default());
+        let list = SharedList::new(TYPE, cluster.node_id());
+        let index = Arc::<RwLock<Index>>::default();
         let follower = Arc::clone(&index);
         list.views().follow(move |name, rule| write(&follower).set(name, rule));
         Ok(Self { table: Arc::new(AttachedTable::attach(cluster, list)?), index })

@@ -148,11 +148,15 @@ pub(super) fn is_same_pattern(a: &str, b: &str) -> bool {
 
 /// Splits a key or a pattern into names and values. The first is the domain, which has no name.
 pub(super) fn segments(text: &str) -> Vec<(&str, &str)> {
-    let (mut found, mut name, mut value_at, mut piece_at) = (Vec::new(), "", 0, 0);
+    let mut found = Vec::new();
+    let mut name = "";
+    let mut value_at = 0;
+    let mut piece_at = 0;
     for (equals, _) in text.match_indices('=') {
         if let Some(slash) = text[piece_at..equals].rfind('/').map(|slash| piece_at + slash) {
             found.push((name, &text[value_at..slash]));
-            (name, value_at) = (&text[slash + 1..equals], equals + 1);
+            name = &text[slash + 1..equals];
+            value_at = equals + 1;
         }
         piece_at = equals + 1;
     }

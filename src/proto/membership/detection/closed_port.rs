@@ -99,7 +99,8 @@ impl PortChecks {
         if !self.budgets[cue as usize].take(&members.me().body.node_id, now) {
             return;
         }
-        let (probe, is_reported) = (self.next_probe(), cue == PortCue::Report);
+        let probe = self.next_probe();
+        let is_reported = cue == PortCue::Report;
         let check = PortCheck { stage: Stage::FirstProbe, tries: 0, probe, refused: None, is_reported };
         let crowd = if is_reported { members.live().saturating_sub(ICMP_BURST) } else { 0 };
         let wait = io.jitter(ICMP_EVERY * u32::try_from(crowd).unwrap_or(u32::MAX));
@@ -165,9 +166,12 @@ impl Protocol {
         match check.stage {
             _ if is_open => self.swim.ports.end(&mut self.io, &mut self.swim.prober, id),
             Stage::FirstProbe => {
-                (check.stage, check.tries, check.refused) = (Stage::Pings(0), 0, Some(now.time));
+                check.stage = Stage::Pings(0);
+                check.tries = 0;
+                check.refused = Some(now.time);
                 if let Some(member) = self.members.get(id).filter(|_| !check.is_reported) {
-                    let (epoch, incarnation) = (member.body.epoch, member.body.incarnation);
+                    let epoch = member.body.epoch;
+                    let incarnation = member.body.incarnation;
                     let report = Solicit { node_id: id.clone(), epoch, incarnation };
                     self.spread(Packet::of(kind::PORT_CLOSED, &report), true, now);
                 }
@@ -211,7 +215,8 @@ impl Protocol {
                 until = self.io.timers.at(&Timer::ProbeEnd(seq)).unwrap_or(now.time);
             }
             Stage::Grace => {
-                (check.stage, check.probe) = (Stage::LastProbe, self.swim.ports.next_probe());
+                check.stage = Stage::LastProbe;
+                check.probe = self.swim.ports.next_probe();
                 probe_port(&mut self.io, &self.members, id, check.probe);
             }
             Stage::LastProbe => return self.declare_killed(id, check, now),

@@ -86,7 +86,8 @@ impl Isolation {
         {
             self.deaths.pop_front();
         }
-        let (alive, since) = (members.live().saturating_sub(1), self.deaths.front()?.0);
+        let alive = members.live().saturating_sub(1);
+        let since = self.deaths.front()?.0;
         let before = alive + self.deaths.len();
         let is_new = self.cut_off.is_none() && self.deaths.len() * 2 > before;
         is_new.then_some(CutOff { before, alive, since, wall_ms: now.wall_ms })

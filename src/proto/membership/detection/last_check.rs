@@ -144,7 +144,8 @@ impl Protocol {
         }
         self.io.counters.self_checks += 1;
         // An early check is more patient: a false report plus a short pause or a lost packet must not cause a death.
-        let (is_early, is_direct) = (suspicion.is_early(now.time), member.is_direct());
+        let is_early = suspicion.is_early(now.time);
+        let is_direct = member.is_direct();
         // A lost handshake is repeated only after a while, so a check that must dial outlasts a few repetitions.
         let dials = !member.linked && !self.members.is_meshed(&self.config);
         let to_dial =
@@ -168,7 +169,8 @@ impl Protocol {
             let for_ack = |id| self.swim.timeouts.for_ack(&self.members, &self.config, id);
             wait = wait.min(others.iter().map(for_ack).fold(for_ack(suspect), Duration::max));
         }
-        let (asked, neighbours) = (others.len(), neighbours.len());
+        let asked = others.len();
+        let neighbours = neighbours.len();
         let check = Check { begun: now.time, asked, pings, answered: 0, neighbours };
         self.swim.checks.0.insert(suspect.clone(), check);
         self.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait.max(CHECK_MIN).max(to_dial));
@@ -176,7 +178,8 @@ impl Protocol {
 
     /// Picks the control group, from the local zone if that yields at least two.
     fn pick_control_group(&mut self, suspect: &NodeId) -> Vec<NodeId> {
-        let (home, except) = (self.members.local_part(), BTreeSet::from([suspect.clone()]));
+        let home = self.members.local_part();
+        let except = BTreeSet::from([suspect.clone()]);
         let near = self.members.some_alive_within(&mut self.io.rng, home.clone(), CHECK_OTHERS, &except);
         let is_all = home.len() == self.members.ring().len();
         if near.len() > 1 || is_all {

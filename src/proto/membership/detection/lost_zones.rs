@@ -87,7 +87,8 @@ impl Protocol {
         }
         let data = EventData::Zone { zone, nodes: nodes.len() };
         self.io.event_data(EventKind::ZoneUnreachable, None, data, now);
-        let (live, lost) = (self.members.live(), self.swim.lost.live(&self.members));
+        let live = self.members.live();
+        let lost = self.swim.lost.live(&self.members);
         if !self.is_isolated() && lost * 2 > live && (lost - nodes.len()) * 2 <= live {
             self.swim.isolation.report(&mut self.io, live - lost, live, now);
         }

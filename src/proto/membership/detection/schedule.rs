@@ -21,7 +21,8 @@ impl Schedule {
         let others = nodes.checked_sub(1).filter(|others| *others > 0)?;
         let reach = reach.clamp(1, others);
         let steps = others.min(2 * reach) as u64;
-        let (pass, index) = (period / steps, period % steps);
+        let pass = period / steps;
+        let index = period % steps;
         if self.pass.as_ref().is_none_or(|(of, among, ..)| (*of, *among) != (pass, (nodes, reach))) {
             let mut hasher = SipHasher13::new_with_keys(self.key.0, self.key.1);
             hasher.write(&pass.to_le_bytes());

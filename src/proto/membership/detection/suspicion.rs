@@ -76,7 +76,8 @@ impl Suspicion {
 
     /// Recomputes the timeout as if the suspicion had started under these settings.
     pub(crate) fn reconfigure(&mut self, config: &ProtocolConfig, members: usize) {
-        (self.min, self.max) = (shortest(config, members), longest(config, members));
+        self.min = shortest(config, members);
+        self.max = longest(config, members);
     }
 
     /// Adds an accuser and returns whether that shortens the timeout.

@@ -35,7 +35,8 @@ impl Members {
 
     /// The ring indexes to draw a push-pull partner from.
     pub(in crate::proto) fn part_to_compare_with(&mut self, io: &mut Io) -> Range<usize> {
-        let (home, all) = (self.local_part(), 0..self.ring().len());
+        let home = self.local_part();
+        let all = 0..self.ring().len();
         if home == all || io.rng.u8(..100) < REMOTE_PERCENT { all } else { home }
     }
 
@@ -70,7 +71,8 @@ pub(super) struct RemoteTurn {
 impl RemoteTurn {
     /// The turn in a period, if it has one.
     pub(super) fn of(members: &mut Members, period: u64) -> Option<Self> {
-        let (home, me) = (members.part_of(&members.my_zone().clone()), RingPlace::of(members.me()));
+        let home = members.part_of(&members.my_zone().clone());
+        let me = RingPlace::of(members.me());
         let ring = members.ring();
         if !period.is_multiple_of(REMOTE_EVERY) || home.is_empty() || home.len() == ring.len() {
             return None; // a node alone in its zone probes remote members every period anyway
@@ -87,8 +89,10 @@ impl RemoteTurn {
 
     /// The target among all remote members.
     pub(super) fn target_in_mesh(&self, members: &mut Members) -> Option<NodeId> {
-        let (ring, home) = (members.ring(), &self.home);
-        let (remote, nodes) = ((ring.len() - home.len()) as u64, home.len() as u64 + 1);
+        let ring = members.ring();
+        let home = &self.home;
+        let remote = (ring.len() - home.len()) as u64;
+        let nodes = home.len() as u64 + 1;
         // Rotate the pairs, so that a member is not always judged over the same bad path.
         let rank = (self.rank + (self.number.wrapping_mul(MIX) >> 32)) % nodes;
         let at = usize::try_from(self.number.wrapping_mul(nodes).wrapping_add(rank) % remote).ok()?;
@@ -109,6 +113,7 @@ pub(super) fn confirm_for_remote(members: &Members, asker: &NodeId, solicit: &So
         (None, Some(forgotten)) => (forgotten.epoch, forgotten.incarnation) >= (*epoch, *incarnation),
         (None, None) => false,
     };
-    let (node_id, accuser) = (node_id.clone(), members.me().body.node_id.clone());
+    let node_id = node_id.clone();
+    let accuser = members.me().body.node_id.clone();
     is_gone.then_some(Accusation { node_id, epoch: *epoch, incarnation: *incarnation, dead: true, accuser })
 }

@@ -54,7 +54,9 @@ impl Dials {
         members.note(peer, |member| {
             self.links += usize::from(!member.linked);
             member.linked = true;
-            (member.failed_dials, member.missed, member.refuses) = (0, false, false);
+            member.failed_dials = 0;
+            member.missed = false;
+            member.refuses = false;
         });
         io.timers.clear(&Timer::Dial(peer.clone()));
         self.first_peer.get_or_insert_with(|| peer.clone());

@@ -70,7 +70,8 @@ impl Protocol {
             .members
             .get(&peer.node_id)
             .is_some_and(|known| known.signed == StoredClaim::of(&hello.claim));
-        let (signed, cluster) = (&hello.claim, &self.config.cluster);
+        let signed = &hello.claim;
+        let cluster = &self.config.cluster;
         let verifies =
             |chain| ClaimCheck { body: &body, signed, chain: &chain, cluster }.is_signed(&*self.crypto);
         if !is_known && !self.members.chain_for(signed).is_some_and(verifies) {

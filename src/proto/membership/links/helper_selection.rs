@@ -67,7 +67,8 @@ fn one_of_each_third_zone(rng: &mut fastrand::Rng, members: &mut Members, place:
     if place.zone == members.me().body.zone {
         return Vec::new();
     }
-    let (places, mut chosen) = (members.take_ring(), Vec::new());
+    let places = members.take_ring();
+    let mut chosen = Vec::new();
     for zone in places.chunk_by(|a, b| a.zone == b.zone) {
         if zone[0].zone != place.zone && zone[0].zone != members.me().body.zone {
             let connected: Vec<_> = zone.iter().filter(|at| members.can_relay(&at.node_id)).collect();

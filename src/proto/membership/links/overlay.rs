@@ -50,7 +50,8 @@ impl Members {
 
     /// The members to keep in other zones: in each, the two around this node's position.
     pub(in crate::proto) fn remote_partners(&mut self, config: &ProtocolConfig) -> Vec<NodeId> {
-        let (me, is_meshed) = (RingPlace::of(self.me()), self.is_meshed(config));
+        let me = RingPlace::of(self.me());
+        let is_meshed = self.is_meshed(config);
         let zones = self.ring().chunk_by(|a, b| a.zone == b.zone);
         let partners = zones.filter(|zone| zone[0].zone != me.zone).flat_map(|zone| {
             around(zone, me.hash, if is_meshed { zone.len() } else { 2 }).map(|at| at.node_id.clone())
@@ -126,8 +127,10 @@ impl Protocol {
 
     /// The members to keep. Within a zone, two nodes with equal tables choose each other.
     pub(crate) fn choose_overlay(&mut self) -> BTreeSet<NodeId> {
-        let (me, home) = (RingPlace::of(self.members.me()), self.members.local_part());
-        let (near, degree) = (self.members.reach(&self.config), degree(&self.config));
+        let me = RingPlace::of(self.members.me());
+        let home = self.members.local_part();
+        let near = self.members.reach(&self.config);
+        let degree = degree(&self.config);
         let others = &self.members.ring()[home];
         let mut chosen: BTreeSet<_> = small_world(&me, others, near, degree).cloned().collect();
         chosen.extend(self.members.remote_partners(&self.config));
@@ -186,7 +189,9 @@ fn small_world<'a>(
     near: usize,
     degree: usize,
 ) -> impl Iterator<Item = &'a NodeId> {
-    let (rank, nodes, mine) = (others.partition_point(|other| other < me), others.len() + 1, me.hash);
+    let rank = others.partition_point(|other| other < me);
+    let nodes = others.len() + 1;
+    let mine = me.hash;
     let distance = move |at: usize| {
         let apart = if at < rank { rank - at } else { at + 1 - rank };
         apart.min(nodes - apart)

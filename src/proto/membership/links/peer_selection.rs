@@ -32,7 +32,8 @@ impl Members {
         id: &NodeId,
         count: usize,
     ) -> Vec<NodeId> {
-        let (others, reach) = (self.ring().len(), self.reach(config));
+        let others = self.ring().len();
+        let reach = self.reach(config);
         let mut except = BTreeSet::from([id.clone()]);
         let Some(place) = self.get(id).map(RingPlace::of) else {
             return self.some_alive_within(rng, 0..others, count, &except);

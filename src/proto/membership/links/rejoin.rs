@@ -61,7 +61,9 @@ impl Protocol {
     /// Dials a member that has recently gone missing, and schedules the next round.
     pub(in crate::proto) fn dial_missing(&mut self, id: &NodeId, now: Now) {
         let Some(member) = self.members.get(id).filter(|_| !self.swim.leave.has_begun()) else { return };
-        let (status, linked, address) = (member.status, member.linked, member.body.address);
+        let status = member.status;
+        let linked = member.linked;
+        let address = member.body.address;
         let is_over = match status {
             // A sole survivor's probes are void, so it suspects nobody for a long time.
             NodeStatus::Alive => !member.is_unanswering(),

@@ -102,7 +102,8 @@ impl Protocol {
             return self.io.timers.set(Timer::Sign, now.time + RETRY);
         };
         self.io.timers.clear(&Timer::Sign);
-        let (chain, before) = (self.crypto.chain(), self.members.me().signed.chain_hash);
+        let chain = self.crypto.chain();
+        let before = self.members.me().signed.chain_hash;
         let signed = with_signature(&self.config, body, signature, &chain);
         // The chain is attached only when new; peers that lack it request it.
         let first = body.incarnation == 0 || signed.chain_hash != before;

@@ -46,7 +46,8 @@ impl Protocol {
         }
         let Some(member) = self.members.get(&accusation.node_id) else { return };
         let known = (member.body.epoch, member.body.incarnation);
-        let (status, heard) = (member.status, member.is_heard_within(self.config.ping_interval, now.time));
+        let status = member.status;
+        let heard = member.is_heard_within(self.config.ping_interval, now.time);
         if said < known {
             // The accuser has not heard the refutation yet.
             if *from == accusation.accuser {
@@ -89,7 +90,8 @@ impl Protocol {
         let lead = if dials { self.config.ping_timeout } else { Duration::ZERO };
         if member.status == NodeStatus::Alive {
             let mut suspicion = Suspicion::new(accusation.accuser.clone(), &self.config, members, now.time);
-            (suspicion.reported_dead, suspicion.by_neighbour) = (accusation.dead, by_neighbour);
+            suspicion.reported_dead = accusation.dead;
+            suspicion.by_neighbour = by_neighbour;
             if let Some(warned) = member.notes().warned.filter(|warned| member.heard < Some(*warned)) {
                 suspicion.note_forwarded(warned);
             }

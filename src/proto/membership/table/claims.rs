@@ -310,7 +310,8 @@ impl Protocol {
     fn apply_claim(&mut self, body: ClaimBody, signed: &SignedClaim, origin: ClaimOrigin, now: Now) {
         let id = body.node_id.clone();
         let Some(before) = self.members.get(&id) else { return };
-        let (was, old) = (before.status, before.body.clone());
+        let was = before.status;
+        let old = before.body.clone();
         if let ClaimOrigin::Row(standing, age) = origin
             && !body.left
             && matches!(
@@ -357,7 +358,8 @@ impl Protocol {
                 member.forget_accusations();
                 member.set_claim(body, signed);
                 if restarted || moved {
-                    (member.failed_dials, member.refuses) = (0, false);
+                    member.failed_dials = 0;
+                    member.refuses = false;
                 }
             });
         });

@@ -81,7 +81,8 @@ impl Protocol {
             self.io.outputs.push_back(Output::Forgotten(id.clone()));
             if member.linked {
                 // A new handshake readmits it.
-                let (peer, code) = (id.clone(), CloseCode::UNSPECIFIED);
+                let peer = id.clone();
+                let code = CloseCode::UNSPECIFIED;
                 self.io.outputs.push_back(Output::Close {
                     peer,
                     code,

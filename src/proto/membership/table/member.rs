@@ -141,19 +141,24 @@ impl Member {
     }
 
     pub(crate) fn set_claim(&mut self, body: ClaimBody, signed: &SignedClaim) {
-        (self.body, self.signed) = (body, StoredClaim::of(signed));
+        self.body = body;
+        self.signed = StoredClaim::of(signed);
     }
 
     /// Drops the traces of accusations, which a new claim overrides.
     pub(crate) fn forget_accusations(&mut self) {
         if let Some(notes) = &mut self.notes {
-            (notes.suspected_since, notes.warned) = (None, None);
+            notes.suspected_since = None;
+            notes.warned = None;
         }
     }
 
     /// Changes the status, which ends any suspicion.
     pub(crate) fn set_status(&mut self, status: NodeStatus, cause: &str, now: Time) {
-        (self.status, self.since, self.cause, self.suspicion) = (status, now, cause.to_owned().into(), None);
+        self.status = status;
+        self.since = now;
+        self.cause = cause.to_owned().into();
+        self.suspicion = None;
     }
 
     pub(crate) fn set_suspect(&mut self, suspicion: Suspicion, cause: &str) {

@@ -40,7 +40,8 @@ impl RateLimit {
     }
 
     fn left(&self, sender: &NodeId, now: Time) -> u64 {
-        let (rate, full) = (u64::from(self.per_second), self.full());
+        let rate = u64::from(self.per_second);
+        let full = self.full();
         self.left.get(sender).map_or(full, |(at, left)| {
             let ms = u64::try_from(now.since(*at).as_millis()).unwrap_or(u64::MAX);
             ms.saturating_mul(rate).saturating_add(*left).min(full)

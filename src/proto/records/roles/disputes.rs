@@ -41,7 +41,8 @@ pub(in crate::proto) struct RefusedOrders {
 
 impl RefusedOrders {
     pub(in crate::proto) fn add(&mut self, store: &Store, batch: &RecordBatch, refused: &[u64], now: Now) {
-        let (of, refused) = (StateType::from(&batch.state_type), refused.iter().collect::<BTreeSet<_>>());
+        let of = StateType::from(&batch.state_type);
+        let refused = refused.iter().collect::<BTreeSet<_>>();
         let records =
             batch.records.iter().filter(|record| !of.is_per_node() && refused.contains(&record.seq));
         for record in records.filter(|record| store.precedence(&of, batch, record, now) == Precedence::Wins) {
@@ -178,7 +179,8 @@ impl Disputes {
     }
 
     fn take(&mut self, hash: &OrderHash, now: Now) -> Option<(RecordBatch, BTreeSet<NodeId>)> {
-        let (Dispute { mut batch, read, .. }, holders) = (self.open.remove(hash)?, self.holders(hash));
+        let Dispute { mut batch, read, .. } = self.open.remove(hash)?;
+        let holders = self.holders(hash);
         self.ballots.values_mut().for_each(|ballot| _ = ballot.held.remove(hash));
         let record = &mut batch.records[0];
         record.ttl_ms = record.ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(millis(now.time.since(read))));
@@ -230,8 +232,8 @@ impl Protocol {
             let known = self.guard.disputes.open.get(&hash).map(|known| (known.since, known.is_genuine));
             let is_genuine = known.is_none_or(|(_, is_genuine)| !is_genuine)
                 && read_proof(&record).is_ok_and(|proof| {
-                    let (chains, signer) =
-                        (&self.signatures.chains, (batch.source.clone(), proof.chain_hash));
+                    let chains = &self.signatures.chains;
+                    let signer = (batch.source.clone(), proof.chain_hash);
                     let rights = self.guard.rights.of_signer(&*self.crypto, (chains, &self.members), &signer);
                     rights::judge(rights, of.as_str(), record.timestamp_ms) == Err(RecordFault::Revoked)
                         && self.verify_proof(peer, &batch, &mut record, &proof, true, now).is_ok()
@@ -283,7 +285,8 @@ pub(super) fn voters(rights: &RightsCache, crypto: &dyn CoreCrypto, members: &Me
 
 /// The message that replaces a disputed order by this node's record under its key, if there is one.
 pub(super) fn overruling(store: &Store, disputed: &RecordBatch, now: Now) -> Packet {
-    let (of, record) = (StateType::from(&disputed.state_type), &disputed.records[0]);
+    let of = StateType::from(&disputed.state_type);
+    let record = &disputed.records[0];
     let dots = Dots::new(&of, &disputed.source, disputed.epoch, vec![(record.seq, record.seq)]);
     let mut packet = Packet::of(kind::OVERRULE, &dots);
     // A record that is still unsigned is about to be spread.

@@ -17,8 +17,8 @@ impl Protocol {
         way: RecordPath,
         now: Now,
     ) -> Result<(), RecordFault> {
-        let (dot, is_enforcing) =
-            ((&batch.source, batch.epoch, record.seq), self.config.roles.is_enforcing());
+        let dot = (&batch.source, batch.epoch, record.seq);
+        let is_enforcing = self.config.roles.is_enforcing();
         let precedence = self.store.precedence(of, batch, record, now);
         // A node with roles off passes records on without their proofs.
         let mends_proof = precedence == Precedence::OtherProof && self.guard.orphans.contains(of, dot);

@@ -78,7 +78,8 @@ impl OrderGuard {
 
     /// The next orphans that this node may adopt.
     fn next_orphans(&self, store: &Store, me: &NodeId, now: Now) -> Vec<RecordBatch> {
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         let entries = self.orphans.entries().filter(|(of, entry, _)| self.may_adopt(of, entry.0 == *me, now));
         for (of, (source, epoch), dots) in entries {
             for seq in dots.iter().flat_map(|(lo, hi)| lo..=hi) {
@@ -178,7 +179,9 @@ impl Protocol {
         holders: &BTreeSet<NodeId>,
         now: Now,
     ) -> usize {
-        let (of, mut effects, mut adopted) = (StateType::from(&batch.state_type), Vec::new(), 0);
+        let of = StateType::from(&batch.state_type);
+        let mut effects = Vec::new();
+        let mut adopted = 0;
         for record in &batch.records {
             if !holders.is_empty() && self.store.precedence(&of, batch, record, now) != Precedence::Wins {
                 continue;

@@ -7,9 +7,14 @@ use crate::proto::store::dots::block_of;
 
 impl RecordTable {
     pub(in super::super) fn check(&self) {
-        let (mut digest, mut stay, mut ends, mut ended) = (0_u64, 0, 0, 0);
-        let (mut sums, mut signers) = (BTreeMap::new(), BTreeMap::new());
-        let (mut stays, mut leases) = (vec![0_u64; self.entries.len()], 0_u64);
+        let mut digest = 0_u64;
+        let mut stay = 0;
+        let mut ends = 0;
+        let mut ended = 0;
+        let mut sums = BTreeMap::new();
+        let mut signers = BTreeMap::new();
+        let mut stays = vec![0_u64; self.entries.len()];
+        let mut leases = 0_u64;
         for (number, held) in self.from(0) {
             self.check_places(number, held);
             let entry = held.slot.entry();
@@ -34,7 +39,8 @@ impl RecordTable {
         assert_eq!((digest, stay + ends), (self.digest, self.live), "the hash of all, and how many live");
         assert_eq!(leases, self.leases, "the hash of those that expire");
         // Each record was found in each index, so with as many entries as records there is nothing else in it.
-        let (all, dots) = (stay + ends + ended, self.entries.iter().map(|entry| entry.dots.len()).sum());
+        let all = stay + ends + ended;
+        let dots = self.entries.iter().map(|entry| entry.dots.len()).sum();
         let kept = [self.index.len(), dots, self.expiries.len(), self.tombstones.len()];
         assert_eq!(kept, [all, all, ends, ended], "an index has more than the records");
         assert!(
@@ -52,7 +58,8 @@ impl RecordTable {
 
     /// Checks that every index finds the record.
     fn check_places(&self, number: u32, held: RecordRef<'_>) {
-        let (key, seq) = (held.key(), held.seq());
+        let key = held.key();
+        let seq = held.seq();
         assert_eq!(self.find(key, held.source()), Some(number), "two records under one key, or none: {key}");
         assert!(
             held.entry.dots.range(seq, seq).any(|(_, of)| of == number),

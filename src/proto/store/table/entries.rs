@@ -18,7 +18,8 @@ impl RecordTable {
     pub(in super::super) fn summaries(&self) -> impl DoubleEndedIterator<Item = EntrySummary<'_>> {
         self.numbers.values().map(|number| {
             let entry = &self.entries[*number as usize];
-            let (source, epoch) = (&entry.source, entry.epoch);
+            let source = &entry.source;
+            let epoch = entry.epoch;
             EntrySummary { source, epoch, stored: entry.dots.len(), spent_ms: entry.spent_ms }
         })
     }

@@ -101,7 +101,8 @@ impl<'a> RecordRef<'a> {
 
     /// Whether a peer has the same hash for this record's block.
     pub(in super::super) fn is_in_step(self, theirs: &BlockSums) -> bool {
-        let (block, of) = (block_of(self.seq()), (self.source().clone(), self.epoch()));
+        let block = block_of(self.seq());
+        let of = (self.source().clone(), self.epoch());
         theirs.get(&of).and_then(|sums| sums.get(&block)).copied() == self.entry.dots.sum(block)
     }
 

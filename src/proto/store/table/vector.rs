@@ -142,7 +142,8 @@ impl RecordTable {
         let number = self.entry_number(source, epoch) as usize;
         let SourceEpoch { known, dots, .. } = &mut self.entries[number];
         self.named.take();
-        let (key, digest) = ((self.hash_key, source, epoch), &mut self.digest);
+        let key = (self.hash_key, source, epoch);
+        let digest = &mut self.digest;
         let mut learner = Learner { known, held: dots.len(), key, digest, last: None };
         let learnt = learn(&mut learner);
         learner.count_last();

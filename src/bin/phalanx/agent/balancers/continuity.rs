@@ -36,8 +36,10 @@ impl Continuity {
     /// Updates the markers, and returns whether the state of the synced `cluster` may be applied.
     /// Once true, always true.
     pub(super) fn admit(&mut self, cluster: &Cluster, has_orders: bool) -> bool {
-        let (state_type, key) = (StateType::shared("lb-agent"), "had-orders");
-        let (is_recorded, is_marked) = (cluster.get(&state_type, key).is_some(), self.marker.exists());
+        let state_type = StateType::shared("lb-agent");
+        let key = "had-orders";
+        let is_recorded = cluster.get(&state_type, key).is_some();
+        let is_marked = self.marker.exists();
         if self.is_inherited && is_marked {
             let is_empty = !has_orders && !is_recorded;
             if is_empty && !std::mem::replace(&mut self.was_empty, true) {

@@ -63,7 +63,8 @@ impl DesiredState {
     }
 
     pub(super) fn update(&mut self, view: &BackendView, node: &LocalNode) {
-        let (name, (address, is_pending)) = (&view.name, node.names.of(view));
+        let name = &view.name;
+        let (address, is_pending) = node.names.of(view);
         let mut new = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
         new.is_closing = self.is_past_closing(view) && new.is_ordered();
         for (set, is_in) in [

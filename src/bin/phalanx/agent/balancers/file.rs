@@ -70,7 +70,8 @@ impl GeneratedFile {
         } else {
             if let Some(found) = found.filter(|found| Some(found.as_slice()) != should) {
                 let old = self.copy(&found, "old")?;
-                let (path, old) = (self.path.display(), old.display());
+                let path = self.path.display();
+                let old = old.display();
                 tracing::info!(%path, %old, "replacing a file that phalanx did not write; a backup is kept");
             }
             self.forget();

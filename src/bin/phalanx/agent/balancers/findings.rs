@@ -58,7 +58,8 @@ fn opinion(findings: &[(&str, &Finding)]) -> Option<Health> {
     let end = (0..=REASON_MAX.min(reason.len())).rev().find(|end| reason.is_char_boundary(*end));
     reason.truncate(end.unwrap_or_default());
     let mut health = Health::new(status, reason);
-    (health.pool, health.address) = (finding.pool.clone(), finding.address);
+    health.pool = finding.pool.clone();
+    health.address = finding.address;
     health.is_unreachable = finding.is_unreachable;
     Some(health)
 }

@@ -31,7 +31,8 @@ async fn ask(server: &str, path: &str) -> io::Result<Vec<u8>> {
     let head = async {
         http_client::send(Box::new(TcpStream::connect(server).await?), HttpMode::Http1, request).await
     };
-    let (mut reply, mut body) = (within(SILENCE_MAX, head).await?, Vec::new());
+    let mut reply = within(SILENCE_MAX, head).await?;
+    let mut body = Vec::new();
     if reply.response.status() != StatusCode::OK {
         return Err(invalid(&format!("\"{:?} {}\"", reply.response.version(), reply.response.status())));
     }

@@ -138,7 +138,8 @@ impl Balancers {
             resolved: names.changes(),
             ended: ended.clone(),
         };
-        let (inboxes, health_changes) = (Arc::clone(&node.inboxes), Arc::clone(&node.health_changes));
+        let inboxes = Arc::clone(&node.inboxes);
+        let health_changes = Arc::clone(&node.health_changes);
         let following = [
             fleet.on_change(move |change| lock(&inboxes).iter().for_each(|inbox| inbox.note(change))),
             fleet.health().on_change(move |_| _ = health_changes.fetch_add(1, SeqCst)),

@@ -85,7 +85,8 @@ impl Scopes {
                 order.weight.filter(|weight| *weight > 0 && order.address.is_none()).or(backend.scope_weight);
             if order.is_ordered() && self.obeyed.contains(place) {
                 if !backend.is_ordered() || order.state == BackendState::Disabled {
-                    (backend.state, backend.why) = (order.state, order.why.clone());
+                    backend.state = order.state;
+                    backend.why = order.why.clone();
                 }
                 backend.is_closing |= order.is_closing;
             }

@@ -132,8 +132,8 @@ impl DesiredBackend {
             let other_pools = self.pools().filter(|other| *other != pool).map(Into::into).collect();
             let mut own = Self { pool: Some(pool.into()), other_pools, ..Self::clone(self) };
             if self.is_ready() && self.down_in.iter().any(|down| down == pool) {
-                (own.state, own.why) =
-                    (BackendState::Down, "it fails, and only another pool needs it".into());
+                own.state = BackendState::Down;
+                own.why = "it fails, and only another pool needs it".into();
             }
             Arc::new(own)
         };
@@ -145,7 +145,8 @@ impl DesiredBackend {
     pub(super) fn server(&self) -> PoolServer {
         let mut server = PoolServer::default();
         (server.pool, server.name) = self.in_pool();
-        (server.address, server.host) = (self.address, self.host.clone());
+        server.address = self.address;
+        server.host = self.host.clone();
         server.weight = self.weight;
         server
     }

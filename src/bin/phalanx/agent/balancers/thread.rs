@@ -21,7 +21,8 @@ impl DriverThread {
         new: impl Future<Output = D> + Send + 'static,
         run: impl FnOnce(D) -> F + Send + 'static,
     ) -> Self {
-        let ((start, mut started), (preparing, prepared)) = (watch::channel(()), oneshot::channel::<()>());
+        let (start, mut started) = watch::channel(());
+        let (preparing, prepared) = oneshot::channel::<()>();
         let life = Box::pin(async move {
             let driver = new.await;
             drop(preparing);

@@ -66,7 +66,8 @@ impl Reached {
             let all = || self.addresses.values().flatten().copied();
             let mut sample: Vec<_> = all().step_by(all().count().div_ceil(SAMPLE_LEN).max(1)).collect();
             sample.extend(all().find(|other| sample.iter().all(|taken| taken.ip() != other.ip())));
-            (self.sample, self.sampled_at) = (sample, Some(clock::now()));
+            self.sample = sample;
+            self.sampled_at = Some(clock::now());
         }
         &self.sample
     }

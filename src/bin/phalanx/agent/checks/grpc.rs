@@ -15,7 +15,8 @@ const STATUS: u64 = 0x08;
 
 /// The body of a request. An empty name asks about the whole server.
 pub(super) fn request(service: &str) -> Bytes {
-    let (mut message, mut length) = (vec![SERVICE], service.len());
+    let mut message = vec![SERVICE];
+    let mut length = service.len();
     while length >= 0x80 {
         message.push(length.to_le_bytes()[0] | 0x80);
         length >>= 7;
@@ -33,7 +34,8 @@ pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
     }
     let code_in = |headers: &HeaderMap| headers.get("grpc-status")?.to_str().ok()?.parse::<u8>().ok();
     // A call that fails at once has its trailers in the head.
-    let (mut code, mut body) = (code_in(reply.response.headers()), Vec::new());
+    let mut code = code_in(reply.response.headers());
+    let mut body = Vec::new();
     while code.is_none()
         && body.len() <= RESPONSE_LEN_MAX
         && let Some(frame) = reply.frame().await?

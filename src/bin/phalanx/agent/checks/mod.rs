@@ -181,7 +181,8 @@ impl Scheduler {
 
     /// Starts and stops the checkers of these backends, and touches no other.
     fn reconcile(&mut self, entries: BTreeMap<String, Backend>) {
-        let (mut started, mut removed) = (Vec::new(), BTreeSet::new());
+        let mut started = Vec::new();
+        let mut removed = BTreeSet::new();
         for (name, entry) in entries {
             let task = task(&self.checks, &name, &entry);
             let is_selected = || self.checks.iter().any(|settings| settings.selects(&name, &entry));

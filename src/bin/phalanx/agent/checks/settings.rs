@@ -184,7 +184,8 @@ impl TryFrom<Table> for CheckSettings {
                 "a timeout of {timeout:?} is longer than the interval of {interval:?}: a check would not end before the next"
             ));
         }
-        let (rise, fall) = (times("rise", table.rise, 2)?, times("fall", table.fall, 3)?);
+        let rise = times("rise", table.rise, 2)?;
+        let fall = times("fall", table.fall, 3)?;
         let port = table.port.map(|port| if port == 0 { Err("port 0 cannot be reached") } else { Ok(port) });
         let settings =
             Self { of, how, tls, headers, port: port.transpose()?, interval, timeout, rise, fall, warnings };

@@ -129,7 +129,8 @@ impl CheckTls {
             if let Some(fault) = fault.as_ref().filter(|_| fault != loaded.logged) {
                 tracing::warn!(%fault, "cannot reload the TLS files of a check");
             }
-            (loaded.looked_at, loaded.logged) = (clock::now(), fault);
+            loaded.looked_at = clock::now();
+            loaded.logged = fault;
         }
         self.check_validity(loaded.validity.as_ref()).map(|()| Arc::clone(&loaded.config))
     }
@@ -151,7 +152,8 @@ impl CheckTls {
     }
 
     fn load(&self, contents: Contents) -> Result<Loaded, String> {
-        let (provider, [ca, cert, key]) = (Arc::new(backend::default_provider()), &contents);
+        let provider = Arc::new(backend::default_provider());
+        let [ca, cert, key] = &contents;
         let verifier = match &self.ca {
             None if self.skip_verify => BackendVerifier::accepting_all(&provider),
             Some(path) => certificates(ca)

@@ -48,7 +48,9 @@ fn parse(path: &str, headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<(KeyC
     let mut segments = path.strip_prefix("/check/").unwrap_or_default().split_terminator('/');
     let domain = segments.next().filter(|domain| !domain.is_empty() && !domain.contains('='));
     let domain = domain.ok_or_else(|| format!("path {}: {USAGE}", shown::quoted(path)))?;
-    let (mut entries, mut cost, mut denial) = (Vec::new(), 1, StatusCode::TOO_MANY_REQUESTS);
+    let mut entries = Vec::new();
+    let mut cost = 1;
+    let mut denial = StatusCode::TOO_MANY_REQUESTS;
     for option in segments {
         let invalid = || format!("option {}: {USAGE}", shown::quoted(option));
         match option.split_once('=').ok_or_else(invalid)? {

@@ -119,7 +119,9 @@ impl LimitPorts {
         for (dialect, address, socket) in sockets {
             let listener = socket.listen(BACKLOG).map_err(|error| dialect.cannot_listen(address, &error))?;
             tracing::info!("{} at {}", dialect.setting(), listener.local_addr().unwrap_or(address));
-            let (cluster, limiter, proxies) = (cluster.clone(), Arc::clone(&limiter), Arc::clone(&proxies));
+            let cluster = cluster.clone();
+            let limiter = Arc::clone(&limiter);
+            let proxies = Arc::clone(&proxies);
             tasks.spawn(async move {
                 let _ = cluster.wait_synced(RULES_WITHIN).await; // a node that is alone answers too
                 accept(&listener, dialect, &limiter, &proxies).await;

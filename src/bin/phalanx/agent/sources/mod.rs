@@ -36,7 +36,8 @@ struct Fetched {
 }
 
 pub(super) async fn run(service: Service, settings: SourceSettings) {
-    let ((answers, answered), again) = (watch::channel(None), Notify::new());
+    let (answers, answered) = watch::channel(None);
+    let again = Notify::new();
     let asking = async {
         loop {
             answers.send_replace(Some(Arc::new(fetch(&settings).await)));
@@ -116,10 +117,11 @@ async fn follow(
     let _ = answered.changed().await; // the sender lives as long as this future
     loop {
         let Some(fetched) = answered.borrow_and_update().clone() else { return };
-        let (found, mut is_due) = (fetched.whole(&follower), true);
+        let found = fetched.whole(&follower);
+        let mut is_due = true;
         loop {
-            let (size, trouble) =
-                (found.as_ref().map(|found| found.len()).map_err(String::as_str), follower.trouble());
+            let size = found.as_ref().map(|found| found.len()).map_err(String::as_str);
+            let trouble = follower.trouble();
             let claim = seat.update(size, &trouble);
             if claim.is_some_and(|at| fetched.began < at) && claim != log.claim {
                 again.notify_one();
@@ -149,7 +151,8 @@ struct SourceLog<'a> {
 
 impl SourceLog<'_> {
     fn note(&mut self, claim: Option<Instant>, fault: Option<&str>, trouble: &str) {
-        let (source, [of_fault, of_trouble]) = (self.source, &mut self.warned_at);
+        let source = self.source;
+        let [of_fault, of_trouble] = &mut self.warned_at;
         if fault.is_none() && of_fault.is_some() {
             tracing::info!(source, "the source answers again");
         }

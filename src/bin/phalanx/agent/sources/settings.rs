@@ -74,11 +74,15 @@ impl TryFrom<SourceTable> for SourceSettings {
 
     fn try_from(table: SourceTable) -> Result<Self, String> {
         let pool = table.pool.first().ok_or("a source needs a pool, such as pool = \"web\"")?;
-        let (name, kind) = (table.name.as_ref().unwrap_or(pool).clone(), table.kind()?);
+        let name = table.name.as_ref().unwrap_or(pool).clone();
+        let kind = table.kind()?;
         check_name(&name).map_err(|fault| format!("{fault}, in the source's key name"))?;
         let mut common = DeclaredBackend::default();
-        (common.name, common.pools, common.labels) = (name.clone(), table.pool, table.labels);
-        (common.weight, common.zone) = (table.weight, table.zone);
+        common.name = name.clone();
+        common.pools = table.pool;
+        common.labels = table.labels;
+        common.weight = table.weight;
+        common.zone = table.zone;
         common.check().map_err(|(_, fault)| fault)?;
         Ok(Self {
             name,

@@ -42,14 +42,16 @@ struct Shared {
 
 impl Aggregator {
     pub(super) fn new(node: NodeId, run: u64, max_keys: usize) -> Self {
-        let (sessions, tables, replicas) =
-            (BTreeMap::new(), BTreeMap::new(), TableReplicas::new(node.clone()));
+        let sessions = BTreeMap::new();
+        let tables = BTreeMap::new();
+        let replicas = TableReplicas::new(node.clone());
         Self { node, run, max_keys, sessions, tables, replicas, next_clock: Millis::MIN }
     }
 
     /// Consumes bytes from a connection. After an error the connection must be closed.
     pub(super) fn receive(&mut self, id: u64, bytes: &[u8], now: Millis) -> Result<(), PeerFault> {
-        let (session, mut is_resynced) = (self.sessions.entry(id).or_default(), false);
+        let session = self.sessions.entry(id).or_default();
+        let mut is_resynced = false;
         session.receive(bytes, &self.replicas, now, |balancer, event| {
             match event {
                 SessionEvent::Defined(layout) => {
@@ -120,7 +122,8 @@ impl Aggregator {
     }
 
     fn flush(&mut self, now: Millis) -> Vec<(String, Option<StickRecord>)> {
-        let (written, mut records) = (ClockReading { run: self.run, time: now }, Vec::new());
+        let written = ClockReading { run: self.run, time: now };
+        let mut records = Vec::new();
         if !self.tables.is_empty() && self.next_clock <= now {
             self.next_clock = now + CLOCK_RENEWAL;
             records.push((CLOCK_KEY.into(), Some(StickRecord::Clock(written))));
@@ -128,7 +131,8 @@ impl Aggregator {
         for ((balancer, name), shared) in &mut self.tables {
             shared.review_sessions(balancer, now);
             for (number, entries) in shared.table.flush(now) {
-                let (table, types) = (shared.table.layout().family(), shared.table.layout().summed_types());
+                let table = shared.table.layout().family();
+                let types = shared.table.layout().summed_types();
                 let page = EntryPage { written, balancer: balancer.clone(), table, types, entries };
                 let record = (!page.entries.is_empty()).then_some(StickRecord::Page(page));
                 records.push((format!("{balancer} {name} {number}"), record));

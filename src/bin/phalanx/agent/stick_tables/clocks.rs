@@ -36,7 +36,8 @@ impl AgentClocks {
             known.heard = now;
             self.refine(node, reading, now);
         } else {
-            let (run, offset) = (reading.run, now.saturating_sub(reading.time));
+            let run = reading.run;
+            let offset = now.saturating_sub(reading.time);
             self.0.insert(
                 node.clone(),
                 Estimate { run, offset, heard: now, counts: false, is_corrected: true },
@@ -68,7 +69,8 @@ impl AgentClocks {
             if known.is_corrected || known.counts != counts {
                 changed.push(node.clone());
             }
-            (known.counts, known.is_corrected) = (counts, false);
+            known.counts = counts;
+            known.is_corrected = false;
             is_heard
         });
         changed

@@ -135,8 +135,11 @@ impl<'a> Reader<'a> {
     }
 
     fn layout(&mut self) -> Result<TableLayout, PeerFault> {
-        let (name, key_type, key_len) = (name(self.string()?)?, self.number()?, self.number()?);
-        let (bits, expire) = (self.number::<u64>()?, self.number()?);
+        let name = name(self.string()?)?;
+        let key_type = self.number()?;
+        let key_len = self.number()?;
+        let bits = self.number::<u64>()?;
+        let expire = self.number()?;
         let types = (0..DATA_TYPES).filter(|id| bits & (1 << id) != 0).map(|id| self.stored_type(id));
         Ok(TableLayout { name, key_type, key_len, expire, types: types.collect::<Result<_, _>>()? })
     }
@@ -273,11 +276,13 @@ impl PeerWriter {
     }
 
     fn number(&mut self, mut number: u64) {
-        let (mut mark, mut bits) = (240, 4);
+        let mut mark = 240;
+        let mut bits = 4;
         while number >= u64::from(mark) {
             self.0.push(number.to_le_bytes()[0] | mark);
             number = (number - u64::from(mark)) >> bits;
-            (mark, bits) = (128, 7);
+            mark = 128;
+            bits = 7;
         }
         self.0.push(number.to_le_bytes()[0]);
     }

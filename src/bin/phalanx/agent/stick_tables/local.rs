@@ -81,16 +81,20 @@ impl LocalTable {
     pub(super) fn redefine(&mut self, layout: &TableLayout, now: Millis) {
         if self.layout != *layout {
             self.clear(now);
-            (self.layout, self.types) = (layout.clone(), layout.summed_types());
+            self.layout = layout.clone();
+            self.types = layout.summed_types();
         }
     }
 
     /// Stores an entry. A full table drops the entry that would expire first.
     pub(super) fn update(&mut self, session: u64, update: EntryUpdate, now: Millis) {
-        let (origin, expires) = ((session, update.id), self.expiry_of(session, &update, now));
-        let (mut key, mut page) = (update.key, None);
+        let origin = (session, update.id);
+        let expires = self.expiry_of(session, &update, now);
+        let mut key = update.key;
+        let mut page = None;
         if let Some(old) = self.slots.get(&key) {
-            (key, page) = (old.entry.key.clone(), old.page);
+            key = old.entry.key.clone();
+            page = old.page;
             self.expiry.remove(&(old.entry.expires, key.clone()));
             // The published copy must not outlive its successor, or a node that joins later would count it.
             if let Some(page) = page.filter(|_| old.entry.expires > expires) {
@@ -160,7 +164,8 @@ impl LocalTable {
                 self.leave_page(page, key, now);
             }
         }
-        let (mut numbers, capacity) = (BTreeSet::new(), self.page_capacity());
+        let mut numbers = BTreeSet::new();
+        let capacity = self.page_capacity();
         while !keys.is_empty() {
             let number = self.emptiest_page(capacity);
             let page = &mut self.pages[number];

@@ -98,7 +98,8 @@ impl StickTables {
     }
 
     async fn publish(&self) {
-        let (cluster, mut unsent) = (&self.cluster, BTreeMap::new());
+        let cluster = &self.cluster;
+        let mut unsent = BTreeMap::new();
         // A stopping node knows no members, which must not set every sum to zero.
         let is_member =
             |node: &NodeId| cluster.is_alive(node) || cluster.is_suspected(node) || !cluster.is_running();
@@ -129,7 +130,8 @@ impl StickTables {
 
     async fn accept(&self) {
         let _ = self.cluster.wait_synced(SYNC_MAX).await; // a node that is alone serves too
-        let (mut connections, mut logged) = (JoinSet::new(), Vec::new());
+        let mut connections = JoinSet::new();
+        let mut logged = Vec::new();
         for id in 0.. {
             tokio::select! {
                 accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {

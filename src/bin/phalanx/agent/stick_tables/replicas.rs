@@ -95,7 +95,8 @@ impl TableReplicas {
             sources.filter(|((node, _, balancer), _)| *node != self.local || except != Some(balancer));
         let summands = sources.filter_map(|((node, run, _), index)| {
             let (page, position) = index.get(key)?;
-            let (entry, time) = (&page.entries[*position], self.clocks.time_at(node, *run, now)?);
+            let entry = &page.entries[*position];
+            let time = self.clocks.time_at(node, *run, now)?;
             (entry.expires > time).then(|| Summand {
                 types: &page.types,
                 numbers: &entry.numbers,

@@ -84,7 +84,8 @@ impl PeerSession {
             && let Some(name) = codec::decode_hello(&mut input)?
         {
             self.unsent.accept_hello();
-            (self.name, self.resync) = (Some(name), Some(now));
+            self.name = Some(name);
+            self.resync = Some(now);
         }
         if let Some(name) = self.name.clone() {
             while let Some(message) = codec::decode(&mut input, self.current_layout())? {
@@ -165,7 +166,8 @@ impl PeerSession {
             // HAProxy holds back its updates until it has this answer. Every session gets all sums anyway.
             PeerSignal::ResyncRequest => PeerSignal::ResyncFinished,
             PeerSignal::ResyncFinished => {
-                (self.is_resynced, self.has_new_tables) = (true, true);
+                self.is_resynced = true;
+                self.has_new_tables = true;
                 PeerSignal::ResyncConfirm
             }
             PeerSignal::ResyncPartial => {

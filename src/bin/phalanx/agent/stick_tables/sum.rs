@@ -63,7 +63,8 @@ impl EntrySum {
     /// Appends the sum of `rates`, each scaled to `period`.
     fn push_rate(&mut self, period: u32, rates: &[Rate]) {
         let remaining = rates.iter().map(|rate| rate.remaining).fold(period, u32::min);
-        let (mut current, mut previous) = (0, 0);
+        let mut current = 0;
+        let mut previous = 0;
         for rate in rates {
             let (from, to) = (u128::from(rate.period), u128::from(period));
             let at_end = rate.current * from + rate.previous * u128::from(rate.remaining - remaining);

@@ -104,7 +104,8 @@ fn answer_of(drain: &DrainView) -> &'static str {
 }
 
 fn write_balancers(page: &mut GaugePage, service: &Service) {
-    let (me, rows) = (service.cluster.node_id(), service.control.known_balancers());
+    let me = service.cluster.node_id();
+    let rows = service.control.known_balancers();
     let (own, others): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.node_id == me.as_str());
     let own: Vec<_> = own.iter().map(|row| (row.balancer.as_str(), row.condition.to_string())).collect();
     page.gauge(

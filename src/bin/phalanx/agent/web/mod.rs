@@ -144,7 +144,8 @@ impl Site {
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut has_warned, true) {
-                        let (what, at) = (self.name(), self.address);
+                        let what = self.name();
+                        let at = self.address;
                         tracing::warn!(
                             %error,
                             "no {what}: cannot listen on {at}; the node keeps running and retries every {TRY_AGAIN:?}. \
@@ -185,7 +186,8 @@ impl Client {
         let (progress, mut moved) = watch::channel(());
         let service = self.service.clone();
         let handler = service_fn(|request| {
-            let (client, progress) = (self.clone(), progress.clone());
+            let client = self.clone();
+            let progress = progress.clone();
             async move { Ok::<_, Infallible>(client.answer(request, progress).await.into_response()) }
         });
         let connection = http1::Builder::new()

@@ -142,8 +142,8 @@ fn backends(mut list: BackendList) -> Value {
     };
     list.backends.sort_by_key(|backend| (is_ready(backend), !has_remark(backend)));
     let pools = pools(&list.backends);
-    let (count, ready) =
-        (list.backends.len(), list.backends.iter().filter(|backend| is_ready(backend)).count());
+    let count = list.backends.len();
+    let ready = list.backends.iter().filter(|backend| is_ready(backend)).count();
     list.backends.truncate(BACKENDS_MAX);
     let mut message = json!(list);
     message["count"] = count.into();
@@ -193,7 +193,8 @@ impl PageStream {
         let mut events = service.cluster.events();
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut waited, mut wait) = (0, 0);
+        let mut waited = 0;
+        let mut wait = 0;
         // Node and backend events come from the history, which includes those before the page was opened.
         let mut place = 0;
         loop {
@@ -215,7 +216,8 @@ impl PageStream {
                     if waited > wait {
                         let view = view(service);
                         let nodes = view["nodes"].as_array().map_or(0, Vec::len);
-                        (waited, wait) = (0, (TICKS_PER_VIEW * (1 + nodes / NODES_PER_VIEW)).min(TICKS_MAX) - 1);
+                        waited = 0;
+                        wait = (TICKS_PER_VIEW * (1 + nodes / NODES_PER_VIEW)).min(TICKS_MAX) - 1;
                         self.send_left_out().await?;
                         send(&self.pieces, "view", &view).await?;
                         send(&self.pieces, "limits", &limits(service)).await?;
@@ -274,7 +276,8 @@ async fn next(events: &mut EventStream) -> Option<ClusterEvent> {
 /// A snapshot of the cluster.
 fn view(service: &Service) -> Value {
     let cluster = &service.cluster;
-    let (me, stats) = (cluster.node_id(), cluster.stats());
+    let me = cluster.node_id();
+    let stats = cluster.stats();
     let mut explained = 0;
     let nodes = cluster.all_nodes().into_iter().map(|(id, node)| {
         let is_gone = node.status != NodeStatus::Alive && id != me;
@@ -321,7 +324,8 @@ fn limits(service: &Service) -> Value {
 
 /// The first records of a type whose keys contain the filter. The scan holds `turn` even if the client disconnects.
 async fn table(service: &Service, query: &str, turn: Option<OwnedSemaphorePermit>) -> HttpAnswer {
-    let (name, part) = (field(query, "type"), field(query, "filter"));
+    let name = field(query, "type");
+    let part = field(query, "filter");
     let cluster = service.cluster.clone();
     // The table may be large.
     let reading = spawn_blocking(move || {
@@ -367,7 +371,8 @@ fn row(record: &SyncableState) -> Value {
 fn field(query: &str, name: &str) -> String {
     let value = query.split('&').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
     let value = value.unwrap_or_default().replace('+', " ");
-    let (mut bytes, mut rest) = (Vec::new(), value.as_str());
+    let mut bytes = Vec::new();
+    let mut rest = value.as_str();
     while let Some((plain, coded)) = rest.split_once('%') {
         bytes.extend_from_slice(plain.as_bytes());
         let byte = coded.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());

@@ -134,7 +134,8 @@ impl HotKey {
             return None;
         }
         self.count_denial();
-        let (rate, home) = (self.account.terms().rate, self.account.home());
+        let rate = self.account.terms().rate;
+        let home = self.account.home();
         Some(if !covers(self.fleet_level(), cost) {
             denied(cost - self.fleet_level(), rate * (home + self.peers.sums().home))
         } else if was_even {
@@ -156,7 +157,9 @@ impl HotKey {
     }
 
     fn can_afford(&self, cost: f64) -> bool {
-        let (terms, level, peers) = (self.account.terms(), self.account.level(), self.peers.sums());
+        let terms = self.account.terms();
+        let level = self.account.level();
+        let peers = self.peers.sums();
         let may_overdraw = terms.may_overdraw(self.account.home(), cost);
         if !terms.is_rate() {
             // A peer has a debt if its share shrank under its open leases.
@@ -185,8 +188,11 @@ impl HotKey {
 
     /// The peers' tokens, if they have spent none since the last round.
     fn level_elsewhere(&self) -> f64 {
-        let (terms, held, peers) = (self.account.terms(), self.account.held(), self.peers.sums());
-        let (whole, age) = (self.account.home() + peers.home, self.peers.age(self.account.now()));
+        let terms = self.account.terms();
+        let held = self.account.held();
+        let peers = self.peers.sums();
+        let whole = self.account.home() + peers.home;
+        let age = self.peers.age(self.account.now());
         let refill = age.as_secs_f64() * terms.rate * (whole - held.rate).max(0.0);
         (peers.level + refill).min(terms.size * (whole - held.size).max(0.0))
     }
@@ -202,7 +208,8 @@ impl HotKey {
 
     fn count_denial(&mut self) {
         let now = self.account.now();
-        (self.denials, self.denied_at) = (self.denials(now) + 1, Some(now));
+        self.denials = self.denials(now) + 1;
+        self.denied_at = Some(now);
     }
 
     fn note_leases(&mut self) {

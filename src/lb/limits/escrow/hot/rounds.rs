@@ -38,7 +38,8 @@ impl HotKey {
     /// Starts a round if one is due. Returns the peers that get a loan request, and when to call again; never if the key
     /// has no more business with them.
     pub(crate) fn tick(&mut self, division: &Division) -> (Vec<NodeNumber>, Option<Moment>) {
-        let (terms, now) = (*self.account.terms(), self.account.now());
+        let terms = *self.account.terms();
+        let now = self.account.now();
         self.peers.refresh(&terms, division, now);
         let is_gone = |node: &NodeNumber| !division.counts(*node, terms.limit.mode);
         for borrower in self.account.overdue().filter(is_gone).collect::<Vec<_>>() {
@@ -68,7 +69,8 @@ impl HotKey {
         let returned = self.account.give_back(lender, open.wanted, self.demand.cost());
         open.stub = Some(self.account.stub());
         let OpenRequest { wanted, tokens, draw, .. } = *open;
-        let (key, limit) = (Arc::clone(&self.key), self.account.terms().limit);
+        let key = Arc::clone(&self.key);
+        let limit = self.account.terms().limit;
         let (position, kept) = (self.position(), self.account.borrowed_from(lender));
         Some(LoanRequest { key, limit, position, kept, returned, wanted, tokens, draw })
     }
@@ -77,7 +79,8 @@ impl HotKey {
     pub(crate) fn grant(&mut self, borrower: NodeNumber, request: &LoanRequest, me: NodeNumber) -> LoanGrant {
         self.hear(borrower, request.position);
         self.account.take_back(borrower, request.kept, request.position.debt(), request.returned);
-        let (mut keep, capacity) = (self.plan(me).need_of(me), self.account.capacity());
+        let mut keep = self.plan(me).need_of(me);
+        let capacity = self.account.capacity();
         if self.peers.is_in_round(self.account.now()) && self.peers.expected() > 0.0 {
             keep.size = self.account.held().size; // tokens that find no room would be lost
         }
@@ -104,7 +107,8 @@ impl HotKey {
     }
 
     fn begin_round(&mut self, need: Portion, loans: &[(NodeNumber, Portion)]) -> Vec<NodeNumber> {
-        let (terms, missing) = (self.account.terms(), self.waiting as f64 - self.account.level());
+        let terms = self.account.terms();
+        let missing = self.waiting as f64 - self.account.level();
         let going: f64 =
             loans.iter().map(|(from, loan)| self.account.borrowed_from(*from).above(*loan).size).sum();
         // A node that asks for tokens keeps its room, so one that the plan leaves out would block the nodes before it.
@@ -127,7 +131,9 @@ impl HotKey {
             OpenRequest { wanted, tokens, draw, stub: None }
         };
         let requests = self.peers.positions().zip(loans).map(request).collect();
-        (self.wants_tokens, self.has_news, self.gained) = (false, false, 0.0);
+        self.wants_tokens = false;
+        self.has_news = false;
+        self.gained = 0.0;
         self.searches = self.searches.saturating_sub(1);
         self.pause = (self.pause * 2).min(self.pause_max());
         self.peers.begin_round(requests, self.account.now())
@@ -135,7 +141,8 @@ impl HotKey {
 
     /// The tokens that this node is willing to give. Of two nodes with waiting requests, one has `precedence`.
     fn tokens_for(&self, request: &LoanRequest, precedence: bool) -> f64 {
-        let (own, theirs) = (self.position(), &request.position);
+        let own = self.position();
+        let theirs = &request.position;
         let own_rate = self.demand.rate().min(own.home * self.account.terms().rate);
         let reserve = (own_rate * RESERVE).min(self.account.capacity() / 2.0).max(own.floor);
         match request.draw {
@@ -159,7 +166,9 @@ impl HotKey {
     }
 
     fn position(&self) -> Position {
-        let (terms, home, cost) = (self.account.terms(), self.account.home(), self.demand.cost());
+        let terms = self.account.terms();
+        let home = self.account.home();
+        let cost = self.demand.cost();
         let (floor, demand) = if !terms.is_rate() {
             let open = self.account.used();
             (open, (cost * (open / 2.0 + 1.0).floor()).max(self.waiting as f64))
@@ -170,7 +179,8 @@ impl HotKey {
         } else {
             (cost, self.demand.rate() / terms.rate)
         };
-        let (level, urgency) = (self.account.level(), self.urgency());
+        let level = self.account.level();
+        let urgency = self.urgency();
         let is_fast = terms.rate * SAVING_FOR.as_secs_f64() >= floor;
         let is_saving = urgency == Urgency::Denying && is_fast && !covers(level, floor);
         Position { home, level, floor, demand, urgency, is_saving, revision: self.revision }

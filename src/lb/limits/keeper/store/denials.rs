@@ -41,7 +41,8 @@ impl DeniedKeys {
     pub(super) fn count(&mut self, key: &str, name: &BucketName, count: u64, now: f64) -> bool {
         let is_named = |of: &Denials| of.name.key == name.key && of.name.limit == name.limit;
         if let Some(denials) = self.0.find_mut(hash(name), is_named) {
-            (denials.count, denials.last) = (denials.count + count, now);
+            denials.count = denials.count + count;
+            denials.last = now;
         } else if self.len() < LIMITED_MAX {
             self.insert(Denials { name: *name, key: shortened(key).into(), count, last: now });
         } else {
@@ -60,7 +61,8 @@ impl DeniedKeys {
         for denials in &mut self.0 {
             let gathered = buckets.find(&denials.name, budget).map(|of| std::mem::take(&mut of.denials));
             if let Some(gathered @ 2..) = gathered {
-                (denials.count, denials.last) = (denials.count + u64::from(gathered - 1), now);
+                denials.count = denials.count + u64::from(gathered - 1);
+                denials.last = now;
             }
         }
         self.0.retain(|denials| now < denials.last + LIMITED_FOR);

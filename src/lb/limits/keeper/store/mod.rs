@@ -106,7 +106,8 @@ impl BucketStore {
             let decision = self.take(bucket, cost, (shard.route, shard.nodes), seconds);
             return shard.count(key, name, cost, decision, seconds);
         }
-        let (terms, used) = (*bucket.terms, bucket.used);
+        let terms = *bucket.terms;
+        let used = bucket.used;
         shard.denied += 1;
         shard.limited.count_in(bucket, key, name, seconds);
         drop(guard); // the time of a retry takes a division, for which no other thread should wait
@@ -306,7 +307,8 @@ fn preview(bucket: &LocalBucket, cost: u64) -> Decision {
 /// The decision of a bucket that lacks `used` tokens.
 #[inline]
 pub(super) fn decision_of(terms: &BucketTerms, used: f64, cost: u64) -> Decision {
-    let (level, tokens) = (terms.size - used, cost as f64);
+    let level = terms.size - used;
+    let tokens = cost as f64;
     if cost == 0 || covers(level, tokens) {
         allowed(level - tokens)
     } else if tokens > terms.size {

@@ -31,7 +31,8 @@ impl BucketStore {
 
     pub(crate) fn set_route(&self, slot: usize, route: SlotRoute, nodes: usize) {
         let shard = &mut *lock(&self.shards[slot]);
-        (shard.route, shard.nodes) = (route, nodes as f64);
+        shard.route = route;
+        shard.nodes = nodes as f64;
     }
 
     pub(crate) fn take_unsent(&self, name: &BucketName, now: Moment) -> Option<Unsent> {
@@ -128,7 +129,8 @@ impl BucketStore {
     /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether its use rose.
     pub(crate) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
         let merge = |bucket: &mut LocalBucket, _| {
-            let (before, used) = (bucket.used, (used + f64::from(bucket.unsent)).clamp(0.0, AMOUNT_MAX));
+            let before = bucket.used;
+            let used = (used + f64::from(bucket.unsent)).clamp(0.0, AMOUNT_MAX);
             bucket.used = if replaces { used } else { before.max(used) };
             bucket.flags.add_if(BucketFlags::TELLS_REFUNDS, !covers(bucket.level(), 1.0));
             bucket.used > before

@@ -135,7 +135,8 @@ impl Probe {
             ProbeOutcome::Failed => io.counters.probes_failed += 1,
         }
         members.note(&self.target, |member| member.notes_mut().probed = Some((outcome, now.wall_ms)));
-        let (peer, took) = (self.target.clone(), now.time.since(self.since));
+        let peer = self.target.clone();
+        let took = now.time.since(self.since);
         io.outputs.push_back(Output::Probed { peer, probe: self.seq, took, outcome });
     }
 }

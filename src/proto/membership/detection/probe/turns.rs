@@ -117,11 +117,15 @@ impl Turns {
     }
 
     fn turn(&mut self, members: &mut Members, config: &ProtocolConfig, period: u64) -> Option<Turn> {
-        let (me, home, reach) = (RingPlace::of(members.me()), members.local_part(), members.reach(config));
+        let me = RingPlace::of(members.me());
+        let home = members.local_part();
+        let reach = members.reach(config);
         let others = &members.ring()[home];
-        let (rank, nodes) = (others.partition_point(|other| *other < me), others.len() + 1);
+        let rank = others.partition_point(|other| *other < me);
+        let nodes = others.len() + 1;
         let step = self.schedule.step(period, nodes, reach)?;
-        let (after, before) = ((rank + step) % nodes, (rank + nodes - step) % nodes);
+        let after = (rank + step) % nodes;
+        let before = (rank + nodes - step) % nodes;
         let [target, prober] = [after, before].map(|at| &others[at - usize::from(at > rank)]);
         let time = |rank, place| schedule::offset(config.ping_interval, (rank, place), step, nodes);
         Some(Turn {

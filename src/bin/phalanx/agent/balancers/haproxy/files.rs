@@ -135,7 +135,8 @@ fn state_rows(
 ) -> BTreeMap<ServerId, String> {
     let open = report.traffic.iter().filter(|(_, traffic)| traffic.is_open);
     let serving: BTreeSet<_> = open.map(|((pool, _), _)| pool).collect();
-    let (none, mut rows) = (Notes::default(), BTreeMap::new());
+    let none = Notes::default();
+    let mut rows = BTreeMap::new();
     for row in &report.rows {
         let notes = notes.get(&row.id).copied().unwrap_or(&none);
         let state = match row.order() {

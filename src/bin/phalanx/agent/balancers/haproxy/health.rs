@@ -30,7 +30,9 @@ pub(super) struct SectionServer<'a> {
 impl SectionServer<'_> {
     /// Whether the verdict on the backend of the server's name is about this service.
     fn is_meant_by(&self, target: &DesiredBackend) -> bool {
-        let (pool, address, verdict) = (self.row.pool(), self.row.address(), &target.verdict);
+        let pool = self.row.pool();
+        let address = self.row.address();
+        let verdict = &target.verdict;
         let is_at_address = match (target.address, verdict.address) {
             (Some(_), _) => true, // the agent gives the listed address to the servers of the listed pool
             (None, Some(checked)) if Some(checked) == address => true,
@@ -118,9 +120,11 @@ impl CheckResults {
         let checked = || report.rows.iter().filter(|row| settings.has_pool(row.pool()) && row.has_checks());
         let sections = tally(checked().map(Row::name));
         let hosts = tally(checked().map(|row| (row.pool(), row.host_name())));
-        let (mut findings, mut ambiguous) = (BTreeMap::new(), BTreeSet::new());
+        let mut findings = BTreeMap::new();
+        let mut ambiguous = BTreeSet::new();
         for row in checked().filter(|row| row.order() != AdminState::Maint && !row.is_unresolved()) {
-            let (place, pool) = (row.place(), row.pool());
+            let place = row.place();
+            let pool = row.pool();
             let (Some(name), Some(address)) = (slots.backend_at(&place), row.address()) else { continue };
             let earlier = || before.remove(&place).filter(|finding| finding.address == Some(address));
             let Some(mut finding) = report.traffic_of(row).finding().or_else(earlier) else { continue };
@@ -131,8 +135,8 @@ impl CheckResults {
                 && (slots.has(&place)
                     || (listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool)
                         && listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address)));
-            (finding.pool, finding.address) =
-                ((!is_named || listed_at.is_none()).then(|| pool.into()), Some(address));
+            finding.pool = (!is_named || listed_at.is_none()).then(|| pool.into());
+            finding.address = Some(address);
             let key = if is_named { name.into() } else { service_target(pool, address) };
             self.0.insert(place.clone(), finding.clone());
             // Two servers of one section at one address, with different checks.

@@ -54,8 +54,8 @@ impl<'a> ReplyReader<'a> {
         while let Some(columns) = &self.columns
             && read_csv_line(&mut text, &mut line).is_some()
         {
-            let ((name, traffic), RuntimeState { rows, traffic: all, .. }) =
-                (traffic(&line, columns), &mut self.state);
+            let (name, traffic) = traffic(&line, columns);
+            let RuntimeState { rows, traffic: all, .. } = &mut self.state;
             all.insert(shared_id(rows.get(all.len()), line[0], name), traffic);
         }
         text
@@ -140,7 +140,9 @@ fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffi
 
 /// Moves the next whole line of several comma-separated values from `text` to `line`. Quotes inside a value stay doubled.
 fn read_csv_line<'a>(text: &mut &'a str, line: &mut Vec<&'a str>) -> Option<()> {
-    let (all, mut start, mut is_quoted) = (*text, 0, false);
+    let all = *text;
+    let mut start = 0;
+    let mut is_quoted = false;
     line.clear();
     for (at, byte) in all.bytes().enumerate() {
         match byte {

@@ -73,7 +73,8 @@ mod admin {
 
 impl Row {
     pub(super) fn read(line: &str) -> Option<Self> {
-        let (mut words, mut fields) = (line.split_ascii_whitespace(), [""; FIELDS]);
+        let mut words = line.split_ascii_whitespace();
+        let mut fields = [""; FIELDS];
         for field in &mut fields {
             *field = words.next()?;
         }
@@ -186,10 +187,8 @@ impl Row {
         let Self {
             id: (pool, name), numbers: [section, server], admin, weight, initial_weight, port, ..
         } = self;
-        let ([host, record], [forced_section, forced_server]) = (
-            [&self.host_name, &self.srv_record].map(|text| text.as_deref().unwrap_or("-")),
-            self.forced_numbers,
-        );
+        let [host, record] = [&self.host_name, &self.srv_record].map(|text| text.as_deref().unwrap_or("-"));
+        let [forced_section, forced_server] = self.forced_numbers;
         let ip = self.ip.map_or_else(|| "-".into(), |ip| ip.to_string());
         format!(
             "{section} {pool} {server} {name} {ip} {running} {admin} {weight} {initial_weight} 0 1 0 0 {check} {agent} \
@@ -213,7 +212,8 @@ impl Row {
         row.weight = weight.unwrap_or(self.initial_weight);
         // Only its host and its record tie a server of an SRV template to the machine that the state is meant for.
         if self.srv_record.is_none() {
-            (row.ip, row.host_name) = (ip, None);
+            row.ip = ip;
+            row.host_name = None;
         }
         if let Some(port) = port {
             row.port = port.into();
@@ -234,7 +234,8 @@ impl Row {
     }
 
     pub(super) fn set_address(&mut self, address: SocketAddr) {
-        (self.ip, self.port) = (Some(address.ip()), address.port().into());
+        self.ip = Some(address.ip());
+        self.port = address.port().into();
     }
 }
 

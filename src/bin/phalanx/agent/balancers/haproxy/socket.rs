@@ -20,7 +20,8 @@ const BUFFER: usize = 64 << 10;
 
 /// `known` are the rows of the previous state.
 pub(super) async fn runtime_state(socket: &Path, known: &[Row]) -> io::Result<RuntimeState> {
-    let (mut reader, mut unread) = (ReplyReader::after(known), String::new());
+    let mut reader = ReplyReader::after(known);
+    let mut unread = String::new();
     let read = |lines: &str| {
         unread.push_str(lines);
         let rest = reader.read(&unread).len();
@@ -42,7 +43,8 @@ pub(super) async fn listener(socket: &Path) -> Option<u32> {
 
 /// Sends one command line, and passes the reply on as its lines arrive.
 async fn exchange(socket: &Path, question: &str, mut read: impl FnMut(&str)) -> io::Result<()> {
-    let (mut stream, mut bytes) = (UnixStream::connect(socket).await?, Vec::with_capacity(BUFFER));
+    let mut stream = UnixStream::connect(socket).await?;
+    let mut bytes = Vec::with_capacity(BUFFER);
     stream.write_all(format!("{question}\n").as_bytes()).await?;
     stream.shutdown().await?; // the master process waits for end of input
     while within(SILENCE_MAX, stream.read_buf(&mut bytes)).await? > 0 {

@@ -42,7 +42,8 @@ impl StickyClients {
         timeout: Duration,
         is_ours: impl Fn(&ServerId) -> bool,
     ) -> BTreeSet<ServerId> {
-        let (before, mut sealed) = (std::mem::take(&mut self.quiet), BTreeSet::new());
+        let before = std::mem::take(&mut self.quiet);
+        let mut sealed = BTreeSet::new();
         for row in report.rows.iter().filter(|row| row.order() != AdminState::Ready) {
             let place = row.place();
             if self.persistence(row.pool()) == Persistence::None {
@@ -66,7 +67,8 @@ impl StickyClients {
     }
 
     pub(super) fn gate(&self, row: &Row, traffic: &Traffic, timeout: Duration) -> Gate {
-        let (pool, name) = (row.pool(), row.name());
+        let pool = row.pool();
+        let name = row.name();
         match row.order() {
             AdminState::Ready => Gate::Open(None),
             _ if self.persistence(pool) == Persistence::Forced => Gate::Unknown(format!(

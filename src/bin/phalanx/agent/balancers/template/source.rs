@@ -134,7 +134,8 @@ impl TemplateSource {
 }
 
 fn text_of(path: &Path) -> Result<String, String> {
-    let (shown, mut bytes) = (path.display(), Vec::new());
+    let shown = path.display();
+    let mut bytes = Vec::new();
     fs::File::open(path)
         .and_then(|file| file.take(TEXT_LEN_MAX as u64 + 1).read_to_end(&mut bytes))
         .map_err(|error| format!("template {shown}: it cannot be read ({error})"))?;
@@ -177,7 +178,8 @@ pub(super) fn addresses_between<'a>(ready: &'a str, drained: &str) -> BTreeSet<&
         words.filter(|word| has_port(word) || word.parse::<std::net::Ipv4Addr>().is_ok()).collect()
     }
     let kept: BTreeSet<_> = drained.lines().collect();
-    let (changed, left) = (words(ready.lines().filter(|line| !kept.contains(line))), words(drained.lines()));
+    let changed = words(ready.lines().filter(|line| !kept.contains(line)));
+    let left = words(drained.lines());
     let removed: BTreeSet<_> = changed.iter().copied().filter(|word| !left.contains(word)).collect();
     if removed.is_empty() { changed } else { removed }
 }

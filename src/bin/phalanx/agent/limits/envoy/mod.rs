@@ -100,7 +100,8 @@ impl UnaryService<RateLimitRequest> for ShouldRateLimit {
     type Future = Pin<Box<dyn Future<Output = Result<Response<RateLimitResponse>, Status>> + Send>>;
 
     fn call(&mut self, request: Request<RateLimitRequest>) -> Self::Future {
-        let (limiter, timeout) = (Arc::clone(&self.limiter), self.timeout);
+        let limiter = Arc::clone(&self.limiter);
+        let timeout = self.timeout;
         Box::pin(async move { decide(&limiter, request.get_ref(), timeout).await.map(Response::new) })
     }
 }

@@ -98,8 +98,10 @@ impl Reconciler {
     pub(super) fn pool_servers(&self, report: &RuntimeState, settings: &HaProxySettings) -> Vec<PoolServer> {
         let hosts = tally(report.rows.iter().map(|row| (row.pool(), row.host_name())));
         let server = |row: &Row| {
-            let (place, mut server) = (row.place(), PoolServer::default());
-            (server.pool, server.name) = (row.pool().into(), self.slots.backend_at(&place)?.into());
+            let place = row.place();
+            let mut server = PoolServer::default();
+            server.pool = row.pool().into();
+            server.name = self.slots.backend_at(&place)?.into();
             server.address = row.address().filter(|_| !row.is_unresolved());
             server.weight = Some(row.weight);
             if !self.slots.has(&place) {
@@ -136,7 +138,8 @@ impl Reconciler {
         line: &ServerLine,
         is_pinned: bool,
     ) -> Option<SetServer> {
-        let (has, gave) = (row.address()?, &mut self.servers.entry(row.place()).or_default().gave);
+        let has = row.address()?;
+        let gave = &mut self.servers.entry(row.place()).or_default().gave;
         if gave.address.is_some() {
             gave.configured = Some(line.address(gave.configured.unwrap_or(has)));
             return None;
@@ -233,7 +236,8 @@ impl Reconciler {
             let weight = weights_up_to(WEIGHT_MAX, targets.iter().flatten().copied().filter_map(weight_of));
             let mut services = Vec::new();
             for (row, target) in rows.iter().copied().zip(targets.iter().copied()) {
-                let (place, listed) = (row.place(), target.filter(is_listed));
+                let place = row.place();
+                let listed = target.filter(is_listed);
                 let is_slot = self.slots.has(&place);
                 let address = self.slots.address_for(&place, listed.and_then(|target| target.address));
                 let is_closing = target.is_some_and(|target| target.is_closing);

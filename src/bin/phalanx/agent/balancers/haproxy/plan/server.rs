@@ -104,7 +104,8 @@ impl ManagedServer {
         is_news: bool,
         out: &mut Vec<SetServer>,
     ) -> Option<String> {
-        let (has, gave) = (row.address()?, &mut self.gave);
+        let has = row.address()?;
+        let gave = &mut self.gave;
         // After a restart, a server without a host name has its configured IP address and the saved port.
         if wish.address.is_none()
             && gave.is_held
@@ -136,7 +137,8 @@ impl ManagedServer {
         let is_paused = row.has_agent_check()
             && !wish.is_verdict
             && wish.order.is_some_and(|order| order != AdminState::Ready);
-        let (is_on, was_paused) = (row.is_agent_check_on(), self.gave.pauses_agent_check);
+        let is_on = row.is_agent_check_on();
+        let was_paused = self.gave.pauses_agent_check;
         if (is_paused && is_on) || (!is_paused && was_paused && !is_on && row.has_agent_check()) {
             out.push(ServerChange::AgentCheck(!is_paused).to(row));
         }

@@ -97,7 +97,8 @@ impl TemplateBackends {
         let known = rows.len();
         rows.push(TemplateRow::default());
         let table = Arc::new(Table { rows, up, missed: Mutex::default() });
-        let (mut all, mut start) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut start = 0;
         for own in table.rows[..known].chunk_by(|a, b| a.name == b.name && a.other_pools.contains(&b.pool)) {
             let can_split = reads_pools && own.len() > 1;
             all.push(Arc::new(Item { can_split, ..Item::new(&table, start..start + own.len()) }));
@@ -194,7 +195,8 @@ struct Item {
 
 impl Item {
     fn new(table: &Arc<Table>, rows: Range<usize>) -> Self {
-        let (table, backend) = (Arc::clone(table), rows.start);
+        let table = Arc::clone(table);
+        let backend = rows.start;
         Self { table, backend, rows: rows.collect(), can_split: false, is_chosen: false, is_taken: None }
     }
 
@@ -227,7 +229,8 @@ impl Object for Item {
     }
 
     fn get_value_by_str(self: &Arc<Self>, field: &str) -> Option<Value> {
-        let (row, Table { rows, up, .. }) = (self.first(), &*self.table);
+        let row = self.first();
+        let Table { rows, up, .. } = &*self.table;
         Some(match (field, row.address) {
             ("address", Some(address)) => address.to_string().into(),
             ("host", Some(address)) => address.ip().to_string().into(),

@@ -24,7 +24,8 @@ const DEPTH_MAX: usize = 200;
 
 /// Returns `None` if the text has any other syntax, or a mistake.
 pub(super) fn translate(text: &str) -> Option<String> {
-    let (mut translator, mut jinja) = (Translator::default(), String::new());
+    let mut translator = Translator::default();
+    let mut jinja = String::new();
     for line in text.split_inclusive('\n') {
         jinja += &translator.line(line)?;
     }
@@ -41,11 +42,15 @@ struct Translator<'a> {
 
 impl<'a> Translator<'a> {
     fn line(&mut self, mut rest: &'a str) -> Option<String> {
-        let (mut whole, mut tags, mut is_bare) = (String::new(), String::new(), true);
+        let mut whole = String::new();
+        let mut tags = String::new();
+        let mut is_bare = true;
         while let Some(start) =
             rest.as_bytes().windows(2).position(|two| matches!(two, b"{{" | b"{%" | b"{#"))
         {
-            let (before, open, inner) = (&rest[..start], &rest[start..start + 2], &rest[start + 2..]);
+            let before = &rest[..start];
+            let open = &rest[start..start + 2];
+            let inner = &rest[start + 2..];
             let (tag, after) = match open {
                 "{{" => up_to(inner, "}}").and_then(|(inner, after)| Some((self.print(inner)?, after)))?,
                 "{%" => up_to(inner, "%}").and_then(|(inner, after)| Some((self.tag(inner)?, after)))?,
@@ -107,7 +112,8 @@ impl<'a> Translator<'a> {
     }
 
     fn expression(&mut self, depth: usize) -> Option<String> {
-        let (mut jinja, mut is_joined) = (String::new(), false);
+        let mut jinja = String::new();
+        let mut is_joined = false;
         loop {
             while self.take(&["not"]).is_some() {
                 jinja += "not ";
@@ -166,7 +172,8 @@ fn up_to<'a>(text: &'a str, close: &str) -> Option<(&'a str, &'a str)> {
 
 /// Splits an expression into names, operators and strings.
 fn words(text: &str) -> Option<VecDeque<&str>> {
-    let (mut words, mut rest) = (VecDeque::new(), text.trim_start());
+    let mut words = VecDeque::new();
+    let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
         let is_name = |c: char| c.is_alphanumeric() || c == '_';
         let end = match first {

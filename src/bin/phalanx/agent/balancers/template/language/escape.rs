@@ -29,7 +29,8 @@ struct Joined {
 
 impl Joined {
     fn push(&mut self, state: &State<'_, '_>, value: &Value) -> Result<(), Error> {
-        let (plain, before) = (text(state, value)?, self.printed.len());
+        let plain = text(state, value)?;
+        let before = self.printed.len();
         self.plain += &plain;
         match printed_form(state, value) {
             Some(printed) => self.printed += printed,
@@ -101,7 +102,8 @@ pub(super) fn join(
     attribute: Option<&str>,
     named: Kwargs,
 ) -> Result<Value, Error> {
-    let (separator, attribute) = (separator.or(named.get("d")?), attribute.or(named.get("attribute")?));
+    let separator = separator.or(named.get("d")?);
+    let attribute = attribute.or(named.get("attribute")?);
     named.assert_all_used()?;
     let mut joined = Joined::default();
     for (index, item) in defined(items)?.try_iter()?.checked().enumerate() {
@@ -121,7 +123,8 @@ pub(super) fn replace(
     new: &Value,
     count: Option<usize>,
 ) -> Result<Value, Error> {
-    let (old, pieces) = (text(state, old)?, count.unwrap_or(usize::MAX).saturating_add(1));
+    let old = text(state, old)?;
+    let pieces = count.unwrap_or(usize::MAX).saturating_add(1);
     let replaced = |whole: &str, as_value: fn(String) -> Value| {
         let mut joined = Joined::default();
         for (index, piece) in whole.splitn(pieces, &*old).enumerate() {

@@ -202,7 +202,8 @@ fn method(state: &mut State<'_, '_>, value: &Value, name: &str, arguments: &[Val
         (String, "strip", _) => state.apply_filter("trim", &all),
         (String, "join", [items]) => state.apply_filter("join", &[items.clone(), value.clone()]),
         (String, "startswith" | "endswith", [ends]) => {
-            let (whole, ends) = (text(state, value)?, defined(ends)?);
+            let whole = text(state, value)?;
+            let ends = defined(ends)?;
             let has =
                 |end: &str| if name == "startswith" { whole.starts_with(end) } else { whole.ends_with(end) };
             Ok(match ends.as_str() {

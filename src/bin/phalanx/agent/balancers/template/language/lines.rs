@@ -25,8 +25,12 @@ pub(super) fn offset(text: &str, part: &str) -> usize {
 
 /// Returns the offsets of the white space on the lines that produce no output. Leaves most mistakes of syntax to the parser.
 pub(super) fn layout(text: &str) -> Result<BTreeSet<usize>, String> {
-    let (mut layout, mut line) = (BTreeSet::new(), Line::default());
-    let (mut end, mut tokens, mut branches, mut outer) = (0, 0, 0, Vec::new());
+    let mut layout = BTreeSet::new();
+    let mut line = Line::default();
+    let mut end = 0;
+    let mut tokens = 0;
+    let mut branches = 0;
+    let mut outer = Vec::new();
     for token in tokenize(text, false, syntax()) {
         let Ok((token, span)) = token else { return Ok(layout) };
         tokens += 1;

@@ -292,7 +292,8 @@ impl Rewriter<'_> {
         test.map(|test| self.require_test(test)).transpose()?;
         let is_optional = matches!(test, Some("defined" | "undefined")) || named(it, "default").is_some();
         let is_checked = matches!(input, Inferred::Backends(_)) && !is_optional;
-        let (paths, mut by_pool) = (path.or_else(|| string(named(it, "attribute")?)), false);
+        let paths = path.or_else(|| string(named(it, "attribute")?));
+        let mut by_pool = false;
         for path in paths.iter().flat_map(|paths| paths.split(',')) {
             let field = path.split('.').next().unwrap_or_default().trim();
             self.scope.field(
@@ -334,7 +335,8 @@ impl Rewriter<'_> {
         let callee = if let Expr::GetAttr(method) = &it.expr {
             self.primary(&method.expr)?;
             if !METHODS.contains(&method.name) {
-                let (line, known) = (self.line, METHODS.join(", "));
+                let line = self.line;
+                let known = METHODS.join(", ");
                 return Err(format!(
                     "line {line}: there is no method {:?}; use a filter, or one of {known}",
                     method.name

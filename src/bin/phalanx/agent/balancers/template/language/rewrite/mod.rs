@@ -157,7 +157,8 @@ impl Rewriter<'_> {
             self.put(" if ").tested(condition)?;
             self.scope.limit(list, conditions::possible_pools(condition, name));
         }
-        let (condition_end, selects_by_pool) = (self.out.len(), self.scope.take_pool_read(item));
+        let condition_end = self.out.len();
+        let selects_by_pool = self.scope.take_pool_read(item);
         self.scope.bind("loop", Inferred::Loop);
         self.put(if it.recursive { " recursive" } else { "" }).body(&it.body, "else")?;
         self.scope.leave();
