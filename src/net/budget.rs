@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::{
     NodeId,
-    util::sync::lock,
+    util::{backoff, sync::lock},
     wire::limits::{self, RateBudget},
 };
 
@@ -196,7 +196,7 @@ impl Penalties {
             self.0.remove(&first);
         }
         let (times, until) = self.0.entry(peer.clone()).or_insert((0, now));
-        *until = now + limits::BAN_MIN.saturating_mul(1 << (*times).min(16)).min(limits::BAN_MAX);
+        *until = now + backoff::after(*times, limits::BAN_MIN, limits::BAN_MAX);
         *times += 1;
     }
 

@@ -43,7 +43,7 @@ use crate::{
     },
     proto::Protocol,
     types::error::OneLine,
-    util::{clock, shown::listed, sync::lock},
+    util::{backoff, clock, shown::listed, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -160,7 +160,7 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
             return Err(failure(format!("token for {}", newcomer.token().info().name), misses, NEW_TOKEN));
         }
         sleep(jittered(pause)).await;
-        pause *= 2;
+        pause = backoff::doubled(pause, PATIENCE);
     }
 }
 

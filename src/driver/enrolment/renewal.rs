@@ -29,7 +29,7 @@ use crate::{
     },
     net::enrolment::client::{Miss, Round, ask_all},
     types::error::OneLine,
-    util::{clock, log_backoff::Repeats, sync::lock},
+    util::{backoff, clock, log_backoff::Repeats, sync::lock},
     wire::enrolment::{EnrolAnswer, EnrolRequest},
 };
 
@@ -133,7 +133,8 @@ impl Schedule {
 
     fn back_off(&mut self, longest: Duration) -> Duration {
         let pause = self.pause.min(longest);
-        self.pause = pause * 2;
+        // Not limited to `longest`, which may be greater at the next failure.
+        self.pause = backoff::doubled(pause, PAUSE_MAX);
         jittered(pause)
     }
 }

@@ -13,7 +13,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::util::clock;
+use crate::util::{backoff, clock};
 
 /// A datagram is sent again after this long, and then after twice as long each time. Earlier ones may still be answered.
 const RESEND: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl Query {
             if let Ok(answer) = timeout(wait, self.receive(&socket)).await {
                 break answer?;
             }
-            wait *= 2;
+            wait = backoff::doubled(wait, Duration::MAX);
         };
         match answer {
             Some(answer) => Ok(answer),
