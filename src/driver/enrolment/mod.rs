@@ -123,6 +123,7 @@ impl Token {
 }
 
 /// The settings that a host takes from its issuer, as lines for its table `[cluster]`. `cert` is its certificate's file.
+#[cfg(feature = "cli")]
 #[must_use]
 pub fn settings_of_issuer(cert: &Path) -> String {
     let Some(roles) = Contacts::beside(cert).roles else { return String::new() };
