@@ -53,39 +53,9 @@ pub(crate) struct ProtocolConfig {
     /// Types whose records must be signed whatever the roles. Peers compare this setting.
     pub(crate) signed: Signed,
     pub(crate) roles: RoleRules,
-    /// Rules that a simulation switches off to measure their effect.
-    pub(crate) without: BTreeSet<Rule>,
-}
-
-/// An extension to SWIM that a simulation can switch off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rule {
-    /// A node that misses expected messages stretches its timeouts (Lifeguard).
-    LhaProbe,
-    /// A suspicion begins long and shrinks with independent confirmations (Lifeguard).
-    LhaSuspicion,
-    /// A ping to a suspect carries the suspicion (Lifeguard).
-    Buddy,
-    /// Probes are void after total silence or a late wake-up, and the direct timeout follows the round-trip time.
-    VoidProbes,
-    /// The first node to suspect a member asks others to probe it at once.
-    Solicit,
-    /// All nodes probe by one order, so that each is probed once a period.
-    SharedSchedule,
-    /// A node declares a member dead only after its own last check.
-    VerifyFirst,
-    /// Slow acks and late wake-ups delay accusations and retries.
-    Overload,
-    /// Recent false suspicions delay accusations. Needs `VoidProbes`.
-    FalseAlarms,
-    /// The slow acks of a member that has just started are forgotten once it has settled.
-    ForgetSlowStart,
-    /// The wall clock times each probe, and a node probes a prober whose ping is missing. Needs `SharedSchedule`.
-    Turns,
-    /// Claims that a push-pull has brought are spread.
-    Announcements,
-    /// A node that has just started dials only when its member table is stable, and not on demand.
-    PatientDials,
+    /// Always empty.
+    #[allow(dead_code, reason = "the driver still sets it")]
+    pub(crate) without: BTreeSet<std::convert::Infallible>,
 }
 
 impl ProtocolConfig {
@@ -145,10 +115,5 @@ impl ProtocolConfig {
     /// Whether this node refuses a type's records unless they are signed.
     pub(crate) fn requires_signatures(&self, name: &str) -> bool {
         self.signed.covers(name) || self.roles.is_enforcing() && self.roles.signs(name)
-    }
-
-    /// Whether a rule is in force. Constant outside tests and the simulator.
-    pub(crate) fn has(&self, rule: Rule) -> bool {
-        !cfg!(any(test, feature = "sim")) || !self.without.contains(&rule)
     }
 }

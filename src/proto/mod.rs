@@ -53,7 +53,7 @@ pub use self::io::counters::{MemberExplanation, ProtoCounters};
 #[cfg(feature = "metrics")]
 pub(crate) use self::io::samples::Sample;
 pub(crate) use self::{
-    config::{ProtocolConfig, Rule, Signed},
+    config::{ProtocolConfig, Signed},
     crypto::{ChainTerm, CoreCrypto},
     membership::{own::epoch::EPOCH_STEP_MAX_MS, table::claims::AHEAD_MAX_MS},
     output::Output,
@@ -124,10 +124,8 @@ impl Protocol {
     pub(crate) fn new(config: ProtocolConfig, crypto: Arc<dyn CoreCrypto>, seed: u64, now: Now) -> Self {
         let me = config.node_id.clone();
         let hash_key = key_of(&config.cluster);
-        let mut rng = fastrand::Rng::with_seed(seed);
+        let rng = fastrand::Rng::with_seed(seed);
         let mut own = fastrand::Rng::with_seed(!seed);
-        let shared = config.has(Rule::SharedSchedule);
-        let schedule_key = if shared { hash_key } else { (rng.u64(..), rng.u64(..)) };
         let store = Store::new(StoreConfig {
             me: me.clone(),
             epoch: config.epoch,
@@ -147,7 +145,7 @@ impl Protocol {
             me,
             crypto,
             io: Io::new(rng, config.versions, now.time),
-            swim: Swim::new(&config, schedule_key, now.time),
+            swim: Swim::new(hash_key, now.time),
             spreader: Spreader::default(),
             gossip: Gossip::default(),
             confirms: Confirms::default(),
@@ -200,7 +198,7 @@ impl Protocol {
                 let Self { swim, io, members, config, .. } = self;
                 swim.port_tests.test_next(io, members, config, &mut swim.ports, now);
             }
-            Timer::Settled(id) => self.members.forget_slow_start(&self.config, &id),
+            Timer::Settled(id) => self.members.forget_slow_start(&id),
             Timer::ReportDeath(id) => self.report_death(&id, now),
             Timer::Refute => self.refute_now(now),
             Timer::Sign => self.retry_signing(now),

@@ -157,13 +157,13 @@ impl Protocol {
             if let Some(took) =
                 self.spreader.retries.on_late_ack(from, *number, self.config.ping_timeout, now.time)
             {
-                self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
+                self.swim.timeouts.note_ack(&mut self.members, from, took, self.io.entered);
             }
             if let Some(handoff) = self.spreader.end_handoff(&mut self.io, from, *number)
                 && handoff.tried.is_empty()
             {
                 let took = now.time.since(handoff.sent);
-                self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
+                self.swim.timeouts.note_ack(&mut self.members, from, took, self.io.entered);
             }
         }
         self.resume_spreading(now);

@@ -10,7 +10,7 @@ pub(super) mod timeouts;
 pub(super) mod wrong_clocks;
 
 use crate::NodeId;
-use crate::proto::{Now, Protocol, ProtocolConfig, Time};
+use crate::proto::{Now, Protocol, Time};
 
 /// Membership state other than the member table. Each part keeps its fields private to its file.
 #[derive(Clone, Debug)]
@@ -39,11 +39,11 @@ pub(super) struct Swim {
 }
 
 impl Swim {
-    pub(super) fn new(config: &ProtocolConfig, schedule_key: (u64, u64), now: Time) -> Self {
+    pub(super) fn new(schedule_key: (u64, u64), now: Time) -> Self {
         Self {
             prober: detection::probe::Prober::default(),
             turns: detection::probe::turns::Turns::new(schedule_key),
-            timeouts: timeouts::Timeouts::new(config),
+            timeouts: timeouts::Timeouts::default(),
             checks: detection::last_check::LastChecks::default(),
             ports: detection::closed_port::PortChecks::new(),
             port_tests: detection::port_trust::PortTests::default(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::detection::{awareness::Awareness, false_alarms::FalseAlarms, overload::Overload, suspicion};
 use crate::NodeId;
-use crate::proto::{Member, Members, ProtocolConfig, Rule, Time};
+use crate::proto::{Member, Members, ProtocolConfig, Time};
 
 /// The shortest wait for a ping's ack, so that scheduling delay does not look like a failure.
 const ACK_MIN: Duration = Duration::from_millis(25);
@@ -19,7 +19,7 @@ const RETRY_UNMEASURED: Duration = Duration::from_millis(50);
 const RETRY_BYTES_PER_MS: usize = 16 * 1024;
 
 /// The evidence that lengthens waits.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Timeouts {
     pub(super) awareness: Awareness,
     pub(super) overload: Overload,
@@ -28,30 +28,20 @@ pub(in crate::proto) struct Timeouts {
 
 /// Evidence that concerns several parts.
 impl Timeouts {
-    pub(super) fn new(config: &ProtocolConfig) -> Self {
-        let awareness = Awareness::new(config.has(Rule::LhaProbe));
-        Self { awareness, overload: Overload::default(), false_alarms: FalseAlarms::default() }
-    }
-
     /// Takes the time that the ack of a ping or a hand-off took.
     pub(in crate::proto) fn note_ack(
         &mut self,
         members: &mut Members,
-        config: &ProtocolConfig,
         from: &NodeId,
         took: Duration,
         now: Time,
     ) {
-        if config.has(Rule::Overload) {
-            self.overload.note_ack(members, from, took, now);
-        }
+        self.overload.note_ack(members, from, took, now);
         members.note_rtt(from, took);
     }
 
-    pub(super) fn note_late_wakeup(&mut self, config: &ProtocolConfig, late: Duration, now: Time) {
-        if config.has(Rule::Overload) {
-            self.overload.note_late_wakeup(late, now);
-        }
+    pub(super) fn note_late_wakeup(&mut self, late: Duration, now: Time) {
+        self.overload.note_late_wakeup(late, now);
         self.awareness.note_late_wakeup();
     }
 }
@@ -60,9 +50,6 @@ impl Timeouts {
 impl Timeouts {
     /// The wait for a direct ack: the path's bound, stretched by local health, and at most the ping timeout.
     pub(super) fn for_ack(&self, members: &Members, config: &ProtocolConfig, from: &NodeId) -> Duration {
-        if !config.has(Rule::VoidProbes) {
-            return self.for_any_ack(config);
-        }
         (path_bound(members, config, from) * self.awareness.factor()).min(config.ping_timeout)
     }
 
@@ -80,9 +67,6 @@ impl Timeouts {
         helpers: &[NodeId],
         target: &NodeId,
     ) -> Duration {
-        if !config.has(Rule::VoidProbes) {
-            return self.for_any_ack(config);
-        }
         let bound = |id| path_bound(members, config, id);
         let to_helper = helpers.iter().map(bound).max().unwrap_or_default();
         let from_there = to_helper + bound(target);
@@ -113,11 +97,7 @@ impl Timeouts {
         now: Time,
     ) -> Duration {
         let least = self.after_false_alarms(members, config, now);
-        if may_be_queued && config.has(Rule::VoidProbes) {
-            least.max(config.ping_interval + self.overload.delay(now))
-        } else {
-            least
-        }
+        if may_be_queued { least.max(config.ping_interval + self.overload.delay(now)) } else { least }
     }
 
     /// The least silence after a ping that a peer asked for. It may need a handshake, and so several round trips.
@@ -133,9 +113,6 @@ impl Timeouts {
     /// A ping timeout for each false alarm but the first, which may be one member's fault. The cap bounds what a liar
     /// gains by causing them.
     fn after_false_alarms(&self, members: &Members, config: &ProtocolConfig, now: Time) -> Duration {
-        if !config.has(Rule::VoidProbes) || !config.has(Rule::FalseAlarms) {
-            return Duration::ZERO;
-        }
         let alarms = self.false_alarms.recent(now).saturating_sub(1);
         (config.ping_timeout * alarms).min(suspicion::shortest(config, members.live()))
     }

@@ -237,7 +237,6 @@ impl Protocol {
         // When a partition heals, this half must learn the claim too; a joiner learns only what all know. Dead members
         // are skipped, since a claim alone would revive them.
         if news
-            && self.config.has(crate::proto::Rule::Announcements)
             && !is_gone
             && self.sync_state.is_synced()
             && let Some(body) = body

@@ -37,13 +37,7 @@ fn a_solicited_ping_waits_longer_while_acks_are_slow() {
     let mut a = solicited();
     connect(&mut a, &mut core("d"), at(3));
     for peer in ["c", "d"] {
-        a.swim.timeouts.note_ack(
-            &mut a.members,
-            &a.config,
-            &id(peer),
-            Duration::from_millis(200),
-            a.io.entered,
-        );
+        a.swim.timeouts.note_ack(&mut a.members, &id(peer), Duration::from_millis(200), a.io.entered);
     }
     run(&mut a, 700);
     assert_eq!(status(&a), Some(NodeStatus::Alive));

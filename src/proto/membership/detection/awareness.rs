@@ -4,20 +4,14 @@
 const SCORE_MAX: u32 = 8;
 
 /// The local health multiplier.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::proto) struct Awareness {
     score: u32,
     /// The score without late wake-ups. Invariant: at most `score`.
     missed: u32,
-    most: u32,
 }
 
 impl Awareness {
-    /// The score stays 0 unless `on`.
-    pub(in crate::proto) fn new(on: bool) -> Self {
-        Self { score: 0, missed: 0, most: if on { SCORE_MAX } else { 0 } }
-    }
-
     pub(in crate::proto) fn score(&self) -> u32 {
         self.score
     }
@@ -45,12 +39,12 @@ impl Awareness {
 
     /// Counts signs of a local fault: missed nacks, void probes and checks, refutations.
     pub(in crate::proto) fn degrade(&mut self, signs: u32) {
-        self.score = self.score.saturating_add(signs).min(self.most);
-        self.missed = self.missed.saturating_add(signs).min(self.most);
+        self.score = self.score.saturating_add(signs).min(SCORE_MAX);
+        self.missed = self.missed.saturating_add(signs).min(SCORE_MAX);
     }
 
     pub(in crate::proto::membership) fn note_late_wakeup(&mut self) {
-        self.score = (self.score + 1).min(self.most);
+        self.score = (self.score + 1).min(SCORE_MAX);
     }
 }
 
@@ -60,7 +54,7 @@ mod tests {
 
     #[test]
     fn health_stays_within_its_bounds() {
-        let mut health = Awareness::new(true);
+        let mut health = Awareness::default();
         health.improve();
         assert_eq!(health.factor(), 1);
         health.degrade(u32::MAX);

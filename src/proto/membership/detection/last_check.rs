@@ -12,7 +12,7 @@ use super::lost_zones::LostZones;
 use super::probe::{PingPurpose, Prober};
 use super::suspicion::{self, Suspicion};
 use crate::NodeId;
-use crate::proto::{Io, Member, Members, Now, Protocol, Rule, Time, Timer};
+use crate::proto::{Io, Member, Members, Now, Protocol, Time, Timer};
 
 /// The shortest timeout of a check, so that scheduling delay does not cause a death.
 const CHECK_MIN: Duration = Duration::from_millis(50);
@@ -135,9 +135,6 @@ impl Protocol {
             return;
         };
         let Some(suspicion) = &member.suspicion else { return };
-        if !self.config.has(Rule::VerifyFirst) {
-            return self.declare_dead(suspect, now);
-        }
         let excused = self.swim.lost.excused_until(&self.members, &self.config, suspect);
         if let Some(until) = excused.filter(|until| now.time < *until) {
             return self.io.timers.set(Timer::Suspicion(suspect.clone()), until);

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::NodeId;
-use crate::proto::{ProtocolConfig, Rule, Time};
+use crate::proto::{ProtocolConfig, Time};
 
 /// Lifeguard's β: the ratio of the maximum timeout to the minimum.
 const BETA: u32 = 6;
@@ -45,7 +45,7 @@ fn whole_ms(span: Duration) -> Duration {
 }
 
 pub(crate) fn longest(config: &ProtocolConfig, members: usize) -> Duration {
-    shortest(config, members) * if config.has(Rule::LhaSuspicion) { BETA } else { 1 }
+    shortest(config, members) * BETA
 }
 
 /// Lifeguard's K, limited to the members other than the suspect and the first accuser.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::claims::AHEAD_MAX_MS;
 use crate::proto::membership::detection::suspicion::{self, Suspicion};
-use crate::proto::{Io, MemberChange, Members, Now, Output, Protocol, ProtocolConfig, Rule, Timer};
+use crate::proto::{Io, MemberChange, Members, Now, Output, Protocol, ProtocolConfig, Timer};
 use crate::wire::{Accusation, Packet, RowStatus, kind};
 use crate::{EventKind, NodeId, NodeStatus};
 
@@ -56,20 +56,13 @@ impl Protocol {
         } else if said > known {
             self.swim.claim_requests.request(&mut self.io, &self.members, from, &accusation.node_id, now);
         } else if member.is_live() {
-            let verify = self.config.has(Rule::VerifyFirst);
-            if accusation.dead && !verify {
-                self.suspect(accusation, "a peer reported it dead", now);
-                self.declare_dead(&accusation.node_id, now);
-            } else if status == NodeStatus::Alive && heard && verify {
+            if status == NodeStatus::Alive && heard {
                 // Direct contact outweighs a report, but the member should still refute it.
                 warn_accused(&mut self.io, &mut self.members, self.config.gossip_interval, accusation, now);
             } else {
                 self.suspect(accusation, "a peer suspects it", now);
                 // All senders share one budget, because one accuser's reports arrive through many relays.
-                if status == NodeStatus::Alive
-                    && verify
-                    && !self.swim.suspicion_limit.take(&self.me, now.time)
-                {
+                if status == NodeStatus::Alive && !self.swim.suspicion_limit.take(&self.me, now.time) {
                     check_soon(&mut self.io, &self.config, &accusation.node_id, now);
                 }
             }
@@ -85,8 +78,7 @@ impl Protocol {
         let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
         let by_neighbour = self.members.is_neighbour(&accusation.accuser, member);
         // A check that must dial takes a ping timeout, so it begins that much earlier.
-        let dials =
-            !member.linked && !self.members.is_meshed(&self.config) && self.config.has(Rule::VerifyFirst);
+        let dials = !member.linked && !self.members.is_meshed(&self.config);
         let lead = if dials { self.config.ping_timeout } else { Duration::ZERO };
         if member.status == NodeStatus::Alive {
             let mut suspicion = Suspicion::new(accusation.accuser.clone(), &self.config, members, now.time);
@@ -115,7 +107,7 @@ impl Protocol {
                 self.io.timers.set(Timer::Suspicion(id.clone()), ends.max(now.time));
             }
         }
-        if accusation.dead && !self.swim.checks.is_running(id) && self.config.has(Rule::VerifyFirst) {
+        if accusation.dead && !self.swim.checks.is_running(id) {
             check_soon(&mut self.io, &self.config, id, now);
         }
     }
@@ -151,7 +143,7 @@ impl Protocol {
         }
         self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
         self.swim.piggyback.queue(&self.members, id, kind::ACCUSATION, &accusation);
-        if first && self.config.has(Rule::Solicit) {
+        if first {
             self.solicit(id);
         }
     }
@@ -179,8 +171,6 @@ impl Protocol {
             standing = member.standing();
         });
         match standing {
-            // Plain SWIM accepts only a refutation.
-            RowStatus::Suspect if !self.config.has(Rule::VerifyFirst) => {}
             RowStatus::Suspect => {
                 self.swim.timeouts.false_alarms.note(id, now.time);
                 self.set_alive(id, "a message arrived from it", now);

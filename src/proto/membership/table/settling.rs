@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::NodeId;
 use crate::proto::membership::detection::round_trip::Rtt;
-use crate::proto::{Io, Member, Members, Now, ProtocolConfig, Rule, SyncState, Timer};
+use crate::proto::{Io, Member, Members, Now, ProtocolConfig, SyncState, Timer};
 
 /// A node this young is not fully connected yet: 512 nodes that start together are synced after about that long. Clock
 /// skew only costs a few extra copies or dials.
@@ -25,8 +25,7 @@ pub(crate) fn is_settling(member: &Member, now: Now) -> bool {
 impl Members {
     /// Whether this node has just started. In a large cluster that lasts until it is synced.
     pub(in crate::proto) fn is_starting(&self, config: &ProtocolConfig, sync: &SyncState, now: Now) -> bool {
-        config.has(Rule::PatientDials)
-            && (is_settling(self.me(), now) || !sync.is_synced() && !self.is_meshed(config))
+        is_settling(self.me(), now) || !sync.is_synced() && !self.is_meshed(config)
     }
 
     /// Whether members have joined so recently that more are likely to follow.
@@ -43,10 +42,10 @@ impl Members {
     }
 
     /// Starts the estimate of a round trip again from the shortest one, if that lowers it.
-    pub(in crate::proto) fn forget_slow_start(&mut self, config: &ProtocolConfig, id: &NodeId) {
+    pub(in crate::proto) fn forget_slow_start(&mut self, id: &NodeId) {
         let Some(rtt) = self.get(id).and_then(Member::rtt) else { return };
         let fresh = Rtt::sampled(None, rtt.least);
-        if config.has(Rule::ForgetSlowStart) && fresh.bound() < rtt.bound() {
+        if fresh.bound() < rtt.bound() {
             self.note(id, |member| member.notes_mut().rtt = Some(fresh));
         }
     }

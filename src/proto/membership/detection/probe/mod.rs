@@ -10,7 +10,7 @@ pub(in crate::proto::membership) mod turns;
 use std::{collections::BTreeMap, time::Duration};
 
 use super::zones::RemoteTurn;
-use crate::proto::{Io, Members, Now, Output, Protocol, Rule, Time, Timer};
+use crate::proto::{Io, Members, Now, Output, Protocol, Time, Timer};
 use crate::wire::{Ping, kind};
 use crate::{NodeId, ProbeOutcome};
 
@@ -147,8 +147,8 @@ impl Protocol {
         swim.turns.plan_next_period(io, members, config, &swim.timeouts, now);
         self.correct_epoch_if_alone(now);
         self.raise_deferred_epoch(now);
-        let local = self.swim.turns.target(&self.io, &mut self.members, &self.config, now);
-        let period = turns::period(&self.io, &self.config, now);
+        let local = self.swim.turns.target(&mut self.members, &self.config, now);
+        let period = turns::period(&self.config, now);
         let remote = RemoteTurn::of(&mut self.members, period).and_then(|turn| {
             if self.members.is_meshed(&self.config) {
                 turn.target_in_mesh(&mut self.members)
@@ -203,7 +203,7 @@ impl Protocol {
             self.swim.await_return(&mut self.io, &self.members, target, now);
         }
         let heard_nobody = !probe.helpers.is_empty() && self.swim.isolation.heard() <= probe.since;
-        if heard_nobody && self.config.has(Rule::VoidProbes) {
+        if heard_nobody {
             let Some(cut_off) = self.swim.isolation.cut_off_by_silence(&self.members, &self.config, now)
             else {
                 // The fault is probably local.
@@ -250,11 +250,8 @@ impl Protocol {
     /// Discards the probes and checks that ran while this process was paused, and extends suspicions by the pause.
     pub(in crate::proto) fn on_late_wakeup(&mut self, late: Duration, now: Now) {
         let Self { swim, io, config, .. } = self;
-        if !config.has(Rule::VoidProbes) {
-            return;
-        }
         io.counters.late_wakeups += 1;
-        swim.timeouts.note_late_wakeup(config, late, now.time);
+        swim.timeouts.note_late_wakeup(late, now.time);
         swim.isolation.note_heard(swim.isolation.heard().max(now.time));
         swim.prober.cancel_probes(io, |_| true);
         swim.checks.postpone(io, &mut swim.prober, now.time + config.ping_interval);

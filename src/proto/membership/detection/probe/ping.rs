@@ -1,7 +1,7 @@
 //! Sends pings and takes their acks. Some pings serve to confirm a peer's suspicion.
 
 use super::{PingPurpose, Pinged};
-use crate::proto::{Now, Protocol, Rule, Timer, membership::detection::zones};
+use crate::proto::{Now, Protocol, Timer, membership::detection::zones};
 use crate::wire::{Accusation, Ack, Packet, Ping, Reached, Solicit, kind};
 use crate::{NodeId, NodeStatus, ProbeOutcome};
 
@@ -19,7 +19,7 @@ impl Protocol {
         let linked = member.linked;
         // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
         let may_refute = !matches!(why, PingPurpose::Sign);
-        let is_buddy = member.status == NodeStatus::Suspect && self.config.has(Rule::Buddy) && may_refute;
+        let is_buddy = member.status == NodeStatus::Suspect && may_refute;
         let own = is_buddy.then(|| self.members.accusation(to, false)).flatten();
         let mut packet = Packet::new();
         packet.push(kind::PING, &Ping { seq, digests: self.digests(to, now) });
@@ -60,7 +60,7 @@ impl Protocol {
         self.swim.indirect.end(&mut self.members, from);
         if ping.is_timed {
             let took = now.time.since(ping.sent);
-            self.swim.timeouts.note_ack(&mut self.members, &self.config, from, took, self.io.entered);
+            self.swim.timeouts.note_ack(&mut self.members, from, took, self.io.entered);
             #[cfg(feature = "metrics")]
             crate::proto::Sample::RoundTrip(took).keep_in(&mut self.samples);
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::proto::membership::detection::schedule::{self, Schedule};
 use crate::proto::membership::timeouts::Timeouts;
-use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, RingPlace, Rule, Time, Timer};
+use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, RingPlace, Time, Timer};
 use crate::{NodeId, NodeStatus};
 
 /// This node's turns in the schedule.
@@ -54,7 +54,7 @@ impl Turns {
             by_wall_clock.abs_diff(passed) <= passed / 8
         });
         let periods = timeouts.awareness.period_factor();
-        let period = period(io, config, now) + u64::from(periods);
+        let period = period(config, now) + u64::from(periods);
         let next = match self.timed_turn(members, config, period) {
             Some(turn) => start_of(config, period, now) + turn.probes_at,
             None => now.time + config.ping_interval * periods,
@@ -69,12 +69,11 @@ impl Turns {
     /// neighbour, since a probe that needs a handshake costs more and takes longer to fail.
     pub(in crate::proto) fn target(
         &mut self,
-        io: &Io,
         members: &mut Members,
         config: &ProtocolConfig,
         now: Now,
     ) -> Option<NodeId> {
-        Some(self.turn(members, config, period(io, config, now))?.target)
+        Some(self.turn(members, config, period(config, now))?.target)
     }
 
     /// The scheduled prober, if its ping has not come.
@@ -97,7 +96,7 @@ impl Turns {
         timeouts: &Timeouts,
         now: Now,
     ) {
-        let current = period(io, config, now);
+        let current = period(config, now);
         let last = self.expected.take().map_or(current, |(period, ..)| period);
         let period = (last + 1).clamp(current, current + 1);
         let Some(turn) = self.timed_turn(members, config, period) else { return };
@@ -112,8 +111,7 @@ impl Turns {
 
     /// This node's turn, if the wall clock can time it.
     fn timed_turn(&mut self, members: &mut Members, config: &ProtocolConfig, period: u64) -> Option<Turn> {
-        let is_timed = config.has(Rule::SharedSchedule) && config.has(Rule::Turns) && self.is_in_step;
-        is_timed.then(|| self.turn(members, config, period))?
+        if self.is_in_step { self.turn(members, config, period) } else { None }
     }
 
     fn turn(&mut self, members: &mut Members, config: &ProtocolConfig, period: u64) -> Option<Turn> {
@@ -152,8 +150,8 @@ impl Protocol {
 }
 
 /// The number of the current period, which is equal on all nodes.
-pub(super) fn period(io: &Io, config: &ProtocolConfig, now: Now) -> u64 {
-    if config.has(Rule::SharedSchedule) { now.wall_ms / period_ms(config) } else { io.counters.probes }
+pub(super) fn period(config: &ProtocolConfig, now: Now) -> u64 {
+    now.wall_ms / period_ms(config)
 }
 
 fn period_ms(config: &ProtocolConfig) -> u64 {
