@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::forwarded_polls::neighbour_to_ask;
 use crate::proto::{Io, Member, Members, Now, Output, Protocol, RingPlace, Time, Timer};
+use crate::util::backoff;
 use crate::wire::{AskHeld, AskHeldOf, Held, HeldBy, kind};
 use crate::{Holders, NodeId, NodeStatus, StateType};
 
@@ -121,7 +122,7 @@ impl Protocol {
             return;
         }
         confirm.asked += 1;
-        confirm.wait = (confirm.wait * 2).min(ASK_MAX);
+        confirm.wait = backoff::doubled(confirm.wait, ASK_MAX);
         confirm.plan_poll(&mut self.io, now);
         let ask = confirm.ask.clone();
         let poll = confirm.asked;

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{Batch, Handoff, SPANS_RETRIED, Spreader, relays::choose_relay};
 use crate::proto::membership::{detection::closed_port::PortCue, table::members, timeouts::RetryWait};
 use crate::proto::{Io, Members, Now, PeerIo, Protocol, Time, Timer};
+use crate::util::backoff;
 use crate::wire::{Span, Took};
 use crate::{NodeId, NodeStatus};
 
@@ -214,7 +215,7 @@ impl Protocol {
         // the tail latency of a lossy cluster.
         let times = handoff.tried.iter().filter(|id| **id == handoff.to).count();
         handoff.wait = if times > 1 {
-            handoff.wait * 2
+            backoff::doubled(handoff.wait, Duration::MAX) // `TRIES_MAX` bounds it
         } else {
             self.retry_wait().of(&self.members, &handoff.to, handoff.batch.payload.len())
         };

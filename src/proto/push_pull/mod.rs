@@ -34,6 +34,7 @@ use crate::NodeId;
 use crate::proto::membership::table::settling::is_settling;
 use crate::proto::records::{old_file::PeerMemory, roles::disputes::RefusedOrders};
 use crate::proto::{EntryKey, Io, Members, Now, Output, Protocol, Ranges, Time, Timer};
+use crate::util::backoff;
 use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};
 
 /// The target size of a frame of records or claims. It bounds how long one frame blocks the core.
@@ -280,7 +281,8 @@ impl Protocol {
         }
         let wait = if now.time.since(earliest) > self.config.push_pull_interval { EARLY_MIN } else { wait };
         let wait = wait.clamp(EARLY_MIN, self.config.push_pull_interval.max(EARLY_MIN));
-        self.members.note(peer, |member| member.notes_mut().early_sync = (now.time + wait, wait * 2));
+        let next_wait = backoff::doubled(wait, Duration::MAX); // limited when it is used, by the interval of that time
+        self.members.note(peer, |member| member.notes_mut().early_sync = (now.time + wait, next_wait));
         self.io.counters.early_syncs += 1;
         if !self.members.is_meshed(&self.config)
             && self.members.is_live(peer)

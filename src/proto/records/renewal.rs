@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::{signatures::RecordPath, signing::RecordKey, slow_key::SigningQueue};
 use crate::proto::{Io, Members, Now, Protocol, ProtocolConfig, Store, Time, Timer, store::SourceCursor};
+use crate::util::backoff;
 use crate::wire::{DotList, Dots, kind, limits::PULL_MAX};
 use crate::{NodeId, StateType};
 
@@ -180,7 +181,8 @@ impl Awaited {
             return first.is_some() || self.next.is_some(); // after the last page, the first again
         }
         self.due = now.time + self.quiet;
-        self.quiet = (self.quiet * 2).min(if member.is_live() { QUIET_MAX } else { QUIET_MAX_GONE });
+        let longest = if member.is_live() { QUIET_MAX } else { QUIET_MAX_GONE };
+        self.quiet = backoff::doubled(self.quiet, longest);
         // The writer is not dialled: all replicas might do so at once.
         let mut likely = self.helper.take().into_iter().chain([writer.clone()]);
         let peer = likely.find(|peer| members.is_live(peer) && members.is_linked(peer));

@@ -10,6 +10,7 @@ use crate::proto::membership::Swim;
 use crate::proto::{
     Io, Member, MemberChange, Members, Now, Output, Protocol, ProtocolConfig, SyncState, Time, Timer,
 };
+use crate::util::backoff;
 use crate::wire::CloseCode;
 
 /// Staggers the dials of nodes that discover each other together: a handshake costs each side about 1 ms.
@@ -109,7 +110,7 @@ impl Swim {
         let back_off = match member.failed_dials {
             0 if members.my_id() < id => Duration::ZERO,
             0 => DIAL_WAIT,
-            failed => DIAL_WAIT.saturating_mul(1 << failed.min(6)).min(DIAL_BACK_OFF_MAX),
+            failed => backoff::after(failed, DIAL_WAIT, DIAL_BACK_OFF_MAX),
         };
         let peers = if members.is_meshed(config) { members.live() } else { config.kept_connections };
         let peers = u32::try_from(peers).unwrap_or(u32::MAX);

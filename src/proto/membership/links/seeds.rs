@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::overlay::Overlay;
 use super::rejoin::{first_wait, shared_interval};
 use crate::proto::{Io, Member, Members, Now, Output, Protocol, SyncState, Time, Timer};
+use crate::util::backoff;
 use crate::{NodeId, NodeStatus};
 
 /// The interval for a seed that answers: its name may resolve differently later.
@@ -69,7 +70,7 @@ impl Seed {
             Some(Answer::NobodyElse) if !sync_state.is_synced() => SILENT,
             Some(Answer::NobodyElse) => ANSWERED,
             Some(Answer::Refused) => {
-                REFUSED_MIN.saturating_mul(1 << self.refusals.min(7) >> 1).min(REFUSED_MAX)
+                backoff::after(self.refusals.saturating_sub(1), REFUSED_MIN, REFUSED_MAX)
             }
             Some(Answer::Silence) | None => {
                 shared_interval(members, if now.since(self.since) < LONG { SILENT } else { SILENT_LONG })

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::proto::membership::table::claims::{AHEAD_MAX_MS, is_future};
 use crate::proto::{MemberChange, Members, Now, Protocol, Ranges, Store, Time};
+use crate::util::backoff;
 use crate::{NodeId, StateType};
 
 /// The largest random step of an epoch. Two processes that leave one epoch draw the same step once in this many times.
@@ -51,7 +52,7 @@ impl EpochGuard {
     fn allow_for_report(&mut self, now: Time) -> bool {
         let wait = match self.for_report {
             Some((last, wait)) if now.since(last) < wait => return false,
-            Some((last, wait)) if now.since(last) < BACK_OFF_RESET => (wait * 2).min(BACK_OFF_MAX),
+            Some((last, wait)) if now.since(last) < BACK_OFF_RESET => backoff::doubled(wait, BACK_OFF_MAX),
             _ => BACK_OFF_MIN,
         };
         self.for_report = Some((now, wait));
