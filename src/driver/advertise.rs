@@ -46,8 +46,13 @@ async fn resolve(advertise: &Advertise, bound: IpAddr, current: Option<IpAddr>) 
 
 /// Resolves at start-up, where a failure is only logged.
 pub(super) async fn resolve_first(advertise: &Advertise, bound: IpAddr) -> Option<IpAddr> {
-    let resolved = resolve(advertise, bound, None).await;
-    resolved.inspect_err(|fault| warn_unresolved(advertise, fault, 1)).ok()
+    match resolve(advertise, bound, None).await {
+        Ok(ip) => Some(ip),
+        Err(fault) => {
+            warn_unresolved(advertise, &fault, 1);
+            None
+        }
+    }
 }
 
 fn warn_unresolved(advertise: &Advertise, fault: &str, times: u64) {
@@ -68,15 +73,17 @@ pub(super) async fn follow_given(run: Weak<Running>, advertise: Advertise) {
         let Some((bound, current)) = run.upgrade().map(|run| (run.bound, run.advertised())) else {
             return;
         };
-        match (resolve(&advertise, bound.ip(), Some(current.ip())).await, run.upgrade()) {
-            (Ok(ip), Some(run)) => run.advertise_at(advertise.at(ip, bound)),
-            (Err(fault), Some(_)) => {
+        let resolved = resolve(&advertise, bound.ip(), Some(current.ip())).await;
+        let Some(run) = run.upgrade() else { return };
+        match resolved {
+            Ok(ip) => run.advertise_at(advertise.at(ip, bound)),
+            Err(fault) => {
                 if let Some(times) = faults.note(clock::monotonic()) {
                     warn_unresolved(&advertise, &fault, times);
                 }
             }
-            (_, None) => return,
         }
+        drop(run); // do not keep it alive while waiting
         if matches!(advertise.host, Host::Ip(_)) {
             return;
         }
@@ -89,7 +96,8 @@ pub(super) async fn follow_host(run: Weak<Running>) {
     loop {
         let Some(run) = run.upgrade() else { return };
         if !run.bound.ip().is_unspecified() {
-            return run.advertise_at(run.bound);
+            run.advertise_at(run.bound);
+            return;
         }
         let current = run.advertised().ip();
         if current.to_canonical().is_loopback() || !is_local(current) {

@@ -41,8 +41,12 @@ impl Setup {
         }
         background.extend(self.config.seeds_file.clone().map(Task::SeedsFile));
         let tls = &self.config.tls;
-        let watched = tls.files().filter(|_| tls.watch && self.config.identity.is_none());
-        background.extend(watched.map(|files| Task::Watch(files, tls.watch_interval)));
+        if tls.watch
+            && self.config.identity.is_none()
+            && let Some(files) = tls.files()
+        {
+            background.push(Task::Watch(files, tls.watch_interval));
+        }
         background
     }
 }
@@ -59,8 +63,11 @@ impl Driver {
         let wanted = setup.background();
         let (first, outcomes) = mpsc::channel(wanted.len() + others.len());
         background.begun_in = run.run_id;
-        background.running =
-            wanted.into_iter().map(|kind| (kind.clone(), self.begin(run, &kind, &first))).collect();
+        background.running.clear();
+        for kind in wanted {
+            let task = self.begin(run, &kind, &first);
+            background.running.push((kind, task));
+        }
         for other in others {
             run.spawn(seeds::contact(Arc::downgrade(run), other, first.clone()));
         }
@@ -74,13 +81,9 @@ impl Driver {
             return; // the start in progress spawns them
         }
         let wanted = self.setup().background();
-        background.running.retain(|(kind, task)| {
-            let stays = wanted.contains(kind);
-            if !stays {
-                task.abort();
-            }
-            stays
-        });
+        for (_, task) in background.running.extract_if(.., |(kind, _)| !wanted.contains(kind)) {
+            task.abort();
+        }
         let (first, _) = mpsc::channel(1); // nobody waits for it
         for kind in wanted {
             if !background.running.iter().any(|(running, _)| *running == kind) {

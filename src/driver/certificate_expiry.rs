@@ -25,10 +25,12 @@ pub(super) async fn watch(run: Weak<Running>) {
         let now = clock::wall_now();
         let mut wait = CHECK_INTERVAL;
         if let Some(identity) = driver.identity() {
-            let phases = identity.endings().iter().map(|ending| (ending, ending.term.phase(now)));
             let mut due = Vec::new();
-            for (ending, (phase, next)) in phases {
-                wait = next.map_or(wait, |next| wait.min(next + SLACK));
+            for ending in identity.endings() {
+                let (phase, next) = ending.term.phase(now);
+                if let Some(next) = next {
+                    wait = wait.min(next + SLACK);
+                }
                 if phase != Phase::Good {
                     due.push((ending.clone(), phase));
                 }

@@ -31,8 +31,10 @@ pub(super) struct KeyState {
 impl IdentityCrypto {
     pub(super) fn note(&self, signed: Result<Bytes, String>) -> Option<Bytes> {
         let mut key = lock(&self.key);
-        if std::mem::replace(&mut key.fault, signed.clone().err()).is_some() != signed.is_err() {
-            key.news = Some(signed.as_ref().map(drop).map_err(Clone::clone));
+        let was_failing = key.fault.is_some();
+        key.fault = signed.as_ref().err().cloned();
+        if was_failing != signed.is_err() {
+            key.news = Some(key.fault.clone().map_or(Ok(()), Err));
         }
         signed.ok()
     }

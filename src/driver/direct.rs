@@ -114,12 +114,12 @@ impl Driver {
         let run = self.run().ok_or(Error::NotRunning)?;
         if *to == self.node_id {
             sent.store(true, SeqCst);
-            let taken = self.channels.offer(to, &head.encode(), message.len()).map(|take| take(message));
+            let replied = match self.channels.offer(to, &head.encode(), message.len()) {
+                Ok(take) => take(message),
+                Err(refusal) => return Ok(Ok(Box::pin(std::future::ready(Ok(refusal))))),
+            };
             return Ok(Ok(Box::pin(async move {
-                match taken {
-                    Ok(replied) => replied.await.map_err(|_| DirectFault::Lost { may_have_arrived: true }),
-                    Err(refusal) => Ok(refusal),
-                }
+                replied.await.map_err(|_| DirectFault::Lost { may_have_arrived: true })
             })));
         }
         let peer = run.read(|protocol| protocol.node(to)).ok_or(Error::NotRunning)?;
@@ -216,7 +216,7 @@ impl Channels {
         };
         // Paused time advances as soon as the test's runtime is idle, and would not wait for a thread.
         if let Some(runtime) = core_clock::paused() {
-            drop(runtime.spawn(serve));
+            runtime.spawn(serve);
             return Ok(subscription(None));
         }
         let (built, result) = std::sync::mpsc::channel();
@@ -255,13 +255,13 @@ impl Channels {
     /// Each channel's number of unfinished messages, and its peak since the last call.
     #[cfg(feature = "metrics")]
     pub(super) fn waiting(&self) -> Vec<(usize, usize)> {
-        let waiting = |quota: &Quota| (lock(&quota.used).0.messages, quota.longest.take());
+        let waiting = |quota: &Quota| (lock(&quota.used).all.messages, quota.longest.take());
         read(&self.readers).values().map(|channel| waiting(&channel.quota)).collect()
     }
 
     /// Ends each reader's stream once it is drained.
     pub(super) fn close(&self) {
-        drop(std::mem::take(&mut *write(&self.readers)));
+        write(&self.readers).clear();
     }
 }
 
@@ -283,33 +283,35 @@ async fn serve(
 ) {
     let mut running = JoinSet::new();
     let mut faults = Repeats::default();
-    let mut note = |result: Result<(), JoinError>| {
-        if let Err(error) = result
-            && let Ok(payload) = error.try_into_panic()
-        {
-            if let Some(times) = faults.note(clock::monotonic()) {
-                tracing::warn!(times, "a message handler panicked; it stays registered");
-            }
-            panics.fetch_add(1, SeqCst);
-            discard(payload);
-        }
-    };
     loop {
         tokio::select! {
             biased;
             // Merely dropping the `Subscription` keeps the handler.
             Ok(_) = ended.wait_for(|ended| *ended) => break,
-            Some(result) = running.join_next() => note(result),
+            Some(result) = running.join_next() => note_panic(result, &mut faults, &panics),
             message = messages.messages.recv(), if running.len() < DIRECT_RUNNING_MAX => match message {
-                Some(message) => drop(running.spawn(handle(Arc::clone(&handler), message))),
+                Some(message) => {
+                    running.spawn(handle(Arc::clone(&handler), message));
+                }
                 None => break,
             },
         }
     }
     drop(messages);
     while let Some(result) = running.join_next().await {
-        note(result);
+        note_panic(result, &mut faults, &panics);
     }
+}
+
+/// Logs and counts a handler's panic, if its task has ended in one.
+fn note_panic(ended: Result<(), JoinError>, faults: &mut Repeats, panics: &AtomicU64) {
+    let Err(error) = ended else { return };
+    let Ok(payload) = error.try_into_panic() else { return };
+    if let Some(times) = faults.note(clock::monotonic()) {
+        tracing::warn!(times, "a message handler panicked; it stays registered");
+    }
+    panics.fetch_add(1, SeqCst);
+    discard(payload);
 }
 
 async fn handle(handler: Arc<Handler>, message: DirectMessage) {
@@ -326,8 +328,14 @@ async fn handle(handler: Arc<Handler>, message: DirectMessage) {
 /// A channel's messages that are queued or being handled, in total and per peer.
 #[derive(Default)]
 struct Quota {
-    used: Mutex<(Used, BTreeMap<NodeId, Used>)>,
+    used: Mutex<Usage>,
     longest: Peak,
+}
+
+#[derive(Default)]
+struct Usage {
+    all: Used,
+    of_peer: BTreeMap<NodeId, Used>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -359,7 +367,7 @@ struct Reservation {
 impl Reservation {
     fn take(quota: &Arc<Quota>, peer: &NodeId, bytes: usize) -> Option<Self> {
         let mut used = lock(&quota.used);
-        let (all, of_peer) = &mut *used;
+        let Usage { all, of_peer } = &mut *used;
         let before = of_peer.get(peer).copied().unwrap_or_default();
         let more = all.with(bytes, 1)?;
         let mine = before.with(bytes, DIRECT_WAITING_SHARES)?;
@@ -373,7 +381,7 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         let mut used = lock(&self.quota.used);
-        let (all, of_peer) = &mut *used;
+        let Usage { all, of_peer } = &mut *used;
         *all = all.without(self.bytes);
         if let Some(mine) = of_peer.get_mut(&self.peer) {
             *mine = mine.without(self.bytes);

@@ -253,11 +253,10 @@ impl<T: Publishable> Stream for Listening<T> {
     type Item = T;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
-        self.queue.poll_next(cx).map(|item| {
-            item.map(|item| match item {
-                Item::Next(event) => Arc::unwrap_or_clone(event),
-                Item::Lagged(missed) => T::lagged(missed),
-            })
+        Poll::Ready(match ready!(self.queue.poll_next(cx)) {
+            Some(Item::Next(event)) => Some(Arc::unwrap_or_clone(event)),
+            Some(Item::Lagged(missed)) => Some(T::lagged(missed)),
+            None => None,
         })
     }
 }

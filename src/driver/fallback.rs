@@ -16,7 +16,12 @@ pub(super) async fn await_silence(run: Weak<Running>, fallback: Fallback) {
     loop {
         sleep(FIRST_ROUND).await;
         let Some(run) = run.upgrade() else { return };
-        let Some((false, alive)) = run.read(|core| (core.is_synced(), core.alive().len())) else { return };
+        let Some((is_synced, alive)) = run.read(|core| (core.is_synced(), core.alive().len())) else {
+            return;
+        };
+        if is_synced {
+            return;
+        }
         if alive <= 1 {
             run.fallback.get_or_init(|| fallback);
             tracing::info!(target: "phalanx::node", "no peer answers; the node has only its saved state");

@@ -31,7 +31,9 @@ pub(super) fn attach(
     let host = Arc::new(RunHost(Mutex::new(None)));
     // Peers that connect before the run exists wait at this lock.
     let mut slot = lock(&host.0);
-    open(Arc::clone(&host) as _).inspect(|run| *slot = Some(Arc::downgrade(run)))
+    let run = open(Arc::clone(&host) as _)?;
+    *slot = Some(Arc::downgrade(&run));
+    Ok(run)
 }
 
 impl RunHost {
@@ -65,7 +67,10 @@ impl TransportHost for RunHost {
 
     fn connected(&self, peer: &NodeId, introduction: Introduction, link: ConnectionInfo) {
         if let Some(run) = self.run() {
-            run.remember(peer, |end| (end.dial_error, end.unanswered_at) = (None, None));
+            run.remember(peer, |end| {
+                end.dial_error = None;
+                end.unanswered_at = None;
+            });
             run.is_connected.send_replace(true);
             run.step(|protocol, now| {
                 let from = (!link.dialled).then_some(link.remote);
@@ -149,19 +154,20 @@ impl TransportHost for RunHost {
     }
 
     fn direct(&self, peer: &NodeId, head: &[u8], size: usize) -> Result<Taker, Reply> {
-        let driver = self.run().and_then(|run| run.driver());
-        driver.map_or_else(|| Err(direct::no_handler()), |driver| driver.channels.offer(peer, head, size))
+        let Some(driver) = self.run().and_then(|run| run.driver()) else { return Err(direct::no_handler()) };
+        driver.channels.offer(peer, head, size)
     }
 
     fn stream_id(&self) -> StreamId {
         // Without a run the id is never used.
-        StreamId(self.run().map_or(0, |run| run.last_stream.fetch_add(2, Relaxed) + 2))
+        let Some(run) = self.run() else { return StreamId(0) };
+        StreamId(run.last_stream.fetch_add(2, Relaxed) + 2)
     }
 
     fn conflict(&self, node: &NodeId, reason: &str) {
-        let news =
-            self.run().and_then(|run| run.step(|protocol, now| protocol.meet_conflict(node, reason, now)));
-        if news == Some(true) {
+        let Some(run) = self.run() else { return };
+        let is_new = run.step(|protocol, now| protocol.meet_conflict(node, reason, now));
+        if is_new == Some(true) {
             tracing::warn!(%node, reason, "two live processes have one node id");
         }
     }

@@ -3,10 +3,7 @@
 //! File notifications miss changes on network file systems and where a symlinked directory is swapped (Kubernetes,
 //! Vault), so polling would be needed anyway. It reads a few kilobytes per interval.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Weak, time::Duration};
 
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -51,9 +48,10 @@ type Reading = Result<(u128, Option<Result<Identity, Error>>), Error>;
 
 pub(super) async fn watch(driver: Weak<Driver>, paths: FilePaths, interval: Duration) {
     loop {
-        let state =
-            |driver: Arc<Driver>| (driver.setup().config.name_rule(), lock(&driver.settings).watched.clone());
-        let Some((rule, known)) = driver.upgrade().map(state) else { return };
+        let Some(alive) = driver.upgrade() else { return };
+        let rule = alive.setup().config.name_rule();
+        let known = lock(&alive.settings).watched.clone();
+        drop(alive); // do not keep it alive while reading
         let Some(reading) = steady(&paths, rule, &known).await else { return };
         let Some(driver) = driver.upgrade() else { return };
         driver.apply_files(reading);
@@ -97,8 +95,12 @@ impl Driver {
             Err(error) => (Rejected::Unreadable(error.to_string()), error),
             Ok((_, None)) => return,
             Ok((contents, Some(loaded))) => {
-                let apply = |new| if self.is_given(&new) { Ok(()) } else { self.apply_identity(new) };
-                let Err(error) = loaded.and_then(apply) else {
+                let applied = match loaded {
+                    Ok(new) if self.is_given(&new) => Ok(()),
+                    Ok(new) => self.apply_identity(new),
+                    Err(error) => Err(error),
+                };
+                let Err(error) = applied else {
                     let watched = &mut lock(&self.settings).watched;
                     watched.settled = Some(contents);
                     watched.rejected = None;

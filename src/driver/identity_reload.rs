@@ -89,7 +89,11 @@ impl Reloaded {
 
 impl Driver {
     pub(crate) fn reload_identity(&self, identity: Identity) -> Result<(), Error> {
-        self.apply_identity(identity).inspect_err(|error| self.report_failed_reload(error))
+        let applied = self.apply_identity(identity);
+        if let Err(error) = &applied {
+            self.report_failed_reload(error);
+        }
+        applied
     }
 
     /// Whether the certificate in use is known to be revoked.
@@ -109,7 +113,8 @@ impl Driver {
         let policy = settings.policy;
         let warnings = new.warnings();
         let in_force = self.renew(&mut settings, new, policy)?;
-        drop((settings, updating));
+        drop(settings);
+        drop(updating);
         in_force.log();
         for warning in warnings {
             tracing::warn!("{warning}");
@@ -138,11 +143,15 @@ impl Driver {
             && let Some(identity) = &settings.identity
         {
             identity.check_usable(policy, clock::wall_now())?;
-            self.run().map_or(Ok(0), |run| run.trust(identity, policy))?;
+            if let Some(run) = self.run() {
+                run.trust(identity, policy)?;
+            }
         }
         settings.policy = policy;
         drop(settings);
-        in_force.iter().for_each(Reloaded::log);
+        if let Some(reloaded) = in_force {
+            reloaded.log();
+        }
         Ok(change)
     }
 
@@ -155,10 +164,14 @@ impl Driver {
             Some(current) => new.clone().with_lists_of(current),
             None => new.clone(),
         };
-        identity
-            .check_usable(policy, clock::wall_now())
-            .inspect_err(|_| settings.note_refused_lists(&identity))?;
-        let closed = self.run().map_or(Ok(0), |run| run.reload(&identity, policy))?;
+        if let Err(error) = identity.check_usable(policy, clock::wall_now()) {
+            settings.note_refused_lists(&identity);
+            return Err(error);
+        }
+        let closed = match self.run() {
+            Some(run) => run.reload(&identity, policy)?,
+            None => 0,
+        };
         settings.given = Some(match &settings.given {
             Some(given) => new.with_lists_of(given),
             None => new,
@@ -194,6 +207,7 @@ impl Driver {
         self.enrolment.wake();
     }
 
+    /// Adds intermediate CAs to the identity in use, so that their revocation lists can be verified.
     pub(super) fn learn(&self, shown: Vec<CertificateDer<'static>>) {
         let Some(run) = self.run() else { return };
         let mut settings = lock(&self.settings);
@@ -247,15 +261,12 @@ impl Driver {
                 // The list revokes this node. All peers will refuse it, so report why.
                 Err(error) => {
                     settings.note_refused_lists(&identity);
-                    (ListVerdict::Known, Some(error))
+                    let is_new = settings.renewals.refused.as_ref() != Some(&list.bytes);
+                    settings.renewals.refused = Some(list.bytes.clone());
+                    (ListVerdict::Known, is_new.then_some(error))
                 }
             },
         };
-        let is_new = settings.renewals.refused.as_ref() != Some(&list.bytes);
-        let failure = failure.filter(|_| is_new);
-        if failure.is_some() {
-            settings.renewals.refused = Some(list.bytes.clone());
-        }
         drop(settings);
         drop(log);
         run.step(|protocol, now| protocol.list_judged(from, judged, now));
@@ -270,7 +281,12 @@ pub(super) async fn take_authorities(driver: Weak<Driver>, shown: Arc<NewAuthori
     loop {
         let new = shown.next().await;
         let driver = driver.clone();
-        if spawn_blocking(move || driver.upgrade().map(|driver| driver.learn(new))).await.is_err() {
+        let learning = spawn_blocking(move || {
+            if let Some(driver) = driver.upgrade() {
+                driver.learn(new);
+            }
+        });
+        if learning.await.is_err() {
             return; // the runtime ends
         }
     }
@@ -280,7 +296,11 @@ pub(super) async fn take_authorities(driver: Weak<Driver>, shown: Arc<NewAuthori
 pub(super) async fn judge_lists(driver: Weak<Driver>, mut lists: mpsc::Receiver<(NodeId, List)>) {
     while let Some((from, list)) = lists.recv().await {
         let driver = driver.clone();
-        let judging = spawn_blocking(move || driver.upgrade().map(|driver| driver.take_list(&from, &list)));
+        let judging = spawn_blocking(move || {
+            if let Some(driver) = driver.upgrade() {
+                driver.take_list(&from, &list);
+            }
+        });
         if judging.await.is_err() {
             return; // the runtime ends
         }
@@ -298,7 +318,9 @@ pub(super) fn lists_of(identity: &Identity) -> Vec<List> {
         let under =
             |issuer, is_alias| List { issuer, age: list.age.clone(), bytes: list.der.clone(), is_alias };
         announced.push(under(list.part, is_newest));
-        announced.extend(is_newest.then(|| under(list.issuer, false)));
+        if is_newest {
+            announced.push(under(list.issuer, false));
+        }
     }
     announced
 }

@@ -154,13 +154,14 @@ impl Lifecycle {
     /// The run that accepts commands.
     pub(super) fn running(&self) -> Option<Arc<Running>> {
         let stage = lock(&self.stage);
-        stage.run.clone().filter(|_| stage.status == Status::Running)
+        if stage.status == Status::Running { stage.run.clone() } else { None }
     }
 
     /// The run that answers reads, which it also does between a hand-over and the stop.
     pub(super) fn readable(&self) -> Option<Arc<Running>> {
         let stage = lock(&self.stage);
-        stage.run.clone().filter(|_| stage.status == Status::Running || stage.hand_over != HandOver::None)
+        let is_readable = stage.status == Status::Running || stage.hand_over != HandOver::None;
+        if is_readable { stage.run.clone() } else { None }
     }
 
     /// Waits until the run is stopping or has ended.
@@ -194,7 +195,9 @@ impl Lifecycle {
             return false;
         }
         self.is_handed_over.send_replace(true);
-        std::mem::replace(&mut stage.hand_over, HandOver::Done) == HandOver::Awaited
+        let is_awaited = stage.hand_over == HandOver::Awaited;
+        stage.hand_over = HandOver::Done;
+        is_awaited
     }
 
     pub(super) async fn handed_over(&self) {

@@ -1,4 +1,4 @@
-//! The past of the connection to one node.
+//! The history of the connection to one node.
 
 use std::time::SystemTime;
 

@@ -196,12 +196,12 @@ struct Sources {
 struct Attempt<'a> {
     driver: &'a Arc<Driver>,
     run_id: u64,
-    through: bool,
+    is_complete: bool,
 }
 
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
-        if !self.through {
+        if !self.is_complete {
             self.driver.end(self.run_id);
         }
     }
@@ -291,7 +291,7 @@ impl Driver {
                 StartClaim::After(run_id) => self.lifecycle.ended(run_id).await,
             }
         };
-        let mut attempt = Attempt { driver: self, run_id, through: false };
+        let mut attempt = Attempt { driver: self, run_id, is_complete: false };
         self.announce(Transition::Start(runtime.as_ref()));
         // A disk, a name server or an issuer that does not answer must not hold up a stop.
         let initial = async {
@@ -310,7 +310,7 @@ impl Driver {
         let (run, epoch) = {
             let _no_update = lock(&self.updating);
             if !self.lifecycle.is(run_id, Status::Starting) {
-                return Err(Error::StoppedWhileStarting); // another may have begun
+                return Err(Error::StoppedWhileStarting); // the next start may have begun already
             }
             let (identity, epoch) = self.begin_epoch(saved.summary.epoch)?;
             let run =
@@ -347,7 +347,7 @@ impl Driver {
             result = self.first_round(&run) => result?,
         }
         // From here on a concurrent stop is responsible for ending the run.
-        attempt.through = true;
+        attempt.is_complete = true;
         if !self.lifecycle.is(run_id, Status::Running) {
             return Err(Error::StoppedWhileStarting);
         }
@@ -497,7 +497,9 @@ impl Driver {
             sources.all.iter().cloned().map(SeedOrigin::Source).collect()
         };
         let known: Vec<_> = run.peers.all().into_iter().map(|(peer, _)| peer).collect();
-        others.extend((!known.is_empty()).then_some(SeedOrigin::Known(known)));
+        if !known.is_empty() {
+            others.push(SeedOrigin::Known(known));
+        }
         #[cfg(feature = "authority")]
         others.extend(self.seeds_of_issuer());
         let mut outcomes = self.start_background(run, others);
@@ -529,8 +531,8 @@ impl Driver {
             leaving.note_peers();
             // Concurrently, so that a slow disk does not delay the leave, nor the leave the file.
             let write = async {
-                let file = file.filter(|_| leaving.saving.is_restored.load(SeqCst));
                 if let Some(file) = file
+                    && leaving.saving.is_restored.load(SeqCst)
                     && let Err(error) = state_file::write(Arc::clone(&leaving), file.clone()).await
                 {
                     tracing::warn!(fault = file.fault(&error), "stopping without saving the state file");
@@ -616,11 +618,15 @@ impl Driver {
     }
 
     pub(crate) fn local_node(&self) -> NodeInfo {
-        // A guard inside the literal would live to its end, and `identity` takes the same lock.
-        let tags = || lock(&self.settings).tags.clone();
-        self.read(Protocol::local_node).unwrap_or_else(|| NodeInfo {
+        if let Some(running) = self.read(Protocol::local_node) {
+            return running;
+        }
+        let setup = self.setup();
+        let tags = lock(&self.settings).tags.clone();
+        let identity = self.identity();
+        NodeInfo {
             node_id: self.node_id(),
-            address: self.setup().config.bound(),
+            address: setup.config.bound(),
             incarnation: 0,
             epoch: 0,
             status: NodeStatus::Left,
@@ -628,12 +634,12 @@ impl Driver {
             last_seen: self.made,
             last_probe: None,
             reached_through: None,
-            zone: self.setup().config.zone.clone(),
-            tags: tags(),
+            zone: setup.config.zone.clone(),
+            tags,
             rtt: None,
-            certificate_end: self.identity().map(|identity| identity.not_after()),
-            renew_by: self.identity().map(|identity| identity.renew_by()),
-        })
+            certificate_end: identity.as_ref().map(Identity::not_after),
+            renew_by: identity.as_ref().map(Identity::renew_by),
+        }
     }
 
     pub(crate) fn explain(&self, node: &NodeId) -> Option<Explanation> {
@@ -699,7 +705,9 @@ impl Driver {
     /// Publishes a record change. A million may arrive at once, so records are cloned only for actual readers.
     fn publish_change(&self, change: &StateChange) {
         self.watchers.publish(change);
-        if let Some(record) = change.record().filter(|_| self.subscribers.has_readers()) {
+        if let Some(record) = change.record()
+            && self.subscribers.has_readers()
+        {
             let removed = !matches!(change, StateChange::Put { .. });
             let source = record.source_node.clone();
             let record = Box::new(record.clone());
@@ -755,7 +763,7 @@ impl Driver {
         self.providers.has(state_type)
     }
 
-    /// The type of the provider that has this name, if there is one of only one kind.
+    /// The provided type of this name, unless both a shared and a per-node type have it.
     pub(crate) fn provided_type(&self, name: &str) -> Option<StateType> {
         self.providers.only_named(name)
     }

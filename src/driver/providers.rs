@@ -57,7 +57,9 @@ impl Providers {
 
     pub(super) fn unregister(&self, state_type: &StateType) -> bool {
         let worker = write(&self.workers).remove(state_type);
-        worker.inspect(|worker| worker.close()).is_some()
+        let Some(worker) = worker else { return false };
+        worker.close();
+        true
     }
 
     pub(super) fn has(&self, state_type: &StateType) -> bool {
@@ -94,7 +96,9 @@ impl Providers {
 
     pub(super) fn node_failed(&self, node: &NodeId) {
         for worker in read(&self.workers).values() {
-            worker.submit(|queue| _ = queue.failed.insert(node.clone()));
+            worker.submit(|queue| {
+                queue.failed.insert(node.clone());
+            });
         }
     }
 
@@ -367,7 +371,7 @@ impl Worker {
                     !is_to_come || record.deleted && !protocol.is_shown(record)
                 });
                 let (page, next) = protocol.states_from(&self.state_type, first);
-                (page, next.filter(|_| !queue.closed))
+                if queue.closed { (page, None) } else { (page, next) }
             });
             let Some((page, rest)) = read else { return }; // stopped: the next start delivers all
             let (own, theirs): (Vec<_>, _) =
@@ -402,7 +406,11 @@ impl Worker {
             let newer: BTreeMap<_, _> = newer.map(|record| (record.key.clone(), record)).collect();
             if !newer.is_empty() {
                 // Under the core's lock, so that records are delivered in the order of acceptance.
-                self.enqueue(|queue| newer.into_values().for_each(|record| queue.records.push(record)));
+                self.enqueue(|queue| {
+                    for record in newer.into_values() {
+                        queue.records.push(record);
+                    }
+                });
             }
         });
     }
@@ -483,10 +491,9 @@ impl Worker {
         #[cfg(feature = "metrics")]
         crate::metrics::applied(&self.node_id, &self.state_type, begun.elapsed());
         let Some(applied) = applied else { return false };
-        let count = |counter: &AtomicU64, by: usize| counter.fetch_add(by as u64, SeqCst);
-        count(&self.counters.applied, applied.applied);
-        count(&self.counters.conflicts, applied.conflicts);
-        count(&self.counters.rejected, applied.rejected);
+        self.counters.applied.fetch_add(applied.applied as u64, SeqCst);
+        self.counters.conflicts.fetch_add(applied.conflicts as u64, SeqCst);
+        self.counters.rejected.fetch_add(applied.rejected as u64, SeqCst);
         true
     }
 
@@ -527,12 +534,7 @@ impl Worker {
         }
         let Some(records) = self.call(StateProvider::sync_state) else { return };
         let offered = records.len();
-        let ours = |record: &SyncableState| {
-            record.state_type == self.state_type
-                && record.source_node == self.node_id
-                && (1..=limits::KEY_LEN_MAX).contains(&record.key.len())
-        };
-        let records: Vec<_> = records.into_iter().filter(ours).collect();
+        let records: Vec<_> = records.into_iter().filter(|record| self.may_offer(record)).collect();
         let refused = offered - records.len();
         if refused > 0 {
             self.counters.rejected.fetch_add(refused as u64, SeqCst);
@@ -542,6 +544,13 @@ impl Worker {
         if self.hand_over(&records) {
             *last = digest;
         }
+    }
+
+    /// Whether a record has the provider's type, this node as its source, and a valid key.
+    fn may_offer(&self, record: &SyncableState) -> bool {
+        record.state_type == self.state_type
+            && record.source_node == self.node_id
+            && (1..=limits::KEY_LEN_MAX).contains(&record.key.len())
     }
 
     /// Returns `false` if the node is not running.
@@ -558,8 +567,10 @@ impl Worker {
                 let Some(offered) = self.offer(std::slice::from_ref(record)) else { return false };
                 let Err(error) = offered else { continue };
                 rejected += 1;
-                let times =
-                    (rejected == 1).then(|| lock(&self.rejections).note(clock::monotonic())).flatten();
+                if rejected > 1 {
+                    continue; // only the first is logged
+                }
+                let times = lock(&self.rejections).note(clock::monotonic());
                 if let Some(times) = times {
                     let state_type = &self.state_type;
                     tracing::warn!(%state_type, error = %OneLine(&error), times, "a provider offered invalid records");

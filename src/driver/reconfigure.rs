@@ -104,7 +104,10 @@ impl Driver {
         }
         // The last step that can fail.
         let renewed = self.update_identity(checked.identity.as_ref(), config.tls.policy());
-        changes.extend(renewed.inspect_err(|error| self.report_failed_reload(error))?);
+        if let Err(error) = &renewed {
+            self.report_failed_reload(error);
+        }
+        changes.extend(renewed?);
         for warning in &checked.warnings {
             tracing::warn!("{}", OneLine(warning));
         }
@@ -117,7 +120,8 @@ impl Driver {
         }
         self.put_tags(setup.config.tags.clone());
         for switch in &SWITCHES {
-            self.switch(switch, *(switch.get)(&mut setup.config.clone()));
+            let on = *(switch.get)(&mut setup.config.clone());
+            self.switch(switch, on);
         }
         for change in &changes {
             tracing::info!(change = %OneLine(change), "a setting has changed");
@@ -232,7 +236,9 @@ impl Driver {
             EventKind::SyncSwitched,
             EventData::Switched { state_type: state_type.to_string(), on },
         );
-        self.providers.offer_if(|of| on && switch.types.contains(of));
+        if on {
+            self.providers.offer_if(|of| switch.types.contains(of));
+        }
         true
     }
 }

@@ -68,7 +68,9 @@ impl Driver {
         let mut reported = lock(&self.reported);
         let Reported { report, peaks } = &mut *reported;
         peaks.begin(clock::monotonic());
-        levels.queues = self.queues().into_iter().map(|queue| peaks.note(queue)).collect();
+        for queue in self.queues() {
+            levels.queues.push(peaks.note(queue));
+        }
         report.update(&self.stats(), &levels);
     }
 

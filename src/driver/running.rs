@@ -12,7 +12,7 @@ use std::{
         Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
-    task::Poll,
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -55,7 +55,7 @@ use crate::metrics::Meter;
 const LEAVE_MAX: Duration = Duration::from_millis(2_500);
 /// How long the first sync waits for providers and tables to apply the state.
 const APPLY_MAX: Duration = Duration::from_secs(10);
-/// How long it waits for the buckets of rate limits while they keep arriving. A peer must not hold it up for ever.
+/// How long the first sync waits for the buckets of rate limits. A peer must not hold it up for ever.
 const BUCKETS_MAX: Duration = Duration::from_secs(600);
 /// The sleep of the timer task if the core has no deadline.
 const ALARM_MAX: Duration = Duration::from_secs(3_600);
@@ -169,7 +169,11 @@ impl Running {
         let in_force = InForce::new(identity, policy)?;
         let crypto = Arc::new(IdentityCrypto { in_force: in_force.clone(), key: Mutex::default() });
         let mut bind = config.bound();
-        bind.set_port(port.filter(|_| bind.port() == 0).unwrap_or(bind.port()));
+        if bind.port() == 0
+            && let Some(port) = port
+        {
+            bind.set_port(port);
+        }
         let net = NetConfig {
             bind,
             cluster: identity.cluster_name().into(),
@@ -316,12 +320,22 @@ impl Running {
         Some(result)
     }
 
+    /// Polls the timer. Yields `true` when it rings, and `false` once the run has ended.
+    fn poll_alarm(&self, cx: &mut Context<'_>) -> Poll<bool> {
+        let mut slot = lock(&self.core);
+        let Some(core) = slot.as_mut() else { return Poll::Ready(false) };
+        ready!(core.alarm.as_mut().poll(cx));
+        core.armed = None;
+        Poll::Ready(true)
+    }
+
     /// Performs the core's outputs and rearms the timer.
     fn settle(&self, core: &mut Core) -> DeferredLogs<'_> {
         let mut lines = DeferredLogs::default();
         if let Some(driver) = self.driver.upgrade() {
             let presence = core.protocol.presence_revision();
-            if std::mem::replace(&mut core.presence, presence) != presence {
+            if core.presence != presence {
+                core.presence = presence;
                 // Before the outputs, so that tables see a node revive before they see its records.
                 driver.watchers.notify_tables(&TableInput::Members);
             }
@@ -333,7 +347,11 @@ impl Running {
         }
         if self.waiting.receiver_count() > 0 {
             let (_, waiting) = core.protocol.written_and_waiting();
-            self.waiting.send_if_modified(|before| std::mem::replace(before, waiting) != waiting);
+            self.waiting.send_if_modified(|oldest| {
+                let has_changed = *oldest != waiting;
+                *oldest = waiting;
+                has_changed
+            });
         }
         if let Some(news) = self.crypto.take_news() {
             lines.push(move || match news {
@@ -342,9 +360,10 @@ impl Running {
             });
         }
         let next = core.protocol.poll_timeout();
-        if std::mem::replace(&mut core.armed, next) != next {
-            let never = || clock::monotonic() + ALARM_MAX;
-            core.alarm.as_mut().reset(next.and_then(|next| self.clock.instant(next)).unwrap_or_else(never));
+        if core.armed != next {
+            core.armed = next;
+            let deadline = next.and_then(|next| self.clock.instant(next));
+            core.alarm.as_mut().reset(deadline.unwrap_or_else(|| clock::monotonic() + ALARM_MAX));
         }
         lines
     }
@@ -414,7 +433,9 @@ impl Running {
     fn perform<'a>(&'a self, core: &mut Core, driver: &Driver, output: Output, lines: &mut DeferredLogs<'a>) {
         let transport = &core.transport;
         match output {
-            Output::Send { to, bytes } => drop(transport.send(&to, bytes)), // drops are counted
+            Output::Send { to, bytes } => {
+                transport.send(&to, bytes); // drops are counted
+            }
             Output::Dial { to, address } => transport.dial(&to, address),
             Output::Redial { to, address } => transport.redial(&to, address),
             Output::DialMissing { to, address } => transport.dial_missing(&to, address),
@@ -468,7 +489,9 @@ impl Running {
             }
             Output::Stored(change, epoch) => driver.watchers.publish_stored(&change, epoch),
             Output::NodeFailed(node) => driver.providers.node_failed(&node),
-            Output::Forgotten(node) => lines.push(move || drop(lock(&self.history).remove(&node))),
+            Output::Forgotten(node) => lines.push(move || {
+                lock(&self.history).remove(&node);
+            }),
             Output::AskProviders => driver.providers.ask(),
             Output::Confirmed { ticket, holders } => {
                 if let Some(waiting) = core.tickets.remove(&ticket) {
@@ -477,8 +500,12 @@ impl Running {
             }
             Output::Synced { peers } => self.finish_sync(driver, peers),
             // If the queue is full, the next announcement brings the list again.
-            Output::List { from, list } => drop(self.lists.try_send((from, list))),
-            Output::LeaveSpread => drop(self.leave_spread.send_replace(true)),
+            Output::List { from, list } => {
+                let _ = self.lists.try_send((from, list));
+            }
+            Output::LeaveSpread => {
+                self.leave_spread.send_replace(true);
+            }
         }
     }
 
@@ -495,7 +522,8 @@ impl Running {
             core.tickets.insert(core.last_ticket, send);
             core.protocol.confirm(state_type, key, limit, core.last_ticket, now);
         };
-        self.step_if(|_| true, confirm).map(|()| receive)
+        self.step_if(|_| true, confirm)?;
+        Some(receive)
     }
 
     pub(super) fn waiting(&self) -> watch::Receiver<u64> {
@@ -522,9 +550,12 @@ impl Running {
         if let Some(at) = dialled.as_ref().err().and_then(incumbent) {
             *lock(&self.incumbent) = Some(at);
         }
-        let peer = Some(dialled?).filter(|peer| *peer != self.node_id);
-        self.is_admitted.fetch_or(peer.is_some(), Relaxed);
-        Ok(peer)
+        let peer = dialled?;
+        if peer == self.node_id {
+            return Ok(None);
+        }
+        self.is_admitted.store(true, Relaxed);
+        Ok(Some(peer))
     }
 
     /// Waits for the first connection to a peer.
@@ -534,7 +565,8 @@ impl Running {
 
     /// The address of another live process with this node's id, unless some seed has admitted us.
     pub(super) fn incumbent(&self) -> Option<String> {
-        lock(&self.incumbent).clone().filter(|_| !self.is_admitted.load(Relaxed))
+        let incumbent = lock(&self.incumbent).clone();
+        if self.is_admitted.load(Relaxed) { None } else { incumbent }
     }
 
     pub(super) fn transport(&self) -> Option<Transport> {
@@ -654,7 +686,9 @@ impl Running {
         for task in lock(&self.tasks).take().into_iter().flatten() {
             task.abort();
         }
-        if let Some(transport) = self.transport().filter(|_| frees_port) {
+        if let Some(transport) = self.transport()
+            && frees_port
+        {
             transport.halt();
         }
     }
@@ -686,7 +720,10 @@ impl Drop for RuntimeGuard {
     fn drop(&mut self) {
         let Some(run) = self.0.upgrade() else { return };
         let was_killed = lock(&run.tasks).is_none();
-        let Some(driver) = run.driver.upgrade().filter(|_| !was_killed) else { return };
+        if was_killed {
+            return;
+        }
+        let Some(driver) = run.driver() else { return };
         if driver.status() != Status::Stopping {
             run.note_peers();
             driver.end(run.run_id);
@@ -707,11 +744,8 @@ async fn await_marks(mut marks: mpsc::Receiver<()>) {
 /// The timer task.
 async fn run_timer(guard: RuntimeGuard) {
     while let Some(run) = guard.0.upgrade() {
-        let rung = poll_fn(|cx| match &mut *lock(&run.core) {
-            Some(core) => core.alarm.as_mut().poll(cx).map(|()| core.armed = None).map(Some),
-            None => Poll::Ready(None),
-        });
-        if rung.await.is_none() {
+        let has_rung = poll_fn(|cx| run.poll_alarm(cx)).await;
+        if !has_rung {
             return;
         }
         run.step(Protocol::handle_timeout);
@@ -737,7 +771,9 @@ impl SeedWakers {
 /// parsed from the reason for display.
 pub(super) fn incumbent(error: &Error) -> Option<String> {
     let Error::Refused { code, reason, .. } = error else { return None };
+    if *code != CloseCode::DUPLICATE_ID.0 {
+        return None;
+    }
     let at = reason.rsplit_once(" at ").and_then(|(_, at)| at.parse::<SocketAddr>().ok());
-    let at = at.map_or_else(|| "an unknown address".into(), |at| at.to_string());
-    (*code == CloseCode::DUPLICATE_ID.0).then_some(at)
+    Some(at.map_or_else(|| "an unknown address".into(), |at| at.to_string()))
 }

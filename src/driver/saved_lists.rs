@@ -61,7 +61,11 @@ impl UnsavedLists {
     /// Passes unsaved contents to `write`, and keeps them if that fails.
     pub(super) fn save(&self, write: impl FnOnce(&[u8]) -> io::Result<()>) -> io::Result<()> {
         let Some(contents) = lock(&self.contents).take() else { return Ok(()) };
-        write(&contents).inspect_err(|_| _ = lock(&self.contents).get_or_insert(contents))
+        let written = write(&contents);
+        if written.is_err() {
+            lock(&self.contents).get_or_insert(contents); // unless newer contents have come meanwhile
+        }
+        written
     }
 }
 

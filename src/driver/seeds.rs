@@ -146,7 +146,9 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
         let Some(alive) = run.upgrade() else { return };
         let now = clock::monotonic();
         let is_thorough = thorough.is_none_or(|last| now.duration_since(last) >= THOROUGH);
-        thorough = if is_thorough { Some(now) } else { thorough };
+        if is_thorough {
+            thorough = Some(now);
+        }
         let patience = if is_thorough { limits::HANDSHAKE } else { limits::ANSWER };
         let outcome = try_seed(&alive, &seed, &mut met, patience).await;
         // Overdue peers do not delay the initial sync, but a lone node keeps dialling them: it may be cut off itself.
@@ -160,7 +162,7 @@ pub(super) async fn contact(run: Weak<Running>, seed: SeedOrigin, first: mpsc::S
         if let SeedOutcome::Failed(error) = &outcome {
             let code = if let Error::Refused { code, .. } = error { Some(*code) } else { None };
             let is_logged = (is_thorough || code.is_some()) && !matches!(seed, SeedOrigin::Known(_));
-            if let Some(times) = is_logged.then(|| failures.note(code, clock::monotonic())).flatten() {
+            if is_logged && let Some(times) = failures.note(code, clock::monotonic()) {
                 let seed = seed.shown();
                 tracing::warn!(seed, error = %OneLine(&error), times, "cannot join through a seed; retrying");
             }
@@ -233,18 +235,9 @@ async fn try_seed(run: &Arc<Running>, seed: &SeedOrigin, met: &mut Met, patience
     for addresses in &mut found {
         addresses.retain(|address| !is_own(run, *address) && (has_way(address) || !has_others));
     }
-    let is_one = |node: &&NodeId| {
-        // A member outside the overlay is watched by its own neighbours.
-        let watched = |protocol: &Protocol| {
-            let member = protocol.node(node).filter(|member| member.status == NodeStatus::Alive)?;
-            protocol.has_overlay().then_some(member.address)
-        };
-        run.remote_of(node)
-            .or_else(|| run.read(watched)?)
-            .is_some_and(|at| found.iter().any(|some| some.contains(&canonical(at))))
-    };
-    if let Some(node) = met.values().find(is_one) {
-        return SeedOutcome::Joined(node.clone()); // nothing to ask
+    let is_found = |at: SocketAddr| found.iter().any(|addresses| addresses.contains(&canonical(at)));
+    if let Some(node) = met.values().find(|node| live_address(run, node).is_some_and(is_found)) {
+        return SeedOutcome::Joined(node.clone()); // it is a member already
     }
     let mut worst = SeedOutcome::Ourselves;
     for addresses in found {
@@ -260,6 +253,16 @@ async fn try_seed(run: &Arc<Running>, seed: &SeedOrigin, met: &mut Met, patience
         }
     }
     worst
+}
+
+/// The address of a node's connection or, with an overlay, of any alive member: its own neighbours watch that one.
+fn live_address(run: &Running, node: &NodeId) -> Option<SocketAddr> {
+    if let Some(remote) = run.remote_of(node) {
+        return Some(remote);
+    }
+    let (member, has_overlay) = run.read(|protocol| (protocol.node(node), protocol.has_overlay()))?;
+    let member = member?;
+    (has_overlay && member.status == NodeStatus::Alive).then_some(member.address)
 }
 
 /// Dials every address that is not a member's, a few at a time: any may be in another partition.
@@ -383,7 +386,9 @@ impl SeedOrigin {
             let mut names = JoinSet::new();
             for seed in seeds.by_ref().take(DIALS) {
                 match seed {
-                    Ok(seed) => drop(names.spawn(async move { resolve(&seed).await })),
+                    Ok(seed) => {
+                        names.spawn(async move { resolve(&seed).await });
+                    }
                     Err(error) => fault = Some(error),
                 }
             }
@@ -416,7 +421,10 @@ impl SeedOrigin {
 
     /// Waits until the seed is due, or its file changes.
     async fn wait_until_due(&self, due: &Notify) {
-        let Self::File(path) = self else { return due.notified().await };
+        let Self::File(path) = self else {
+            due.notified().await;
+            return;
+        };
         let before = stamp(path.clone()).await;
         while timeout(FILE_POLL, due.notified()).await.is_err() {
             if stamp(path.clone()).await != before {

@@ -48,7 +48,9 @@ impl Running {
             });
             run.note_progress();
         });
-        submitted.map_err(|fault| self.crypto.note(Err(fault))).is_ok()
+        let Err(fault) = submitted else { return true };
+        self.crypto.note(Err(fault));
+        false
     }
 
     /// Waits for the first claim to be signed. No peer admits a node without one.

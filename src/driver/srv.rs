@@ -88,7 +88,8 @@ impl Resolver {
             let resolver = self.clone();
             hosts.spawn(async move { (priority, port, resolver.addresses(&host).await) });
         }
-        let (mut found, mut fault) = (BTreeMap::<u16, BTreeSet<_>>::new(), None);
+        let mut found = BTreeMap::<u16, BTreeSet<_>>::new();
+        let mut fault = None;
         while let Some(looked_up) = hosts.join_next().await {
             match looked_up {
                 Ok((priority, port, Ok(ips))) => {
@@ -217,14 +218,19 @@ fn chosen(targets: Vec<Target>) -> impl Iterator<Item = Target> {
 
 /// The name servers in a resolv.conf, or localhost if there are none.
 fn servers_in(text: &str) -> Vec<SocketAddr> {
-    let address = |line: &str| {
-        let mut words = line.split_whitespace();
-        let ip = words.next().filter(|word| *word == "nameserver").and_then(|_| words.next())?;
-        // Accepts numeric scope ids, but not interface names.
-        ip.parse().map(|ip| SocketAddr::new(ip, 53)).or_else(|_| format!("[{ip}]:53").parse()).ok()
-    };
-    let servers: Vec<_> = text.lines().filter_map(address).take(SERVERS_MAX).collect();
+    let servers: Vec<_> = text.lines().filter_map(server_in).take(SERVERS_MAX).collect();
     if servers.is_empty() { vec![(Ipv4Addr::LOCALHOST, 53).into()] } else { servers }
+}
+
+/// The name server that a line of a resolv.conf names, if any.
+fn server_in(line: &str) -> Option<SocketAddr> {
+    let mut words = line.split_whitespace();
+    if words.next()? != "nameserver" {
+        return None;
+    }
+    let host = words.next()?;
+    // Accepts numeric scope ids, but not interface names.
+    host.parse().map(|ip| SocketAddr::new(ip, 53)).or_else(|_| format!("[{host}]:53").parse()).ok()
 }
 
 #[cfg(all(test, feature = "authority"))]

@@ -112,7 +112,9 @@ impl StateFile {
         if aside.exists() {
             let mut numbered =
                 (1..=SET_ASIDE_MAX).map(|number| self.path.with_extension(format!("damaged-{number}")));
-            let _ = numbered.find(|path| !path.exists()).map(|free| files::rename(&aside, &free));
+            if let Some(free) = numbered.find(|path| !path.exists()) {
+                let _ = files::rename(&aside, &free);
+            }
         }
         match files::rename(&self.path, &aside) {
             Ok(()) => ReadFault::SetAside(format!(
@@ -126,7 +128,10 @@ impl StateFile {
 
     /// The fault if the file cannot be opened. A process that was handed its state has not read it.
     pub(super) fn check_access(&self) -> Option<ReadFault> {
-        let error = self.path.is_file().then(|| File::open(&self.path).err())??;
+        if !self.path.is_file() {
+            return None;
+        }
+        let error = File::open(&self.path).err()?;
         Some(self.kept(&error))
     }
 
@@ -152,7 +157,8 @@ impl StateFile {
             }
             run.saving.is_unread.store(false, SeqCst);
         }
-        replace(&self.path, |out| write_to(out, run, self.with_records)).and(lists)
+        replace(&self.path, |out| write_to(out, run, self.with_records))?;
+        lists
     }
 }
 
@@ -188,7 +194,10 @@ fn write_to<W: Write>(out: W, run: &Running, with_records: bool) -> io::Result<W
             let slice = run.step(|protocol, now| protocol.snapshot_slice(&of, &mut written, now));
             match slice.ok_or_else(over)? {
                 Slice::Some(slice) => out.slice(&slice)?,
-                Slice::Last(slice) => break out.slice(&slice)?,
+                Slice::Last(slice) => {
+                    out.slice(&slice)?;
+                    break;
+                }
                 Slice::Void => return Err(io::ErrorKind::Interrupted.into()),
             }
         }
@@ -280,9 +289,10 @@ pub(super) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>)
         let Some(hashes) = alive.read(Protocol::hashes) else { return };
         wait = EVERY;
         let now = alive.clock.now();
-        if is_clock_set(std::mem::replace(&mut looked, now), now) {
+        if is_clock_set(looked, now) {
             alive.step(Protocol::handle_clock_step);
         }
+        looked = now;
         let contents = (hashes.0, file.with_records.then(|| (hashes.1, alive.basis())));
         let is_saved = written.is_some_and(|(saved, at)| saved == contents && !is_outdated(at, now));
         let has_fault = alive.saving.is_unread.load(SeqCst) || lock(&alive.saving.fault).is_some();
@@ -293,7 +303,10 @@ pub(super) async fn write_periodically(run: Weak<Running>, driver: Weak<Driver>)
         let result = write(alive, file.clone()).await;
         wait = EVERY.max(begun.elapsed() * PAUSE_FACTOR);
         match result {
-            Ok(()) => (written, reported) = (Some((contents, now)), false),
+            Ok(()) => {
+                written = Some((contents, now));
+                reported = false;
+            }
             Err(error) if reported || error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 reported = true;

@@ -60,12 +60,16 @@ impl Threads {
         if !self.have_begun() || has_thread.swap(true, SeqCst) {
             return Ok(());
         }
-        let (mut failed_at, now) = (lock(&self.failed_at), clock::monotonic());
-        let spawned = if failed_at.is_some_and(|last| now.duration_since(last) < RETRY) {
-            Err(io::ErrorKind::WouldBlock.into())
-        } else {
-            (self.spawn)(name, job()).inspect_err(|_| *failed_at = Some(now))
-        };
+        let mut failed_at = lock(&self.failed_at);
+        let now = clock::monotonic();
+        if failed_at.is_some_and(|last| now.duration_since(last) < RETRY) {
+            has_thread.store(false, SeqCst);
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let spawned = (self.spawn)(name, job());
+        if spawned.is_err() {
+            *failed_at = Some(now);
+        }
         has_thread.store(spawned.is_ok(), SeqCst);
         spawned
     }
@@ -89,11 +93,13 @@ impl Threads {
                 return Ok(Some(number));
             }
         }
-        (self.spawn)(name, Box::new(job)).map(|()| None)
+        (self.spawn)(name, Box::new(job))?;
+        Ok(None)
     }
 
     pub(crate) fn forget(&self, number: Option<u64>) {
-        let job = number.and_then(|number| lock(&self.waiting).jobs.remove(&number));
+        let Some(number) = number else { return };
+        let job = lock(&self.waiting).jobs.remove(&number);
         drop(job); // user code may run in a drop: not under the lock
     }
 
@@ -112,7 +118,9 @@ impl Threads {
             };
             if let Err(error) = (self.spawn)(name, Box::new(run)) {
                 let job = lock(&lent).take();
-                waiting.jobs.extend(job.map(|job| (number, (name, job))));
+                if let Some(job) = job {
+                    waiting.jobs.insert(number, (name, job));
+                }
                 return Err(error);
             }
         }

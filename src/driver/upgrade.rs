@@ -285,14 +285,13 @@ impl Driver {
         is_passed_on: &AtomicBool,
     ) {
         let Ok(mut next) = with_timeouts(stream) else { return };
-        let port = match read_line(&mut next).map(|line| self.wanted_port(&line, run)) {
-            Ok(Ok(port)) if self.lifecycle.begin_hand_over(run.run_id) => port,
-            Ok(asked) => {
-                let reason = asked.err().unwrap_or("the node is stopping");
+        let Ok(request) = read_line(&mut next) else { return };
+        let port = match self.accept_request(&request, run) {
+            Ok(port) => port,
+            Err(reason) => {
                 let _ = write_line(&mut next, &format!("no {reason}")); // it may have gone
                 return;
             }
-            Err(_) => return,
         };
         tracing::info!(target: "phalanx::node", "another process takes the node over");
         is_passed_on.store(true, SeqCst);
@@ -312,12 +311,19 @@ impl Driver {
         }
     }
 
+    /// Begins the hand-over and returns the port that the next process wants, or else the reason for the refusal.
+    fn accept_request(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
+        let port = self.wanted_port(request, run)?;
+        let has_begun = self.lifecycle.begin_hand_over(run.run_id);
+        if has_begun { Ok(port) } else { Err("the node is stopping") }
+    }
+
     fn wanted_port(&self, request: &str, run: &Running) -> Result<u16, &'static str> {
         let asked =
             request.strip_prefix(GREETING).map(|rest| rest.split_ascii_whitespace().collect::<Vec<_>>());
         match asked.as_deref() {
             Some([cluster, node, port])
-                if (*cluster, *node) == (run.cluster.as_str(), self.node_id.as_str()) =>
+                if *cluster == run.cluster.as_str() && *node == self.node_id.as_str() =>
             {
                 port.parse().map_err(|_| "the port is not a number")
             }
@@ -352,7 +358,8 @@ impl Driver {
     /// Restarts the node from its state after a failed hand-over, unless it was stopped meanwhile.
     fn take_back(self: &Arc<Self>, run: &Arc<Running>, socket: PathBuf) {
         if self.lifecycle.is_stop_waiting() && !run.has_retired() {
-            return self.close_down(run.run_id, Arc::clone(run)); // it can still announce a leave
+            self.close_down(run.run_id, Arc::clone(run)); // it can still announce a leave
+            return;
         }
         let saved = state_file::state_of(run).ok().and_then(|state| state_file::parse(&state.into()).ok());
         let initial = InitialState {

@@ -56,7 +56,9 @@ impl Driver {
         let slot = Arc::new(Mutex::new(Some(Box::pin(waiting))));
         let shared = Arc::clone(&slot);
         let waiting = poll_fn(move |cx| {
-            lock(&shared).as_mut().map_or(Poll::Pending, |waiting| waiting.as_mut().poll(cx))
+            let mut slot = lock(&shared);
+            let Some(waiting) = slot.as_mut() else { return Poll::Pending };
+            waiting.as_mut().poll(cx)
         });
         let mut task = AbortOnDrop(run.runtime.spawn(async move { timeout(limit, waiting).await.ok() }));
         drop(run);

@@ -102,7 +102,7 @@ impl Driver {
             while unwritten.len() > 0 {
                 waiting.borrow_and_update();
                 let write = |protocol: &mut Protocol, now| write_slice(protocol, &mut unwritten, now);
-                let result = driver.upgrade().and_then(|driver| driver.command(write));
+                let result = driver.upgrade().ok_or(Error::NotRunning)?.command(write);
                 match result.ok_or(Error::NotRunning)? {
                     Ok((accepted, last)) => {
                         counted.fetch_add(accepted, SeqCst);

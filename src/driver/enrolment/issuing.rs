@@ -89,7 +89,7 @@ impl Driver {
         };
         let mut synced = run.synced();
         run.spawn(async move {
-            drop(timeout(SYNC_WAIT, synced.wait_for(Option::is_some)).await.map(drop));
+            let _ = timeout(SYNC_WAIT, synced.wait_for(Option::is_some)).await;
             let info = issuing.issuer.info();
             tracing::info!(issuer = info.name, address = info.address, "the issuer serves");
             port.serve(Arc::new(move |remote, chain, request| issuing.answer(remote, chain, request))).await;
@@ -133,7 +133,7 @@ impl Issuing {
         chain: &[CertificateDer<'static>],
         request: &EnrolRequest,
     ) -> Result<Granted, Denied> {
-        // The list that says so is not in force here, so the decision would not notice it.
+        // A list that revokes this node never comes into force here, so the decision would not notice it.
         if self.driver().is_some_and(|driver| driver.is_revoked()) {
             return Err(Denied::Failed("that issuer is revoked".into()));
         }

@@ -70,7 +70,7 @@ pub(super) struct EnrolmentState {
 }
 
 impl EnrolmentState {
-    /// Has the certificate looked at now, and not at the next interval.
+    /// Makes the renewal task check the certificate now, and not at its next interval.
     pub(super) fn wake(&self) {
         self.news.notify_one();
     }
@@ -83,7 +83,7 @@ impl EnrolmentState {
 }
 
 impl Running {
-    /// Takes note of the number with which a connection was refused or closed. A peer's word is only a reason to ask.
+    /// Asks the issuers if a close code says that the certificate was refused. A peer's claim alone proves no revocation.
     pub(super) fn note_refusal(&self, number: u64) {
         if close::is_of_certificate(number)
             && let Some(driver) = self.driver()
@@ -150,11 +150,11 @@ async fn enrol(newcomer: &Newcomer, issuers: &[String], policy: Policy) -> Resul
             Ok(identity) => return Ok(identity),
             Err(misses) => misses,
         };
-        let any = |is: fn(&Miss) -> bool| misses.iter().any(|(_, miss)| is(miss));
-        may_be_recorded |= any(|miss| matches!(miss, Miss::Lost(_) | Miss::Unusable(_)));
-        let may_pass = any(|miss| matches!(miss, Miss::Lost(_) | Miss::Unavailable(_)))
-            && !any(|miss| matches!(miss, Miss::Refused(_) | Miss::Unusable(_)));
-        if !may_pass || begun.elapsed() + pause > PATIENCE {
+        may_be_recorded |= misses.iter().any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unusable(_)));
+        let is_temporary =
+            misses.iter().any(|(_, miss)| matches!(miss, Miss::Lost(_) | Miss::Unavailable(_)));
+        let is_final = misses.iter().any(|(_, miss)| matches!(miss, Miss::Refused(_) | Miss::Unusable(_)));
+        if is_final || !is_temporary || begun.elapsed() + pause > PATIENCE {
             if !may_be_recorded {
                 made.undo();
             }
@@ -170,7 +170,9 @@ impl Driver {
     pub(super) async fn get_certificate(self: &Arc<Self>) -> Result<(), Error> {
         let setup = self.setup();
         let policy = lock(&self.settings).policy;
-        if let (None, Some(pending)) = (self.identity(), &setup.checked.enrolment) {
+        if self.identity().is_none()
+            && let Some(pending) = &setup.checked.enrolment
+        {
             let newcomer = Arc::clone(&pending.newcomer);
             let identity =
                 apart(move || async move { enrol(&newcomer, newcomer.issuers(), policy).await }).await?;
@@ -228,8 +230,10 @@ impl Driver {
     /// The members that the node's issuer has named, if the configuration has no seeds.
     pub(super) fn seeds_of_issuer(&self) -> Vec<SeedOrigin> {
         let config = &self.setup().config;
-        let is_wanted = config.seeds.is_empty() && config.seeds_file.is_none();
-        let seeds = if is_wanted { lock(&self.enrolment.contacts).seeds.clone() } else { Vec::new() };
+        if !config.seeds.is_empty() || config.seeds_file.is_some() {
+            return Vec::new();
+        }
+        let seeds = lock(&self.enrolment.contacts).seeds.clone();
         seeds.into_iter().map(|seed| SeedOrigin::Seed(Seed::Address(seed))).collect()
     }
 
@@ -243,10 +247,12 @@ impl Driver {
         let own = self.identity().and_then(|identity| identity.issuer()).map(|issuer| issuer.address);
         let old = lock(&self.enrolment.contacts).clone();
         let issuers = own.into_iter().chain(tagged).chain(old.issuers.clone());
-        let new = Contacts::new(issuers, if seeds.is_empty() { &old.seeds } else { seeds }.iter().copied());
+        let seeds = if seeds.is_empty() { old.seeds.as_slice() } else { seeds };
+        let new = Contacts::new(issuers, seeds.iter().copied());
         if new != old {
             lock(&self.enrolment.contacts).clone_from(&new);
-            if let Some(Err(error)) = self.setup().config.tls.cert.as_ref().map(|cert| new.write_beside(cert))
+            if let Some(cert) = &self.setup().config.tls.cert
+                && let Err(error) = new.write_beside(cert)
             {
                 tracing::debug!(error = %OneLine(&error), "the addresses of issuers cannot be saved");
             }

@@ -76,7 +76,7 @@ impl Schedule {
         Self { chance, received, pause: PAUSE, next_trial: clock::monotonic(), failures: Repeats::default() }
     }
 
-    /// Does what is due, and returns the time until the next look.
+    /// Renews, asks or saves if that is due, and returns the time until the next step.
     async fn step(&mut self, driver: &Arc<Driver>) -> Duration {
         let Some(identity) = driver.identity() else { return CHECK_INTERVAL };
         let can_replace = driver.can_replace(&identity);
@@ -112,7 +112,8 @@ impl Schedule {
 
     async fn replace(&mut self, driver: &Arc<Driver>, identity: &Identity) -> Duration {
         let Err(error) = driver.replace_certificate().await else {
-            *self = Self { next_trial: self.next_trial, ..Self::new(Some(clock::wall_now())) };
+            let fresh = Self::new(Some(clock::wall_now()));
+            *self = Self { next_trial: self.next_trial, ..fresh };
             return PAUSE;
         };
         if let Some(times) = self.note_failure(driver, &error) {
@@ -228,9 +229,11 @@ impl Driver {
         self.learn_contacts(&[]);
         let unsaved = lock(&self.enrolment.unsaved).clone();
         let in_use = self.identity();
-        let unsaved = unsaved.filter(|unsaved| in_use.is_some_and(|it| it.serial() == unsaved.serial()));
         let tls = &self.setup().config.tls;
-        if let Some((renewed, cert)) = unsaved.zip(tls.cert.as_ref()) {
+        if let Some(renewed) = unsaved
+            && in_use.is_some_and(|in_use| in_use.serial() == renewed.serial())
+            && let Some(cert) = &tls.cert
+        {
             renewed.write_chain(cert, [&tls.ca, &tls.key, &tls.crl].map(Option::as_deref))?;
         }
         *lock(&self.enrolment.unsaved) = None;
@@ -272,7 +275,9 @@ impl Driver {
         let seeds = self.learn_contacts(&named).seeds.into_iter().map(Seed::Address).collect();
         if let Some(run) = self.run() {
             let joining = Arc::clone(&run);
-            run.spawn(async move { _ = seeds::join(&joining, seeds).await });
+            run.spawn(async move {
+                seeds::join(&joining, seeds).await;
+            });
         }
         Ok(())
     }
