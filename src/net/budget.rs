@@ -63,7 +63,10 @@ impl Bucket {
 
     /// Takes a token, or returns when to try again.
     pub(crate) fn pause(&mut self, now: Instant) -> Option<Instant> {
-        (!self.take(now)).then(|| now + Duration::from_secs_f64(1.0 / self.per_second))
+        if self.take(now) {
+            return None;
+        }
+        Some(now + Duration::from_secs_f64(1.0 / self.per_second))
     }
 
     fn refill(&mut self, now: Instant) {
@@ -103,11 +106,9 @@ impl Budget {
         if self.bucket.left >= self.bucket.burst / 2.0 {
             self.dry = None;
         }
-        match pause {
-            None => Spent::Fine,
-            Some(_) if now - *self.dry.get_or_insert(now) > limits::OVER_BUDGET => Spent::Over,
-            Some(until) => Spent::Wait(until),
-        }
+        let Some(until) = pause else { return Spent::Fine };
+        let dry_since = *self.dry.get_or_insert(now);
+        if now - dry_since > limits::OVER_BUDGET { Spent::Over } else { Spent::Wait(until) }
     }
 }
 
@@ -224,7 +225,7 @@ impl HandshakeGate {
         Self { per_second, burst, all, unproven, addresses: BTreeMap::new() }
     }
 
-    /// Whether a handshake from an unvalidated address may begin.
+    /// Takes a token for a handshake from an unvalidated address. Returns whether it may begin.
     pub(crate) fn take_unproven(&mut self, now: Instant) -> bool {
         self.unproven.take(now)
     }
@@ -237,9 +238,10 @@ impl HandshakeGate {
         self.all.owe(1, now);
     }
 
-    /// Whether a handshake from a validated address may begin.
+    /// Takes the tokens for a handshake from a validated address. Returns whether it may begin.
     pub(crate) fn take(&mut self, address: IpAddr, now: Instant) -> bool {
-        self.bucket(address, now).is_some_and(|bucket| bucket.take(now)) && self.all.take(now)
+        let Some(bucket) = self.bucket(address, now) else { return false };
+        bucket.take(now) && self.all.take(now)
     }
 
     /// Forgets addresses whose buckets are full.

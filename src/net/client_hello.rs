@@ -90,13 +90,16 @@ impl Session for GatedSession {
                 return None;
             }
             let _turn = gate.device.try_turn()?;
-            if let Err(error) = self.tls.read_handshake(&std::mem::take(&mut self.withheld)) {
+            let hello = std::mem::take(&mut self.withheld);
+            if let Err(error) = self.tls.read_handshake(&hello) {
                 gate.is_open.store(false, SeqCst);
                 let _ = gate.refusals.try_send(error); // the handshake may have been abandoned
                 return None;
             }
         }
-        self.tls.write_handshake(bytes).inspect(|_| self.gate = None)
+        let keys = self.tls.write_handshake(bytes)?;
+        self.gate = None;
+        Some(keys)
     }
 
     fn initial_keys(&self, dst_cid: &ConnectionId, side: Side) -> Keys {

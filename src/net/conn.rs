@@ -90,7 +90,8 @@ impl Conn {
         close::close(&self.connection, &closed);
     }
 
-    pub(crate) fn may_send_datagram(&self) -> bool {
+    /// Charges a datagram to the budget for sending. Returns `false` if that is used up.
+    pub(crate) fn charge_datagram(&self) -> bool {
         lock(&self.budgets).datagrams_sent.take(clock::monotonic())
     }
 

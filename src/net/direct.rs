@@ -84,7 +84,8 @@ async fn ask_once(
     let conn = connection(shared, peer, address).await?;
     let directs = &conn.directs;
     directs.chosen.store(true, Relaxed);
-    let _running = (directs.run(), InFlight::begin(&directs.sending));
+    let _running = directs.run();
+    let _sending = InFlight::begin(&directs.sending);
     shared.counters.directs_waiting.note(directs.sending());
     let _place = directs.places.acquire().await.map_err(|_| LOST)?;
     if directs.unsupported.load(Relaxed) {
@@ -98,9 +99,9 @@ async fn ask_once(
     let _ = stream.set_priority(PRIORITY); // it was opened a moment ago
     shared.counters.directs_sent.one();
     let write = async {
-        write_long((shared, &conn), DIRECT_COMES, &mut stream, head).await?;
+        write_long(shared, &conn, DIRECT_COMES, &mut stream, head).await?;
         shared.expect_frame(body.len());
-        write_long((shared, &conn), DIRECT_COMES, &mut stream, body).await?;
+        write_long(shared, &conn, DIRECT_COMES, &mut stream, body).await?;
         sent.store(true, Relaxed);
         let _ = stream.finish();
         let _ = stream.stopped().await;
@@ -109,7 +110,9 @@ async fn ask_once(
     };
     tokio::select! {
         reply = read_reply(&mut recv) => {
-            directs.unsupported.fetch_or(reply == Err(DirectFault::Unsupported), Relaxed);
+            if reply == Err(DirectFault::Unsupported) {
+                directs.unsupported.store(true, Relaxed);
+            }
             reply
         }
         // A refusal can arrive mid-write and fail the write. Any other failure also fails the read.
@@ -203,7 +206,7 @@ async fn take(
     };
     within(DIRECT_COMES, send.write_all(&[outcome])).await?;
     shared.expect_frame(bytes.len());
-    write_long((shared, conn), DIRECT_COMES, send, bytes).await?;
+    write_long(shared, conn, DIRECT_COMES, send, bytes).await?;
     let _ = send.finish();
     let _ = timeout(ACKNOWLEDGED, send.stopped()).await;
     Ok(())

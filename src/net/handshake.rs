@@ -87,7 +87,9 @@ async fn complete(driver: Option<Task>, handshake: impl Future<Output = Ended> +
     let (mut report, ended) = oneshot::channel();
     let handshake = Box::pin(async move {
         tokio::select! {
-            ended = handshake => drop(report.send(ended)),
+            ended = handshake => {
+                let _ = report.send(ended); // the caller may be gone
+            }
             () = report.closed() => {} // dropping the handshake closes the connection
         }
     });
@@ -107,8 +109,14 @@ async fn drive(mut driver: Task, mut handshake: Task) {
             [driver, handshake].map(|mut task| task.as_mut().poll(&mut cx).is_pending().then_some(task))
         });
         match polled.await {
-            Ok([Some(first), Some(second)]) => (driver, handshake) = (first, second),
-            Ok([Some(rest), None] | [None, Some(rest)]) => return rest.await,
+            Ok([Some(first), Some(second)]) => {
+                driver = first;
+                handshake = second;
+            }
+            Ok([Some(rest), None] | [None, Some(rest)]) => {
+                rest.await;
+                return;
+            }
             Ok([None, None]) | Err(_) => return,
         }
         woken.0.notified().await;

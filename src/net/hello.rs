@@ -82,7 +82,11 @@ async fn admit(
         lock(&shared.gate).prove(connection.remote_address().ip(), clock::monotonic());
     }
     drop(unvalidated);
-    welcome(shared, &connection).await.inspect_err(|closed| close::close(&connection, closed))
+    let welcomed = welcome(shared, &connection).await;
+    if let Err(closed) = &welcomed {
+        close::close(&connection, closed);
+    }
+    welcomed
 }
 
 /// The span of a handshake, including hello and welcome. Never entered: quinn would keep it for the whole connection.
@@ -261,7 +265,8 @@ async fn vet(
         return Err(Closed::ours(CloseCode::IDENTITY_MISMATCH, reason));
     }
     if !certificate.may_be_in(theirs.zone.as_deref()) {
-        let [said, pinned] = [&theirs.zone, &certificate.zone].map(|zone| zone.as_deref().unwrap_or("none"));
+        let said = theirs.zone.as_deref().unwrap_or("none");
+        let pinned = certificate.zone.as_deref().unwrap_or("none");
         let reason = format!("{node} is said to be in zone {said}, its certificate is for {pinned}");
         return Err(Closed::ours(CloseCode::IDENTITY_MISMATCH, reason));
     }
@@ -354,7 +359,9 @@ pub(crate) async fn dial(
     shared.host.handshake(true, result(&ended), begun.elapsed());
     match ended {
         Ok(peer) => {
-            shared.counters.dials_admitted.add(usize::from(peer != shared.config.node_id));
+            if peer != shared.config.node_id {
+                shared.counters.dials_admitted.one();
+            }
             Ok(peer)
         }
         Err(closed) => {
@@ -383,12 +390,15 @@ async fn dial_once(
         .await
         .map_err(Closed::lost)?
         .map_err(|error| Closed::from_quinn(&error))?;
-    let own_dial = expected.is_none().then(|| shared.own_dials.begin(&connection));
+    let own_dial = if expected.is_none() { Some(shared.own_dials.begin(&connection)) } else { None };
     let entered = enter(shared, &connection, expected).await;
     if own_dial.is_some_and(|dial| dial.came_in()) {
         return Ok(shared.config.node_id.clone());
     }
-    entered.inspect_err(|closed| close::close(&connection, closed))
+    if let Err(closed) = &entered {
+        close::close(&connection, closed);
+    }
+    entered
 }
 
 /// Awaits a dial. On a timeout, returns the diagnosed obstacle if there is one.
@@ -426,13 +436,15 @@ async fn enter(
     expected: Option<&NodeId>,
 ) -> Result<NodeId, Closed> {
     let (certificate, admission) = identify(shared, connection, Role::Dialled)?;
-    if let (Some(expected), Some(proved)) = (expected, &certificate.node)
+    if let Some(expected) = expected
+        && let Some(proved) = &certificate.node
         && expected != proved
     {
         return Err(wrong_peer(expected, proved));
     }
     // If the seed is already connected, its certificate is all that is needed.
-    if let (None, Some(node)) = (expected, &certificate.node)
+    if expected.is_none()
+        && let Some(node) = &certificate.node
         && *node != shared.config.node_id
         && lock(&shared.pool).open(node).is_some()
     {

@@ -97,7 +97,7 @@ use crate::{
 
 /// How long a shutdown waits for connections to drain.
 const DRAIN: Duration = Duration::from_secs(1);
-/// The delay before a failed call is retried.
+/// The delay before `Transport::dial_missing` tries again.
 const CALL_AGAIN: Duration = Duration::from_millis(100);
 /// The longest time between checks for expired certificates: the wall clock may jump.
 const EXPIRY_CHECK: Duration = Duration::from_secs(1);
@@ -369,7 +369,7 @@ impl Transport {
     /// Sends a message, as a datagram if the path takes it. Never blocks; `false`: dropped and counted.
     pub(crate) fn send(&self, peer: &NodeId, bytes: Bytes) -> bool {
         let shared = &self.shared;
-        let sent = match lock(&shared.pool).route(peer) {
+        let routed = match lock(&shared.pool).route(peer) {
             pool::Route::Through(conn) => Some((conn, bytes)),
             pool::Route::Waits(waiting) => {
                 if let Some(count) = waiting.push(bytes) {
@@ -381,11 +381,13 @@ impl Transport {
             }
             pool::Route::Nowhere => None,
         };
-        let sent = sent.is_some_and(|(conn, bytes)| datagram::send(shared, &conn, bytes));
-        if !sent {
-            shared.counters.messages_dropped.one();
+        if let Some((conn, bytes)) = routed
+            && datagram::send(shared, &conn, bytes)
+        {
+            return true;
         }
-        sent
+        shared.counters.messages_dropped.one();
+        false
     }
 
     /// Sends a direct message and waits for the reply: see `direct::ask`.
@@ -447,7 +449,14 @@ impl Transport {
         let shared = &self.shared;
         shared.generation.fetch_add(1, Relaxed);
         let conns = lock(&shared.pool).all();
-        conns.iter().filter(|conn| !shared.still_trusted(conn)).count()
+        let mut closed = 0;
+        for conn in &conns {
+            let is_trusted = shared.verify_or_close(conn);
+            if !is_trusted {
+                closed += 1;
+            }
+        }
+        closed
     }
 
     pub(crate) fn link(&self, peer: &NodeId) -> Option<ConnectionInfo> {
@@ -551,8 +560,8 @@ impl Shared {
         }
     }
 
-    /// Verifies a peer against the current identity, and closes the connection if that fails.
-    fn still_trusted(&self, conn: &Conn) -> bool {
+    /// Verifies a peer against the current identity. If that fails, closes the connection and returns `false`.
+    fn verify_or_close(&self, conn: &Conn) -> bool {
         let role = if conn.dialled { Role::Dialled } else { Role::Dialler };
         let reason = match self.tls.judge(&conn::peer_chain(&conn.connection).unwrap_or_default(), role) {
             Ok(peer) if peer.cluster == self.config.cluster => {

@@ -29,15 +29,19 @@ fn secret(connection: &Connection) -> Option<Secret> {
 impl OwnDials {
     pub(super) fn begin(&self, connection: &Connection) -> OwnDial<'_> {
         let secret = secret(connection);
-        lock(&self.0).extend(secret.map(|secret| (secret, false)));
+        if let Some(secret) = secret {
+            lock(&self.0).insert(secret, false);
+        }
         OwnDial { all: self, secret }
     }
 
     /// Whether an incoming connection is one of our own dials, which is then marked as arrived.
     pub(super) fn meet(&self, connection: &Connection) -> bool {
         let mut all = lock(&self.0);
-        let dial = secret(connection).and_then(|secret| all.get_mut(&secret));
-        dial.map(|came_in| *came_in = true).is_some()
+        let Some(secret) = secret(connection) else { return false };
+        let Some(came_in) = all.get_mut(&secret) else { return false };
+        *came_in = true;
+        true
     }
 }
 

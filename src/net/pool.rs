@@ -53,12 +53,12 @@ impl DialQueue {
     /// Returns the new length, or `None` if full: queued messages were reported as sent, so they stay.
     pub(crate) fn push(&mut self, bytes: Bytes) -> Option<usize> {
         let total = self.bytes.saturating_add(bytes.len());
-        let room = self.messages.len() < WAITING_MAX && total <= WAITING_BYTES_MAX;
-        if room {
-            self.bytes = total;
-            self.messages.push_back(bytes);
+        if self.messages.len() >= WAITING_MAX || total > WAITING_BYTES_MAX {
+            return None;
         }
-        room.then_some(self.messages.len())
+        self.bytes = total;
+        self.messages.push_back(bytes);
+        Some(self.messages.len())
     }
 }
 
@@ -127,16 +127,19 @@ impl ConnectionPool {
     /// Removes a closed connection. Returns whether it was the peer's last, or `None` if it is unknown.
     pub(super) fn remove(&mut self, conn: &Conn) -> Option<bool> {
         self.all.remove(&conn.id)?;
-        let is_current = |slot: &&mut Slot| slot.current.as_ref().is_some_and(|it| it.id == conn.id);
-        let was_last = self.slots.get_mut(&conn.peer).filter(is_current).is_some_and(|slot| {
-            slot.current = self.all.values().find(|it| it.peer == conn.peer && it.is_open()).cloned();
-            if let Some(conn) = &slot.current {
+        let mut was_last = false;
+        if let Some(slot) = self.slots.get_mut(&conn.peer)
+            && slot.current.as_ref().is_some_and(|current| current.id == conn.id)
+        {
+            slot.current =
+                self.all.values().find(|other| other.peer == conn.peer && other.is_open()).cloned();
+            if let Some(successor) = &slot.current {
                 for caller in std::mem::take(&mut slot.waiting.callers) {
-                    let _ = caller.send(Ok(Arc::clone(conn))); // the caller may be gone
+                    let _ = caller.send(Ok(Arc::clone(successor))); // the caller may be gone
                 }
             }
-            slot.current.is_none()
-        });
+            was_last = slot.current.is_none();
+        }
         self.tidy(&conn.peer);
         Some(was_last)
     }
@@ -206,7 +209,10 @@ impl ConnectionPool {
         if self.stopped {
             return false;
         }
-        !std::mem::replace(&mut self.slots.entry(peer.clone()).or_default().dialling, true)
+        let slot = self.slots.entry(peer.clone()).or_default();
+        let is_first = !slot.dialling;
+        slot.dialling = true;
+        is_first
     }
 
     pub(super) fn end_dial(&mut self, peer: &NodeId) {
@@ -216,9 +222,15 @@ impl ConnectionPool {
         self.tidy(peer);
     }
 
-    /// Registers a call; `false` if one is in progress.
+    /// Registers a `Transport::dial_missing`; `false` if one is in progress.
     pub(crate) fn begin_missing_dial(&mut self, peer: &NodeId) -> bool {
-        !self.stopped && !std::mem::replace(&mut self.slots.entry(peer.clone()).or_default().calling, true)
+        if self.stopped {
+            return false;
+        }
+        let slot = self.slots.entry(peer.clone()).or_default();
+        let is_first = !slot.calling;
+        slot.calling = true;
+        is_first
     }
 
     pub(super) fn end_missing_dial(&mut self, peer: &NodeId) {
@@ -255,10 +267,10 @@ impl ConnectionPool {
     pub(crate) fn surplus(&self, max: usize, newest: Option<u64>) -> Vec<Arc<Conn>> {
         let current = || self.slots.values().filter_map(|slot| slot.current.as_ref());
         // Runs at each admission, so only ask quinn about each connection when over the limit.
-        let surplus = match current().count().saturating_sub(max) {
-            0 => return Vec::new(),
-            _ => current().filter(|conn| conn.is_open()).count().saturating_sub(max),
-        };
+        if current().count() <= max {
+            return Vec::new();
+        }
+        let surplus = current().filter(|conn| conn.is_open()).count().saturating_sub(max);
         let mut oldest: Vec<_> =
             current().filter(|conn| conn.is_open() && Some(conn.id) != newest).cloned().collect();
         oldest.sort_by_key(|conn| (!conn.directs.is_idle(), conn.used.load(Relaxed)));

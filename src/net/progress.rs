@@ -52,7 +52,8 @@ impl Inflow {
     /// Reads a frame that must begin within `patience`, and passes its length so far to `report` while it takes long.
     pub(super) async fn read_frame(
         &mut self,
-        (shared, conn): (&Shared, &Conn),
+        shared: &Shared,
+        conn: &Conn,
         recv: &mut RecvStream,
         patience: Duration,
         mut report: impl FnMut(usize) -> Result<(), FrameFault>,
@@ -81,13 +82,14 @@ impl Inflow {
         if self.reported.is_some_and(|reported| now.saturating_duration_since(reported) > FRAME) {
             *self = Self::default();
         }
-        *self = Self {
-            reports: self.reports + 1,
-            bytes: self.bytes + bytes,
-            took: self.took + took,
-            reported: Some(now),
-        };
-        let Self { bytes, took, .. } = (self.reports >= SLOW_REPORTS).then(|| std::mem::take(self))?;
+        self.reports += 1;
+        self.bytes += bytes;
+        self.took += took;
+        self.reported = Some(now);
+        if self.reports < SLOW_REPORTS {
+            return None;
+        }
+        let Self { bytes, took, .. } = std::mem::take(self);
         (bytes as u128 * 1_000).checked_div(took.as_millis()).filter(|rate| *rate < SLOW_RATE)
     }
 }
@@ -124,7 +126,7 @@ impl Outflow {
         }
     }
 
-    /// Whether a step's worth of bytes has been delivered since this last returned `true`.
+    /// Begins the next step, and returns `true`, if a step's worth of bytes has been delivered since this one began.
     pub(super) fn take_step(&mut self, connection: &Connection) -> bool {
         let now = Self::of(connection);
         let bytes = now.bytes.saturating_sub(self.bytes).min((now.frames - self.frames) * PACKET_LEN_MAX);
@@ -138,7 +140,8 @@ impl Outflow {
 
 /// Writes a frame of any length. A full window, which is as long as the longest frame, may be ahead of it.
 pub(super) async fn write_long(
-    (shared, conn): (&Shared, &Conn),
+    shared: &Shared,
+    conn: &Conn,
     limit: Duration,
     send: &mut SendStream,
     bytes: Bytes,

@@ -115,15 +115,20 @@ pub(crate) async fn obstacle(bound: IpAddr, address: SocketAddr) -> Obstacle {
 
 /// A blocking `obstacle`; `None` if nothing is found within `ANSWER`.
 pub(crate) fn obstacle_now(bound: IpAddr, address: SocketAddr) -> Option<Obstacle> {
-    let asked = || {
-        let socket = send(bound, address)?;
-        socket.set_nonblocking(false)?;
-        socket.set_read_timeout(Some(ANSWER))?;
-        socket.recv(&mut [0; 64])
-    };
-    let is_silence = |kind| matches!(kind, io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut);
-    wrong_family(bound, address)
-        .or_else(|| Some(Obstacle::of(&asked().err().filter(|error| !is_silence(error.kind()))?, address)))
+    if let Some(obstacle) = wrong_family(bound, address) {
+        return Some(obstacle);
+    }
+    let error = await_answer(bound, address).err()?;
+    let is_silence = matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut);
+    if is_silence { None } else { Some(Obstacle::of(&error, address)) }
+}
+
+/// Sends a probe, and blocks until it is answered or `ANSWER` is over.
+fn await_answer(bound: IpAddr, address: SocketAddr) -> io::Result<usize> {
+    let socket = send(bound, address)?;
+    socket.set_nonblocking(false)?;
+    socket.set_read_timeout(Some(ANSWER))?;
+    socket.recv(&mut [0; 64])
 }
 
 #[cfg(test)]

@@ -27,7 +27,13 @@ const LINGER_DIRECT: Duration = Duration::from_secs(60);
 
 /// Events queued for the host, and whether a task is delivering them. One task at a time keeps them in order.
 #[derive(Default)]
-pub(crate) struct HostEvents(Mutex<(VecDeque<HostEvent>, bool)>);
+pub(crate) struct HostEvents(Mutex<Undelivered>);
+
+#[derive(Default)]
+struct Undelivered {
+    events: VecDeque<HostEvent>,
+    is_delivering: bool,
+}
 
 enum HostEvent {
     Connected(Arc<Conn>, Box<Introduction>),
@@ -39,19 +45,23 @@ enum HostEvent {
 
 impl HostEvents {
     fn add(&self, event: HostEvent) {
-        lock(&self.0).0.push_back(event);
+        lock(&self.0).events.push_back(event);
     }
 
     /// The next event. Returning `None` ends the caller's duty to deliver.
     fn next(&self) -> Option<HostEvent> {
         let mut queue = lock(&self.0);
-        let event = queue.0.pop_front();
-        queue.1 = event.is_some();
+        let event = queue.events.pop_front();
+        queue.is_delivering = event.is_some();
         event
     }
 
+    /// Takes on the duty to deliver. Returns `false` if another task has it.
     fn begin(&self) -> bool {
-        !std::mem::replace(&mut lock(&self.0).1, true)
+        let mut queue = lock(&self.0);
+        let was_free = !queue.is_delivering;
+        queue.is_delivering = true;
+        was_free
     }
 }
 
@@ -97,7 +107,7 @@ impl Shared {
         self.admitted.notify_one();
         // A reload between the handshake and now did not see this connection.
         if self.generation.load(Relaxed) != conn.generation {
-            self.still_trusted(conn);
+            self.verify_or_close(conn);
         }
         Ok(())
     }
@@ -132,7 +142,8 @@ impl Shared {
     /// Finishes a dial. A failure is ignored if the peer has connected meanwhile.
     pub(crate) fn dial_ended(self: &Arc<Self>, peer: &NodeId, address: SocketAddr, failure: Option<Error>) {
         let mut pool = lock(&self.pool);
-        if let (Some(error), None) = (failure, pool.current(peer))
+        if let Some(error) = failure
+            && pool.current(peer).is_none()
             && let Some(waiting) = pool.take_waiting(peer)
         {
             self.counters.messages_dropped.add(waiting.messages.len());
@@ -146,7 +157,7 @@ impl Shared {
         self.notify_host();
     }
 
-    /// Finishes a call. Only a refusal is reported, since silence is expected.
+    /// Finishes a `Transport::dial_missing`. Only a refusal is reported, since silence is expected.
     pub(crate) fn missing_dialled(
         self: &Arc<Self>,
         peer: &NodeId,
@@ -259,7 +270,9 @@ async fn serve(shared: Arc<Shared>, conn: Arc<Conn>) {
                     shared.counters.streams_accepted.one();
                     shared.spawn(stream::serve(Arc::clone(&shared), Arc::clone(&conn), send, recv));
                     paused = pause();
-                    shared.counters.streams_paused.add(usize::from(paused.is_some()));
+                    if paused.is_some() {
+                        shared.counters.streams_paused.one();
+                    }
                 }
                 Err(error) => break error,
             },
@@ -278,11 +291,14 @@ fn take_datagram(shared: &Shared, conn: &Conn, bytes: Bytes) -> Option<Instant> 
     shared.counters.datagrams_received.one();
     shared.counters.datagram_bytes_received.add(bytes.len());
     let records = shared.host.message(&conn.peer, bytes, Way::Datagram);
-    let (spent, pause) = {
-        let (mut budgets, now) = (lock(&conn.budgets), clock::monotonic());
-        (budgets.take_datagram(now), budgets.take_records(records, now))
-    };
-    shared.counters.records_paused.add(usize::from(pause.is_some()));
+    let mut budgets = lock(&conn.budgets);
+    let now = clock::monotonic();
+    let spent = budgets.take_datagram(now);
+    let pause = budgets.take_records(records, now);
+    drop(budgets);
+    if pause.is_some() {
+        shared.counters.records_paused.one();
+    }
     match spent {
         Spent::Fine => pause,
         Spent::Wait(until) => {

@@ -61,7 +61,8 @@ fn configure(tls: &Arc<Tls>, before: Option<&ServerConfig>) -> Result<Arc<Sessio
     let mut server = endpoint::server_config(tls)?;
     if let Some(before) = before {
         // Keeps the key with which the endpoint validates address tokens.
-        let crypto = std::mem::replace(&mut server, before.clone()).crypto;
+        let crypto = server.crypto;
+        server = before.clone();
         server.crypto = crypto;
     }
     Ok(Arc::new(SessionConfigs { credentials, server: Arc::new(server), client, caller }))

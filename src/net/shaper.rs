@@ -58,12 +58,13 @@ impl Shapers {
         self.is_any.load(Relaxed)
     }
 
-    /// Whether a packet may be sent now. If not, `held_until` says when.
-    pub(super) fn admits(&self, to: SocketAddr, len: usize) -> bool {
+    /// Charges a packet to its peer's rate. Returns `false` if it must wait, and `held_until` then says how long.
+    pub(super) fn try_pass(&self, to: SocketAddr, len: usize) -> bool {
         if !self.is_any() {
             return true;
         }
-        let (mut peers, now) = (lock(&self.peers), clock::monotonic());
+        let mut peers = lock(&self.peers);
+        let now = clock::monotonic();
         let Some((rate, free_at)) = peers.get_mut(&to) else { return true };
         if now < *free_at && len >= SHORT {
             HELD.set(Some(*free_at));
@@ -79,13 +80,15 @@ impl Shapers {
         let mut peers = lock(&self.peers);
         match rate {
             Some(rate) => peers.entry(peer).or_insert((rate, clock::monotonic())).0 = rate,
-            None => drop(peers.remove(&peer)),
+            None => {
+                peers.remove(&peer);
+            }
         }
         self.is_any.store(!peers.is_empty(), Relaxed);
     }
 }
 
-/// Until when the packet that `Shapers::admits` has just refused on this thread must wait.
+/// Until when the packet that `Shapers::try_pass` has just refused on this thread must wait.
 pub(super) fn held_until() -> Option<Instant> {
     HELD.take()
 }
@@ -100,12 +103,13 @@ struct Estimate {
 
 impl Estimate {
     /// Takes the bytes sent and lost in a sample, and returns the rate to shape to, if any.
-    fn sample(&mut self, (sent, lost): (u64, u64), took: Duration, has_queue: bool) -> Option<u64> {
+    fn sample(&mut self, sent: u64, lost: u64, took: Duration, has_queue: bool) -> Option<u64> {
         let percent = lost * 100 / sent.max(1);
         let millis = u64::try_from(took.as_millis()).unwrap_or(u64::MAX).max(1);
         let arrived = sent.saturating_sub(lost) * 1_000 / millis;
         // The first sample includes the policer's burst.
-        let is_policed = std::mem::replace(&mut self.was_policed, percent >= POLICED) && percent >= POLICED;
+        let is_policed = self.was_policed && percent >= POLICED;
+        self.was_policed = percent >= POLICED;
         self.shaped = match self.shaped {
             None => {
                 (is_policed && !has_queue).then(|| (arrived.max(RATES.start), RATES.start.max(arrived / 4)))
@@ -143,7 +147,7 @@ pub(super) async fn watch(shapers: Arc<Shapers>, connection: Connection, is_watc
         if sent / packets >= SHORT as u64 {
             let lost = stats.path.lost_bytes.saturating_sub(before.path.lost_bytes);
             let has_queue = stats.path.rtt > stats.path.min_rtt * 2 + QUEUED;
-            let rate = estimate.sample((sent, lost), now.saturating_duration_since(since), has_queue);
+            let rate = estimate.sample(sent, lost, now.saturating_duration_since(since), has_queue);
             let peer = *shaped.get_or_insert_with(|| connection.remote_address());
             shapers.set(peer, rate);
             busy_at = now;
@@ -165,7 +169,7 @@ mod tests {
     fn rates(passes: impl Fn(u64) -> u64) -> Vec<u64> {
         let (mut estimate, mut rate) = (Estimate::default(), 100_000);
         let sample = |_| {
-            let shaped = estimate.sample((rate, rate - passes(rate)), Duration::from_secs(1), false);
+            let shaped = estimate.sample(rate, rate - passes(rate), Duration::from_secs(1), false);
             rate = shaped.unwrap_or(100_000).min(100_000);
             rate
         };
@@ -188,17 +192,19 @@ mod tests {
     #[test]
     fn an_overflowing_queue_is_not_taken_for_a_policer() {
         let mut estimate = Estimate::default();
-        assert!((0..5).all(|_| estimate.sample((20_000, 15_000), SAMPLE_SPAN, true).is_none()));
+        assert!((0..5).all(|_| estimate.sample(20_000, 15_000, SAMPLE_SPAN, true).is_none()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_long_packets_to_a_shaped_peer_wait() {
         let (shapers, [peer, other]) = (Shapers::default(), [1, 2].map(|port| ([127, 0, 0, 1], port).into()));
         shapers.set(peer, Some(10_000));
-        assert!(shapers.admits(peer, 1_000) && shapers.admits(peer, 100) && shapers.admits(other, 1_000));
-        assert!(!shapers.admits(peer, 1_000));
+        assert!(
+            shapers.try_pass(peer, 1_000) && shapers.try_pass(peer, 100) && shapers.try_pass(other, 1_000)
+        );
+        assert!(!shapers.try_pass(peer, 1_000));
         assert_eq!(held_until(), Some(clock::monotonic() + Duration::from_millis(110)));
         shapers.set(peer, None);
-        assert!(shapers.admits(peer, 1_000) && held_until().is_none());
+        assert!(shapers.try_pass(peer, 1_000) && held_until().is_none());
     }
 }

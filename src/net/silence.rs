@@ -56,7 +56,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
         tokio::time::sleep(CHECK).await;
         let now = clock::monotonic();
         // If this process was suspended, answers may be waiting unread.
-        let has_stood = now.saturating_duration_since(last) > 2 * CHECK;
+        let was_suspended = now.saturating_duration_since(last) > 2 * CHECK;
         last = now;
         lock(&shared.peers).sweep(now);
         lock(&shared.penalties).sweep(now);
@@ -71,7 +71,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
             if age < FLOW.end {
                 shared.host.round_trip(&conn.peer, stats.path.min_rtt);
             }
-            if has_stood {
+            if was_suspended {
                 lock(&conn.silence).since = None;
             } else if lock(&conn.silence).sample(stats.udp_rx.datagrams, asked(&stats), now) {
                 let reason = format!("no answer for {} s", SILENCE_MAX.as_secs());

@@ -67,37 +67,7 @@ struct Live {
 
 impl ClosableSocket {
     pub(crate) fn bind(address: SocketAddr) -> Result<Arc<Self>, Error> {
-        let bind = || -> io::Result<Self> {
-            let socket = socket2::Socket::new(
-                socket2::Domain::for_address(address),
-                socket2::Type::DGRAM,
-                Some(socket2::Protocol::UDP),
-            )?;
-            if address.is_ipv6() {
-                let _ = socket.set_only_v6(false); // `::` is for both, whatever the system's default is
-            }
-            // As large as the system allows: small ones only cost speed in a burst.
-            let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
-            let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
-            let bytes = socket.recv_buffer_size().map_or(SOCKET_BUFFER, |reported| reported / REPORTED);
-            if bytes < SOCKET_BUFFER / 2 {
-                tracing::info!(
-                    bytes,
-                    wanted = SOCKET_BUFFER,
-                    "the system gives the socket a small receive buffer; a burst may overflow it (net.core.rmem_max)"
-                );
-            }
-            socket.bind(&address.into())?;
-            socket.set_nonblocking(true)?;
-            let socket: std::net::UdpSocket = socket.into();
-            let state = UdpSocketState::new((&socket).into())?;
-            let address = socket.local_addr()?;
-            let io = tokio::net::UdpSocket::from_std(socket)?;
-            let live = RwLock::new(Some(Live { io, state }));
-            let (writers, pause, errors, bulk, full_batches, shapers) = Default::default();
-            Ok(Self { live, writers, address, pause, errors, bulk, full_batches, shapers })
-        };
-        bind().map(Arc::new).map_err(|source| {
+        Self::open(address).map(Arc::new).map_err(|source| {
             let remedy = match source.kind() {
                 io::ErrorKind::AddrInUse => "stop the process that uses it, or take another port",
                 io::ErrorKind::PermissionDenied => "take a port above 1023, or give the process the right",
@@ -105,6 +75,45 @@ impl ClosableSocket {
                 _ => "check address and port",
             };
             Error::Bind { address, source, remedy: remedy.into() }
+        })
+    }
+
+    fn open(address: SocketAddr) -> io::Result<Self> {
+        let socket = socket2::Socket::new(
+            socket2::Domain::for_address(address),
+            socket2::Type::DGRAM,
+            Some(socket2::Protocol::UDP),
+        )?;
+        if address.is_ipv6() {
+            let _ = socket.set_only_v6(false); // `::` is for both, whatever the system's default is
+        }
+        // As large as the system allows: small ones only cost speed in a burst.
+        let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
+        let _ = socket.set_send_buffer_size(SOCKET_BUFFER);
+        let bytes = socket.recv_buffer_size().map_or(SOCKET_BUFFER, |reported| reported / REPORTED);
+        if bytes < SOCKET_BUFFER / 2 {
+            tracing::info!(
+                bytes,
+                wanted = SOCKET_BUFFER,
+                "the system gives the socket a small receive buffer; a burst may overflow it (net.core.rmem_max)"
+            );
+        }
+        socket.bind(&address.into())?;
+        socket.set_nonblocking(true)?;
+        let socket: std::net::UdpSocket = socket.into();
+        let state = UdpSocketState::new((&socket).into())?;
+        let address = socket.local_addr()?;
+        let io = tokio::net::UdpSocket::from_std(socket)?;
+        let live = RwLock::new(Some(Live { io, state }));
+        Ok(Self {
+            live,
+            writers: Arc::default(),
+            address,
+            pause: Mutex::default(),
+            errors: AtomicU64::new(0),
+            bulk: AtomicUsize::new(0),
+            full_batches: AtomicUsize::new(0),
+            shapers: Arc::default(),
         })
     }
 
@@ -135,12 +144,12 @@ impl fmt::Debug for ClosableSocket {
 
 impl AsyncUdpSocket for ClosableSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Poller(self, None))
+        Box::pin(Poller { socket: self, held: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let Some(live) = &*read(&self.live) else { return Ok(()) };
-        if !self.shapers.admits(transmit.destination, transmit.contents.len()) {
+        if !self.shapers.try_pass(transmit.destination, transmit.contents.len()) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let spend = |bulk: usize| (bulk > 0).then(|| bulk.saturating_sub(transmit.contents.len()));
@@ -237,30 +246,36 @@ impl Writers {
 impl Wake for Writers {
     fn wake(self: Arc<Self>) {
         let waiting = std::mem::take(&mut *lock(&self.0));
-        waiting.into_iter().for_each(Waker::wake);
+        for waker in waiting {
+            waker.wake();
+        }
     }
 }
 
 /// Waits until the socket takes another packet, or is closed, and for a shaper that has held one back.
 #[derive(Debug)]
-struct Poller(Arc<ClosableSocket>, Option<Pin<Box<tokio::time::Sleep>>>);
+struct Poller {
+    socket: Arc<ClosableSocket>,
+    /// The wait that a shaper has imposed.
+    held: Option<Pin<Box<tokio::time::Sleep>>>,
+}
 
 impl UdpPoller for Poller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(until) = shaper::held_until() {
-            self.1 = Some(Box::pin(tokio::time::sleep_until(until)));
+            self.held = Some(Box::pin(tokio::time::sleep_until(until)));
         }
-        if let Some(held) = &mut self.1 {
+        if let Some(held) = &mut self.held {
             ready!(held.as_mut().poll(cx));
-            self.1 = None;
+            self.held = None;
         }
-        let Some(live) = &*read(&self.0.live) else { return Poll::Ready(Ok(())) };
+        let Some(live) = &*read(&self.socket.live) else { return Poll::Ready(Ok(())) };
         // Fast path, which registers no waker.
         if live.io.try_io(Interest::WRITABLE, || Ok(())).is_ok() {
             return Poll::Ready(Ok(()));
         }
-        self.0.writers.add(cx.waker());
-        live.io.poll_send_ready(&mut Context::from_waker(&Arc::clone(&self.0.writers).into()))
+        self.socket.writers.add(cx.waker());
+        live.io.poll_send_ready(&mut Context::from_waker(&Arc::clone(&self.socket.writers).into()))
     }
 }
 

@@ -101,7 +101,7 @@ async fn write_messages(shared: Arc<Shared>, conn: Arc<Conn>, mut messages: mpsc
             let size = bytes.len();
             is_writing = true;
             shared.expect_frame(size);
-            write_long((&shared, &conn), FRAME, &mut send, bytes).await?;
+            write_long(&shared, &conn, FRAME, &mut send, bytes).await?;
             is_writing = false;
             conn.messages.bytes.fetch_sub(size, Relaxed);
             shared.counters.stream_messages_sent.one();
@@ -137,7 +137,7 @@ async fn read_messages(shared: &Arc<Shared>, conn: &Conn, mut recv: RecvStream) 
     };
     loop {
         // It may be silent for as long as the connection lives; quinn's idle time-out bounds it.
-        match inflow.read_frame((shared, conn), &mut recv, Duration::MAX, report).await {
+        match inflow.read_frame(shared, conn, &mut recv, Duration::MAX, report).await {
             Ok(Some(bytes)) => {
                 shared.counters.stream_messages_received.one();
                 let records = shared.host.message(&conn.peer, bytes, Way::Stream);
@@ -229,7 +229,10 @@ pub(crate) fn open(shared: &Arc<Shared>, peer: &NodeId, stream: StreamId) {
     let shared = Arc::clone(shared);
     let peer = peer.clone();
     shared.clone().spawn(async move {
-        let Some(conn) = conn else { return lost(&shared, &peer, stream) };
+        let Some(conn) = conn else {
+            lost(&shared, &peer, stream);
+            return;
+        };
         match open_kind(&conn, EXCHANGE).await {
             Ok((send, recv)) => {
                 shared.counters.streams_opened.one();
@@ -342,7 +345,7 @@ impl<'a> Exchange<'a> {
                 shared.expect_frame(size);
             }
             self.written.fetch_add(size as u64, Relaxed);
-            write_long((shared, conn), FRAME, send, bytes).await?;
+            write_long(shared, conn, FRAME, send, bytes).await?;
             self.note_moved(size);
             shared.counters.frames_sent.one();
             shared.counters.frame_bytes_sent.add(size);
@@ -388,11 +391,17 @@ impl<'a> Exchange<'a> {
             check_rate(partial)
         };
         loop {
-            let read = inflow.read_frame((shared, conn), recv, STILL, report).await;
-            check_rate(read.as_ref().map_or(0, |frame| frame.as_ref().map_or(0, Bytes::len)))?;
+            let read = inflow.read_frame(shared, conn, recv, STILL, report).await;
+            let frame_len = if let Ok(Some(frame)) = &read { frame.len() } else { 0 };
+            check_rate(frame_len)?;
             match read {
                 // The peer only listens while we write.
-                Err(FrameFault::Silent) if self.is_active.swap(false, Relaxed) => {}
+                Err(FrameFault::Silent) => {
+                    let was_active = self.is_active.swap(false, Relaxed);
+                    if !was_active {
+                        return Err(FrameFault::Silent);
+                    }
+                }
                 Ok(Some(bytes)) => {
                     self.note_moved(bytes.len());
                     shared.counters.frames_received.one();
@@ -443,7 +452,8 @@ async fn finish(conn: &Conn, send: &mut SendStream, written: u64) -> Result<(), 
 pub(crate) async fn serve(shared: Arc<Shared>, conn: Arc<Conn>, mut send: SendStream, mut recv: RecvStream) {
     let kind = read_kind(&mut recv, on_path(HEADER, &conn.connection)).await;
     if kind == Ok(DIRECT) {
-        return direct::answer(&shared, &conn, send, recv).await;
+        direct::answer(&shared, &conn, send, recv).await;
+        return;
     }
     // All other kinds have tighter concurrency and rate limits.
     let Ok(_place) = conn.streams.acquire().await else { return };

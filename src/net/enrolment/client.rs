@@ -43,7 +43,7 @@ const CLOSING: Duration = Duration::from_millis(5);
 /// The reason why one issuer gave no certificate.
 #[derive(Debug)]
 pub(crate) enum Miss {
-    /// The issuer's final word, as a clause about the client's token or certificate.
+    /// The issuer's final refusal, as a clause about the client's token or certificate.
     Refused(String),
     /// The server is not an issuer of this cluster. It has seen nothing of the client.
     Stranger(String),
@@ -69,7 +69,7 @@ pub(crate) struct Round {
 }
 
 impl Round {
-    /// One issuer's word is enough, since the others may lack the list.
+    /// One issuer's answer is enough, since the others may lack the list.
     pub(crate) fn says_revoked(&self) -> bool {
         self.misses.iter().any(|(_, miss)| miss.is_revocation())
     }
@@ -87,7 +87,10 @@ pub(crate) async fn ask_all(
         let applicant = Arc::clone(applicant);
         let request = request.clone();
         asking.spawn(async move {
-            let answer = async { ask_once(dial_in_time(applicant, &address).await?, &request).await }.await;
+            let answer = match dial_in_time(applicant, &address).await {
+                Ok(dialled) => ask_once(dialled, &request).await,
+                Err(miss) => Err(miss),
+            };
             (address, answer)
         });
     }
@@ -226,9 +229,10 @@ impl HandshakeSide for ClientSide {
     }
 
     fn check(&self, chain: &[CertificateDer<'_>], _: Role, now: UnixTime) -> Result<(), rustls::Error> {
-        self.applicant.check_issuer(chain, now).map_err(|reason| {
+        if let Err(reason) = self.applicant.check_issuer(chain, now) {
             *lock(&self.refusal) = Some(reason);
-            CertificateError::UnknownIssuer.into()
-        })
+            return Err(CertificateError::UnknownIssuer.into());
+        }
+        Ok(())
     }
 }

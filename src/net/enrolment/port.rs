@@ -122,13 +122,11 @@ impl ClientBudgets {
         if self.0.len() >= CLIENTS_MAX {
             self.0.retain(|_, bucket| !bucket.is_full(now));
         }
-        let has_room = self.0.len() < CLIENTS_MAX || self.0.contains_key(&client);
-        has_room
-            && self
-                .0
-                .entry(client)
-                .or_insert_with(|| Bucket::new(REQUESTS.per_second, REQUESTS.burst, now))
-                .take(now)
+        if self.0.len() >= CLIENTS_MAX && !self.0.contains_key(&client) {
+            return false;
+        }
+        let full = || Bucket::new(REQUESTS.per_second, REQUESTS.burst, now);
+        self.0.entry(client).or_insert_with(full).take(now)
     }
 }
 
