@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    net::{SocketAddr, ToSocketAddrs, UdpSocket},
+    net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket},
     path::{Path, PathBuf},
     sync::mpsc,
     thread,
@@ -13,7 +13,7 @@ use crate::{
     Config, ConfigFault, Error, Identity, NodeId,
     config::{Checked, SEEDS_FILE_LEN_MAX, add_unreported, read_bounded, seeds_in},
     identity::{Phase, examine},
-    net::reach::{self, Obstacle},
+    net::reach,
     util::{clock, shown},
 };
 #[cfg(feature = "authority")]
@@ -73,8 +73,14 @@ impl Diagnosis {
             more.retain(|fault| fault.value != "none"); // a missing key may be the misspelt one
         }
         add_unreported(&mut faults, more);
-        warnings.extend(config.state_dir.as_deref().filter(|_| config.enabled).and_then(unwritable));
-        warnings.extend(config.seeds_file.as_deref().map(seeds_file_warnings).unwrap_or_default());
+        if config.enabled
+            && let Some(dir) = &config.state_dir
+        {
+            warnings.extend(unwritable(dir));
+        }
+        if let Some(file) = &config.seeds_file {
+            warnings.extend(seeds_file_warnings(file));
+        }
         if !config.enabled && is_readable {
             warnings.push("enabled = false: a start does nothing, and returns None".into());
         }
@@ -106,8 +112,11 @@ impl Diagnosis {
             let refusal = if identity.is_revoked(now) && config.has_valid_token() { None } else { refusal };
             faults.extend(refusal.map(|error| as_fault("tls.cert", &cert, &error)));
             warnings.extend(expiry_warnings(identity));
-            warnings
-                .extend(config.tls.cert.as_deref().filter(|_| identity.is_enrolled()).and_then(unrenewable));
+            if identity.is_enrolled()
+                && let Some(file) = &config.tls.cert
+            {
+                warnings.extend(unrenewable(file));
+            }
             #[cfg(feature = "authority")]
             if identity.is_enrolled() {
                 add_findings_of_issuers(&config, identity, &mut faults, &mut warnings);
@@ -141,9 +150,10 @@ fn add_faults_in_files(config: &Config, faults: &mut Vec<ConfigFault>) {
         ("tls.crl", &tls.crl, &examine::fault_in_lists),
     ];
     for (key, path, look) in files {
-        let Some(path) = path.as_deref().filter(|_| faults.iter().all(|fault| fault.key != key)) else {
+        let Some(path) = path.as_deref() else { continue };
+        if faults.iter().any(|fault| fault.key == key) {
             continue;
-        };
+        }
         faults.extend(look(path).map(|error| as_fault(key, &path.display().to_string(), &error)));
     }
 }
@@ -183,20 +193,26 @@ fn is_of_token(fault: &ConfigFault) -> bool {
 
 /// Warns if an enrolled node could not replace its certificate's file.
 fn unrenewable(cert: &Path) -> Option<String> {
-    let probe = cert.with_file_name("doctor.new");
-    let error = fs::write(&probe, "").and_then(|()| fs::remove_file(&probe)).err()?;
+    let error = try_writing(&cert.with_file_name("doctor.new")).err()?;
     Some(format!("tls.cert = {}: the node cannot save its renewals there ({error})", shown::path(cert)))
 }
 
 /// Warns if the state directory exists but is not writable.
 fn unwritable(dir: &Path) -> Option<String> {
-    let probe = dir.join("doctor.new");
-    let written = fs::write(&probe, "").and_then(|()| fs::remove_file(&probe));
-    let error = written.err().filter(|_| dir.exists())?;
+    let error = try_writing(&dir.join("doctor.new")).err()?;
+    if !dir.exists() {
+        return None;
+    }
     Some(format!(
         "state-dir = {}: nothing can be written there ({error}), so nothing is saved for the next start",
         shown::path(dir)
     ))
+}
+
+/// Creates an empty file, and removes it.
+fn try_writing(probe: &Path) -> std::io::Result<()> {
+    fs::write(probe, "")?;
+    fs::remove_file(probe)
 }
 
 /// Warns of invalid entries in the seeds file. A missing file is only a warning too: it may be written later.
@@ -239,23 +255,23 @@ fn out_of_reach(config: &Config) -> Vec<String> {
         let bound = config.bind_address;
         let told = told.clone();
         // On a thread, because name resolution has no timeout.
-        thread::spawn(move || {
-            let addresses = seed.to_socket_addrs().map(Vec::from_iter).unwrap_or_default();
-            let obstacles: Vec<_> = addresses.iter().map(|to| reach::obstacle_now(bound, *to)).collect();
-            let stands = |obstacle: &Option<Obstacle>| obstacle.as_ref().is_some_and(|it| !it.is_absence);
-            let obstacle =
-                obstacles.into_iter().reduce(|first, next| if stands(&first) { next } else { first });
-            let warning = obstacle
-                .filter(stands)
-                .flatten()
-                .map(|it| format!("seeds = {}: {}", shown::quoted(&seed), it.text));
-            told.send(warning)
-        });
+        thread::spawn(move || told.send(seed_out_of_reach(&seed, bound)));
     }
     drop(told);
     let end = clock::monotonic() + SEEDS_LOOK;
     let next = || found.recv_timeout(end.saturating_duration_since(clock::monotonic())).ok();
     std::iter::from_fn(next).flatten().collect()
+}
+
+/// Warns of a seed if each of its addresses has a lasting obstacle. A closed port is none.
+fn seed_out_of_reach(seed: &str, bound: IpAddr) -> Option<String> {
+    let addresses = seed.to_socket_addrs().ok()?;
+    let obstacles: Vec<_> = addresses.map(|to| reach::obstacle_now(bound, to)).collect();
+    if obstacles.iter().any(|obstacle| obstacle.as_ref().is_none_or(|obstacle| obstacle.is_absence)) {
+        return None;
+    }
+    let last = obstacles.last()?.as_ref()?;
+    Some(format!("seeds = {}: {}", shown::quoted(seed), last.text))
 }
 
 /// Converts an error into a fault of `key`.

@@ -249,9 +249,13 @@ impl Cluster {
     /// use phalanx::{Cluster, Config, NodeId, certs::{Authority, TokenTerms, Validity}};
     ///
     /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let (dir, mut plain) = (tempfile::tempdir()?, Config::default());
-    /// # (plain.enabled, plain.bind_address, plain.bind_port) = (true, [127, 0, 0, 1].into(), 0);
-    /// let (authority, socket) = (Authority::generate("edge")?, std::net::UdpSocket::bind("127.0.0.1:0")?);
+    /// # let dir = tempfile::tempdir()?;
+    /// # let mut plain = Config::default();
+    /// # plain.enabled = true;
+    /// # plain.bind_address = [127, 0, 0, 1].into();
+    /// # plain.bind_port = 0;
+    /// let authority = Authority::generate("edge")?;
+    /// let socket = std::net::UdpSocket::bind("127.0.0.1:0")?;
     /// let issuer = authority.create_issuer("fra", &socket.local_addr()?.to_string(), Validity::days(400))?;
     /// let mut config = plain.clone();
     /// config.identity = Some(authority.issue(&NodeId::new("issuer-fra")?)?.with_crl_pem(&authority.crl_pem())?);
@@ -433,8 +437,7 @@ impl Cluster {
     }
 
     fn has_status(&self, node: &NodeId, status: NodeStatus) -> bool {
-        self.driver().read(|protocol| protocol.node(node).is_some_and(|node| node.status == status))
-            == Some(true)
+        self.read(|protocol| protocol.node(node).is_some_and(|node| node.status == status))
     }
 
     fn read<R: Default>(&self, read: impl FnOnce(&Core) -> R) -> R {

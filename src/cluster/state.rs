@@ -291,9 +291,15 @@ impl Cluster {
         if removed.is_some() || state_type != StateType::DRAIN {
             return Ok(removed);
         }
-        let orders =
-            self.states(&state_type).into_iter().filter(|order| value::is_order_for(key, &order.key));
-        Ok(orders.filter_map(|order| remove(&order.key)).last())
+        let mut last = None;
+        for order in self.states(&state_type) {
+            if value::is_order_for(key, &order.key)
+                && let Some(removed) = remove(&order.key)
+            {
+                last = Some(removed);
+            }
+        }
+        Ok(last)
     }
 
     /// The current record under `key`; for a per-node type, the local node's record.
@@ -344,7 +350,9 @@ impl Cluster {
         let mut next = Some(0);
         while let Some(first) = next {
             let (page, rest) = self.read(|protocol| protocol.states_from(state_type, first));
-            page.into_iter().for_each(&mut visit);
+            for record in page {
+                visit(record);
+            }
             next = rest;
         }
     }
