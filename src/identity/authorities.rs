@@ -1,5 +1,6 @@
-//! Path validation that webpki leaves out, because its trust anchors are only a name and a key (RFC 5280 §6.1.1): the
-//! root's validity and path length limit, and revocation of every certificate on the path.
+//! The authorities of a CA file, and the path validation that webpki leaves out because its trust anchors are only a
+//! name and a key (RFC 5280 §6.1.1): the root's validity and path length limit, and revocation of every certificate on
+//! the path.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -15,9 +16,11 @@ use super::{
     constraints::UriLimits,
     crl::RevocationList,
     crypto::is_signed_by,
+    file::fault,
+    pem,
     x509::{self, Facts, unix_time},
 };
-use crate::Grants;
+use crate::{Error, Grants};
 
 /// The most intermediate authorities learned from peers: far more than a cluster has.
 pub(super) const SHOWN_MAX: usize = 64;
@@ -263,4 +266,28 @@ pub(super) fn has_issued(issuer: &Facts, certificate: &Facts) -> bool {
 /// The length of a chain's wire form.
 pub(super) fn encoded_len(chain: &[CertificateDer<'_>]) -> usize {
     chain.iter().map(|certificate| 2 + certificate.len()).sum()
+}
+
+/// The certificate authorities of a CA file.
+pub(super) fn roots(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let mut roots = pem::certificates(pem, what)?;
+    for (at, root) in roots.iter().enumerate() {
+        let refuse = |text: String| {
+            let text = format!("certificate {} in it: {text}", at + 1);
+            fault(what, text, "list the authorities' certificates, and nothing else")
+        };
+        let facts = x509::facts(root).map_err(refuse)?;
+        if !facts.is_ca {
+            return Err(refuse("it is not a certificate authority's".into()));
+        }
+        webpki::anchor_from_trusted_cert(root).map_err(|error| refuse(error.to_string()))?;
+    }
+    let mut seen = Vec::new();
+    roots.retain(|root| {
+        !seen.contains(root) && {
+            seen.push(root.clone());
+            true
+        }
+    });
+    Ok(roots)
 }

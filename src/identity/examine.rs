@@ -7,8 +7,9 @@ use zeroize::Zeroizing;
 
 use super::{
     FilePaths, NameRule, SpiffeName,
+    authorities::roots,
     file::{self, CRL_LEN_MAX, PEM_LEN_MAX, fault, named},
-    pem, provider, roots, x509,
+    pem, provider, x509,
 };
 use crate::{Error, util::shown};
 

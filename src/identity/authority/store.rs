@@ -23,8 +23,9 @@ use super::{
 use crate::{
     Error,
     identity::{
+        authorities::roots,
         file::{self, CRL_LEN_MAX, Draft, PEM_LEN_MAX, fault, named},
-        pem, roots, x509,
+        pem, x509,
     },
 };
 

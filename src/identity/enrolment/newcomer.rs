@@ -21,11 +21,12 @@ use crate::{
     Error, Identity, NodeId,
     identity::{
         Labels,
+        authorities::roots,
         authority::make::{key_pair, new_key, refused},
         bundle::{FilePaths, Files},
         file::{self, PEM_LEN_MAX, fault, named},
         key::Key,
-        pem, roots,
+        pem,
         spiffe::SpiffeName,
         trust::Policy,
         x509::{self, Facts},

@@ -19,6 +19,7 @@ mod skip;
 
 use std::{
     fs,
+    path::Path,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -30,7 +31,7 @@ use rcgen::{
 use rustls::AlertDescription;
 
 use super::{trust::Rejection, x509::unix_time, *};
-use crate::util::clock;
+use crate::{Error, util::clock};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY: Duration = Duration::from_secs(86_400);

@@ -1,0 +1,205 @@
+//! Makes an identity from PEM files, from PEM texts or with an external key, and checks that the key and the chain match.
+
+use std::{path::Path, sync::Arc, time::SystemTime};
+
+use rustls::{pki_types::CertificateDer, sign::CertifiedKey};
+
+use super::{
+    CHAIN_LEN_MAX, CHAIN_MAX, FilePaths, Files, Identity, Labels, NameRule, Own, SigningKey,
+    authorities::{self, roots},
+    examine,
+    file::fault,
+    key::Key,
+    pem, signer, term, x509,
+};
+use crate::Error;
+
+impl Identity {
+    /// Reads an identity from three PEM files: the certificate authorities' certificates, the node's
+    /// certificate chain, and its private key.
+    ///
+    /// On Unix only the owner may have access to the key file. If root owns it, its group may read it too.
+    ///
+    /// # Errors
+    /// [`Error::File`] if a file cannot be read; [`Error::Identity`] if one is invalid or the three do not match. An
+    /// expired certificate is accepted here, and refused when the node starts.
+    ///
+    /// # Examples
+    /// See [`Identity`].
+    pub fn from_pem_files(
+        ca: impl AsRef<Path>,
+        cert: impl AsRef<Path>,
+        key: impl AsRef<Path>,
+    ) -> Result<Self, Error> {
+        let [ca, cert, key] = [ca.as_ref(), cert.as_ref(), key.as_ref()].map(Path::to_path_buf);
+        Files::read(&FilePaths { ca, cert, key, crl: None })?.load(None)
+    }
+
+    /// Like [`Identity::from_pem_files`], from three PEM texts.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if a text is invalid or the three do not match.
+    ///
+    /// # Examples
+    /// ```
+    /// let error = phalanx::certs::Identity::from_pem(b"", b"", b"").unwrap_err();
+    /// assert_eq!(error.to_string(), "CA file: it is empty; name the right file");
+    /// ```
+    pub fn from_pem(ca: &[u8], cert: &[u8], key: &[u8]) -> Result<Self, Error> {
+        Self::assemble(ca, cert, key, None, &Labels::of_texts())
+    }
+
+    /// Like [`Identity::from_pem`], for certificates that name their nodes as [`Config::names`] says.
+    ///
+    /// # Errors
+    /// [`Error::Identity`], also if `names` is no rule or the certificate is outside it.
+    ///
+    /// [`Config::names`]: crate::Config::names
+    ///
+    /// # Examples
+    /// ```
+    /// let error = phalanx::certs::Identity::from_pem_named(b"", b"", b"", "lb.example.com").unwrap_err();
+    /// assert!(error.to_string().contains("its first label has no *"));
+    /// ```
+    pub fn from_pem_named(ca: &[u8], cert: &[u8], key: &[u8], names: &str) -> Result<Self, Error> {
+        let rule = NameRule::parse(names).map_err(|(text, remedy)| fault("tls.names", text, remedy))?;
+        Self::assemble(ca, cert, key, Some(&rule), &Labels::of_texts())
+    }
+
+    /// Creates an identity from two PEM texts and an external key, such as one in an HSM.
+    ///
+    /// The key signs once here, to prove that it matches the certificate. [`write_to`](Self::write_to) refuses such an
+    /// identity. After a crash and restart, peers notice their stale connections only by timeout, because QUIC's
+    /// stateless reset tokens are derived from the key's bytes.
+    ///
+    /// # Errors
+    /// [`Error::Identity`], as [`Identity::from_pem`], and if the key does not sign within half a second or
+    /// is not the certificate's.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::sync::Arc;
+    /// use phalanx::certs::{Identity, SignatureScheme, SigningKey};
+    ///
+    /// /// Stands for a session with a device.
+    /// struct Token;
+    ///
+    /// impl SigningKey for Token {
+    ///     fn scheme(&self) -> SignatureScheme {
+    ///         SignatureScheme::EcdsaP256Sha256
+    ///     }
+    ///
+    ///     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Box<dyn std::error::Error + Send + Sync>> {
+    ///         Err(format!("no token to sign {} bytes with", message.len()).into())
+    ///     }
+    /// }
+    ///
+    /// # #[cfg(feature = "authority")] {
+    /// # let dir = tempfile::tempdir()?;
+    /// # let paths =
+    /// #     phalanx::Authority::generate("edge")?.issue(&phalanx::NodeId::new("a")?)?.write_to(dir.path())?;
+    /// let (ca, cert) = (std::fs::read(&paths.ca)?, std::fs::read(&paths.cert)?);
+    /// let error = Identity::from_signing_key(&ca, &cert, Arc::new(Token)).unwrap_err();
+    /// assert!(error.to_string().contains("no token to sign"));
+    /// # }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn from_signing_key(ca: &[u8], cert: &[u8], key: Arc<dyn SigningKey>) -> Result<Self, Error> {
+        let labels = Labels { key: "signing key".into(), ..Labels::of_texts() };
+        let roots = roots(ca, &labels.ca)?;
+        let chain = pem::certificates(cert, &labels.cert)?;
+        let identity = Self::from_key(roots, chain, Key::of_device(key)?, None, &labels)?;
+        if let Some(device) = identity.device() {
+            device.stop_thread(); // the program may still fork
+        }
+        Ok(identity)
+    }
+
+    pub(super) fn assemble(
+        ca: &[u8],
+        cert: &[u8],
+        key: &[u8],
+        rule: Option<&NameRule>,
+        labels: &Labels,
+    ) -> Result<Self, Error> {
+        let roots = roots(ca, &labels.ca)?;
+        let chain = pem::certificates(cert, &labels.cert)?;
+        let (key, other) = pem::private_keys(key, &labels.key)?;
+        let with = |key| {
+            Self::from_key(roots.clone(), chain.clone(), Key::of_bytes(key, &labels.key)?, rule, labels)
+        };
+        match (with(key), other) {
+            // An interrupted `write_to` leaves two keys, one of which matches.
+            (Err(error), Some(other)) => with(other).map_err(|_| error),
+            (result, _) => result,
+        }
+    }
+
+    pub(super) fn from_key(
+        roots: Vec<CertificateDer<'static>>,
+        chain: Vec<CertificateDer<'static>>,
+        key: Key,
+        rule: Option<&NameRule>,
+        labels: &Labels,
+    ) -> Result<Self, Error> {
+        let own = Own::new(authorities::as_sent(chain, &roots), key, &roots, rule, labels)?;
+        Ok(Self { own: Arc::new(own), roots: roots.into(), crls: Arc::new([]), shown: Arc::new([]) })
+    }
+}
+
+impl Own {
+    pub(super) fn new(
+        chain: Vec<CertificateDer<'static>>,
+        key: Key,
+        roots: &[CertificateDer<'static>],
+        rule: Option<&NameRule>,
+        labels: &Labels,
+    ) -> Result<Self, Error> {
+        let name = examine::name_in(&chain, rule, &labels.cert)?;
+        let mut facts = Vec::with_capacity(chain.len());
+        for certificate in &chain {
+            let text = |text| fault(&labels.cert, text, "name a PEM certificate file");
+            facts.push(x509::facts(certificate).map_err(text)?);
+        }
+        if let Some(weakness) = &facts[0].weakness {
+            return Err(fault(&labels.cert, format!("its key is {weakness}"), "issue a new one"));
+        }
+        let count = chain.len();
+        let len = authorities::encoded_len(&chain);
+        if count > CHAIN_MAX || len > CHAIN_LEN_MAX {
+            let text = format!(
+                "its chain has {count} certificates and {len} bytes without the root; at most {CHAIN_MAX} and {CHAIN_LEN_MAX} \
+                 may be sent"
+            );
+            return Err(fault(&labels.cert, text, "leave out what peers do not need"));
+        }
+        match key.secret() {
+            Some(_) => check_pair(&chain, &key, labels)?,
+            None => signer::check_signs_for(key.signing(), &chain[0], &labels.key)?,
+        }
+        let not_before = facts.iter().map(|facts| facts.not_before).max().unwrap_or(SystemTime::UNIX_EPOCH);
+        let known: Vec<_> = roots.iter().filter_map(|root| x509::facts(root).ok()).collect();
+        let endings = term::endings(&term::path(&facts, &known, authorities::has_issued));
+        let not_after = endings.iter().map(|ending| ending.term.end).min().unwrap_or(SystemTime::UNIX_EPOCH);
+        Ok(Self {
+            serial: facts[0].serial.clone(),
+            chain,
+            key,
+            name,
+            rule: rule.cloned(),
+            not_before,
+            not_after,
+            endings,
+        })
+    }
+}
+
+fn check_pair(chain: &[CertificateDer<'static>], key: &Key, labels: &Labels) -> Result<(), Error> {
+    let pair = CertifiedKey::new(chain.to_vec(), Arc::clone(key.signing()));
+    pair.keys_match().map_err(|source| Error::Identity {
+        what: labels.key.clone(),
+        fault: format!("it does not belong to the {}", labels.cert),
+        remedy: "name the key that the certificate was issued for".into(),
+        source: Some(source.into()),
+    })
+}
