@@ -1,0 +1,108 @@
+//! A certificate that an authority has signed for a key that stays on the node.
+
+use std::{fmt, path::Path, time::SystemTime};
+
+use super::ledger::Leaf;
+use crate::{
+    Error, NodeId,
+    identity::{
+        Paths,
+        file::{self, Draft},
+        pem, x509,
+    },
+};
+
+/// A node's certificate without its key, together with the trust roots and revocation lists.
+///
+/// Needs the feature `authority`.
+///
+/// # Examples
+/// See [`SigningRequest`](crate::SigningRequest).
+#[derive(Clone)]
+pub struct Certificate {
+    pub(super) leaf: Leaf,
+    pub(super) ca_pem: Vec<u8>,
+    /// Empty: nothing is revoked.
+    pub(super) crl_pem: Vec<u8>,
+}
+
+impl Certificate {
+    /// The node that it names; `None` if several nodes share it.
+    ///
+    /// # Examples
+    /// See [`Authority::sign_csr_for`](crate::Authority::sign_csr_for).
+    #[must_use]
+    pub fn node_id(&self) -> Option<&NodeId> {
+        self.leaf.name.node.as_ref()
+    }
+
+    /// Its serial number in hexadecimal, without leading zeros.
+    ///
+    /// # Examples
+    /// See [`Authority::renew_certificate`](crate::Authority::renew_certificate).
+    #[must_use]
+    pub fn serial(&self) -> &str {
+        &self.leaf.serial
+    }
+
+    /// The end of its validity.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, SigningRequest};
+    /// let id = NodeId::new("lb-1")?;
+    /// let certificate = Authority::generate("edge")?.sign_csr(&SigningRequest::generate(&id)?.csr_pem(), &id)?;
+    /// assert!(certificate.not_after() > std::time::SystemTime::now());
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    #[must_use]
+    pub fn not_after(&self) -> SystemTime {
+        self.leaf.not_after
+    }
+
+    /// The certificate in PEM.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, SigningRequest};
+    /// let id = NodeId::new("lb-1")?;
+    /// let certificate = Authority::generate("edge")?.sign_csr(&SigningRequest::generate(&id)?.csr_pem(), &id)?;
+    /// assert!(certificate.pem().starts_with(b"-----BEGIN CERTIFICATE-----"));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    #[must_use]
+    pub fn pem(&self) -> Vec<u8> {
+        pem::encode("CERTIFICATE", &self.leaf.der).into_bytes()
+    }
+
+    /// Writes `ca.pem`, `cert.pem` and, if anything was revoked, `crl.pem` into `dir`, as
+    /// [`Identity::write_to`](crate::Identity::write_to) does. No key is written: `key` of the result is where the node's key belongs.
+    ///
+    /// # Errors
+    /// Fails like that function.
+    ///
+    /// # Examples
+    /// See [`SigningRequest`](crate::SigningRequest).
+    pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<Paths, Error> {
+        let dir = dir.as_ref();
+        let draft = |name, bytes| Draft { name, bytes, secret: false };
+        let mut drafts = vec![draft("ca.pem", self.ca_pem.clone())];
+        if !self.crl_pem.is_empty() {
+            drafts.push(draft("crl.pem", self.crl_pem.clone()));
+        }
+        drafts.push(draft("cert.pem", self.pem()));
+        file::write_all(dir, &drafts)?;
+        let crl = (!self.crl_pem.is_empty()).then(|| dir.join("crl.pem"));
+        Ok(Paths { ca: dir.join("ca.pem"), cert: dir.join("cert.pem"), key: dir.join("key.pem"), crl })
+    }
+}
+
+impl fmt::Debug for Certificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Certificate")
+            .field("name", &format_args!("{}", self.leaf.name))
+            .field("serial", &format_args!("{}", self.leaf.serial))
+            .field("not_after", &format_args!("{}", x509::written(self.leaf.not_after)))
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,295 @@
+//! Issues node certificates, with a new key or for the key of a signing request, and puts each on record.
+
+use std::{path::Path, time::Duration};
+
+use rcgen::{DistinguishedName, PublicKeyData};
+use rustls::pki_types::{CertificateRevocationListDer, PrivateKeyDer};
+
+use super::{
+    Authority,
+    certificate::Certificate,
+    ledger::{Leaf, Standing},
+    make::{self, LIFE_DAYS, Validity, moment, new_key, parameters},
+    request,
+    root::Root,
+};
+use crate::{
+    Error, Grants, Identity, NodeId,
+    identity::{
+        Labels, SpiffeName,
+        file::{self, PEM_LEN_MAX, fault, named},
+        key::Key,
+        pem::lists_pem,
+        spiffe::zone_fault,
+        x509,
+    },
+    util::clock,
+};
+
+/// Issuing.
+impl Authority {
+    /// Issues an identity for about 90 days: a new key, a certificate, the trust roots and revocation lists.
+    ///
+    /// The lifetime is randomly up to a tenth shorter, so that a fleet issued together does not expire together.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if the authority itself has expired, or the system has no randomness. It also refuses to demote
+    /// a node: first [revoke](Authority::revoke_node) earlier certificates and tokens that have more [`Grants`].
+    ///
+    /// # Examples
+    /// See [`Authority`].
+    pub fn issue(&self, node: &NodeId) -> Result<Identity, Error> {
+        self.issue_named(Some(node.clone()), self.validity(LIFE_DAYS)?)
+    }
+
+    /// Issues an identity for the given period, capped at the authority's own expiry: see [`Identity::not_after`].
+    ///
+    /// # Errors
+    /// Fails like [`Authority::issue`], and if the period ends before it begins, begins after the authority expires, or
+    /// lies outside the years 1970 to 9999.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, Validity};
+    /// let authority = Authority::generate("edge")?;
+    /// let long = authority.issue_for(&NodeId::new("lb-1")?, Validity::days(365_000))?;
+    /// assert_eq!(long.not_after(), authority.not_after());
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn issue_for(&self, node: &NodeId, validity: Validity) -> Result<Identity, Error> {
+        self.issue_named(Some(node.clone()), validity)
+    }
+
+    /// Pins a zone in the node's future certificates, so that peers refuse the node in any other zone. `None` removes
+    /// the pin. Each certificate inherits the zone of the previous one; existing certificates are unaffected.
+    ///
+    /// Issue a certificate before dropping the authority: [`write_to`](Self::write_to) does not store a pending pin.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] unless the zone has 1 to 64 characters of `A-Z a-z 0-9 . _ -`.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId};
+    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("lb-1")?);
+    /// authority.pin_zone(&id, Some("fra"))?;
+    /// assert_eq!(authority.issue(&id)?.zone(), Some("fra"));
+    /// assert_eq!(authority.renew(&id)?.zone(), Some("fra"));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn pin_zone(&self, node: &NodeId, zone: Option<&str>) -> Result<(), Error> {
+        if let Some(text) = zone.and_then(zone_fault) {
+            let remedy = "use 1 to 64 of A-Z a-z 0-9 . _ -, or issue certificates that pin no zone";
+            return Err(fault(format!("zone of node {node}"), text, remedy));
+        }
+        self.ledger().pin_zone(node.clone(), zone.map(Into::into));
+        Ok(())
+    }
+
+    /// Issues an identity that several nodes may share, for about 90 days, where `tls.shared-certificate` is
+    /// on. Such nodes cannot be authenticated or revoked individually.
+    ///
+    /// # Errors
+    /// Fails like [`Authority::issue`].
+    ///
+    /// # Examples
+    /// ```
+    /// let shared = phalanx::certs::Authority::generate("edge")?.issue_shared()?;
+    /// assert_eq!(shared.node_id(), None);
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn issue_shared(&self) -> Result<Identity, Error> {
+        self.issue_named(None, self.validity(LIFE_DAYS)?)
+    }
+
+    /// Certifies the key of a signing request (PKCS #10, PEM) for `node`, for about 90 days.
+    ///
+    /// Only the request's key and signature are used. The names and extensions that it asks for are ignored. The node keeps
+    /// the grants of its newest certificate, unless that is revoked.
+    ///
+    /// # Errors
+    /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the request is unreadable or not signed by its
+    /// key, or if the key is weak or unsupported.
+    ///
+    /// # Examples
+    /// See [`SigningRequest`](crate::SigningRequest).
+    pub fn sign_csr(&self, csr_pem: &[u8], node: &NodeId) -> Result<Certificate, Error> {
+        self.sign_csr_for(csr_pem, node, self.validity(LIFE_DAYS)?)
+    }
+
+    /// Like [`Authority::sign_csr`], for the given period. A renewal is extended as in [`Authority::renew_for`].
+    ///
+    /// # Errors
+    /// Fails like [`Authority::sign_csr`] and [`Authority::issue_for`].
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, SigningRequest, Validity};
+    /// let id = NodeId::new("lb-1")?;
+    /// let request = SigningRequest::generate(&id)?.csr_pem();
+    /// let week = Authority::generate("edge")?.sign_csr_for(&request, &id, Validity::days(7))?;
+    /// assert_eq!(week.node_id(), Some(&id));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn sign_csr_for(
+        &self,
+        csr_pem: &[u8],
+        node: &NodeId,
+        validity: Validity,
+    ) -> Result<Certificate, Error> {
+        self.sign_request(csr_pem, "signing request", node, validity)
+    }
+
+    /// Like [`Authority::sign_csr_for`], reading the request from a file.
+    ///
+    /// # Errors
+    /// Fails like that function, and with [`Error::File`] if the file cannot be read.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, SigningRequest, Validity};
+    /// # let (id, dir) = (NodeId::new("lb-1")?, tempfile::tempdir()?);
+    /// let request = SigningRequest::generate(&id)?.write_to(dir.path())?;
+    /// Authority::generate("edge")?.sign_csr_file(&request.csr, &id, Validity::days(90))?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn sign_csr_file(
+        &self,
+        path: impl AsRef<Path>,
+        node: &NodeId,
+        validity: Validity,
+    ) -> Result<Certificate, Error> {
+        let path = path.as_ref();
+        let pem = file::read(path, "signing request", PEM_LEN_MAX)?;
+        self.sign_request(&pem, &named("signing request", path), node, validity)
+    }
+
+    fn sign_request(
+        &self,
+        pem: &[u8],
+        what: &str,
+        node: &NodeId,
+        validity: Validity,
+    ) -> Result<Certificate, Error> {
+        let key = request::requested_key(pem, what)?;
+        let name = self.name(Some(node.clone()));
+        let replaced = self.ledger().newest(&name).cloned();
+        let grants = self.next_grants(Some(node), replaced.as_ref());
+        let validity = replaced.map_or(validity, |leaf| self.after(&leaf, validity));
+        self.certify(&key, &name, validity, &grants)
+    }
+
+    /// A period of `days` from now, randomly up to a tenth shorter and capped at the authority's own expiry.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if the authority itself has expired.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId};
+    /// # use std::time::{Duration, SystemTime};
+    /// let authority = Authority::generate("edge")?;
+    /// let month = authority.issue_for(&NodeId::new("lb-1")?, authority.validity(30)?)?;
+    /// let days = month.not_after().duration_since(SystemTime::now()).unwrap().as_secs() / 86_400;
+    /// assert!((26..30).contains(&days));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn validity(&self, days: u32) -> Result<Validity, Error> {
+        self.within_life(Validity::about_days(days))
+    }
+
+    /// Caps `validity` at the expiry of the issuing root.
+    pub(super) fn within_life(&self, validity: Validity) -> Result<Validity, Error> {
+        let now = clock::wall_now();
+        let end = self.current.not_after;
+        if validity.not_after <= end {
+            return Ok(validity);
+        }
+        let (text, remedy) = if now > end {
+            (format!("it expired at {}", x509::written(end)), "make a new authority")
+        } else if validity.not_before > end {
+            let begin = x509::written(validity.not_before);
+            let text = format!("it ends at {}, and what is asked for begins at {begin}", x509::written(end));
+            (text, "choose an earlier time, or first move to another root: phalanx ca rotate begin")
+        } else {
+            return Ok(Validity { not_after: end, ..validity });
+        };
+        Err(fault("the authority's certificate", text, remedy))
+    }
+
+    /// Extends `validity` past the expiry of `leaf`, so that a renewal never shortens a node's validity and is visible
+    /// to peers.
+    pub(super) fn after(&self, leaf: &Leaf, validity: Validity) -> Validity {
+        const SECOND: Duration = Duration::from_secs(1); // the resolution of certificates
+        if self.standing(leaf).0 != Standing::Valid {
+            return validity;
+        }
+        Validity { not_after: validity.not_after.max(leaf.not_after + SECOND), ..validity }
+    }
+
+    pub(super) fn name(&self, node: Option<NodeId>) -> SpiffeName {
+        self.ledger().next_name(&self.cluster, node)
+    }
+
+    fn issue_named(&self, node: Option<NodeId>, validity: Validity) -> Result<Identity, Error> {
+        self.issue_as(&self.name(node), validity)
+    }
+
+    /// Issues an identity for any name. Tests use it for names that peers must refuse.
+    pub(crate) fn issue_as(&self, name: &SpiffeName, validity: Validity) -> Result<Identity, Error> {
+        self.issue_with(name, validity, &self.next_grants(name.node.as_ref(), None))
+    }
+
+    pub(super) fn issue_with(
+        &self,
+        name: &SpiffeName,
+        validity: Validity,
+        grants: &Grants,
+    ) -> Result<Identity, Error> {
+        let key = new_key()?;
+        let certificate = self.certify(&key, name, validity, grants)?;
+        let secret = PrivateKeyDer::Pkcs8(key.serialize_der().into());
+        let labels = Labels {
+            ca: "the authority's certificate".into(),
+            cert: format!("the certificate of {name}"),
+            key: format!("the key of {name}"),
+        };
+        let roots = self.roots().map(|root| root.certificate.clone()).collect();
+        let identity = Identity::from_key(
+            roots,
+            vec![certificate.leaf.der],
+            Key::of_bytes(secret, &labels.key)?,
+            None,
+            &labels,
+        )?;
+        identity.with_lists(&self.lists_in_use(), "the authority's revocation list")
+    }
+
+    pub(super) fn certify(
+        &self,
+        key: &impl PublicKeyData,
+        name: &SpiffeName,
+        validity: Validity,
+        grants: &Grants,
+    ) -> Result<Certificate, Error> {
+        if let Some(node) = &name.node {
+            self.refuse_demotion(node, grants)?;
+        }
+        let validity = self.ledger().with_unique_start(name, validity);
+        let mut params = parameters(validity)?;
+        params.not_after = moment(self.within_life(validity)?.not_after)?;
+        let params = make::of_node(params, name, DistinguishedName::new())?;
+        let der = self.current.certify(&params, key, grants)?;
+        let leaf = Leaf::read(der)
+            .map_err(|text| fault(format!("the certificate of {name}"), text, "choose another name"))?;
+        self.ledger().add(leaf.clone());
+        let crl_pem = lists_pem(self.lists_in_use().iter().map(AsRef::as_ref));
+        Ok(Certificate { leaf, ca_pem: self.ca_pem(), crl_pem })
+    }
+
+    /// The lists that revoke anything.
+    fn lists_in_use(&self) -> Vec<CertificateRevocationListDer<'static>> {
+        let lists = self.roots().map(Root::revocations);
+        lists.filter(|list| !list.revoked.is_empty()).map(|list| list.list.clone()).collect()
+    }
+}

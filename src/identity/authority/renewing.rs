@@ -1,0 +1,88 @@
+//! Renews a node's newest certificate on record, unless that is revoked.
+
+use rcgen::SubjectPublicKeyInfo;
+
+use super::{
+    Authority, NO_RECORD,
+    certificate::Certificate,
+    ledger::{Leaf, Standing},
+    make::{LIFE_DAYS, Validity},
+};
+use crate::{
+    Error, Identity, NodeId,
+    identity::{file::fault, x509},
+};
+
+/// Renewing, from the record of what was issued.
+impl Authority {
+    /// Issues a new identity to a node that has one: a new key, a new serial number, for about 90 days. The
+    /// old certificate stays valid until it expires. The new one has the same grants.
+    ///
+    /// # Errors
+    /// Fails like [`Authority::issue`], and with [`Error::Identity`] if the node has no certificate on record or its
+    /// newest was revoked. Use [`Authority::issue`] to readmit a revoked node.
+    ///
+    /// # Examples
+    /// See [`Authority`].
+    pub fn renew(&self, node: &NodeId) -> Result<Identity, Error> {
+        self.renew_for(node, self.validity(LIFE_DAYS)?)
+    }
+
+    /// Like [`Authority::renew`], for the given period. The period is extended if it would end before the node's
+    /// current certificate, which stays valid until then anyway.
+    ///
+    /// # Errors
+    /// Fails like [`Authority::renew`] and [`Authority::issue_for`].
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, Validity};
+    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("lb-1")?);
+    /// assert!(authority.renew_for(&id, Validity::days(7)).is_err()); // there is nothing to renew
+    /// authority.issue(&id)?;
+    /// assert!(authority.renew_for(&id, Validity::days(7)).is_ok());
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn renew_for(&self, node: &NodeId, validity: Validity) -> Result<Identity, Error> {
+        let leaf = self.renewable(node)?;
+        let grants = self.next_grants(Some(node), Some(&leaf));
+        self.issue_with(&self.name(Some(node.clone())), self.after(&leaf, validity), &grants)
+    }
+
+    /// Like [`Authority::renew_for`], but keeps the node's key. Prefer a new key where it can be replaced.
+    ///
+    /// # Errors
+    /// Fails like that function.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, Validity};
+    /// let (authority, id) = (Authority::generate("edge")?, NodeId::new("lb-1")?);
+    /// authority.issue(&id)?;
+    /// let old = authority.issued()[0].serial.clone();
+    /// assert_ne!(authority.renew_certificate(&id, Validity::days(90))?.serial(), old);
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn renew_certificate(&self, node: &NodeId, validity: Validity) -> Result<Certificate, Error> {
+        let leaf = self.renewable(node)?;
+        let what = || format!("certificate {} of {}", leaf.serial, leaf.name);
+        let info = x509::key_info(&leaf.der).map_err(|text| fault(what(), text, "issue a new one"))?;
+        let key = SubjectPublicKeyInfo::from_der(&info)
+            .map_err(|error| fault(what(), error.to_string(), "renew it with a new key"))?;
+        let grants = self.next_grants(Some(node), Some(&leaf));
+        self.certify(&key, &self.name(Some(node.clone())), self.after(&leaf, validity), &grants)
+    }
+
+    /// The newest certificate of a node, if it is not revoked.
+    fn renewable(&self, node: &NodeId) -> Result<Leaf, Error> {
+        let name = self.name(Some(node.clone()));
+        let what = || format!("node {node}");
+        let newest = self.ledger().newest(&name).cloned();
+        let newest = newest.ok_or_else(|| fault(what(), NO_RECORD, "issue one: phalanx node issue"))?;
+        if self.standing(&newest).0 == Standing::Revoked {
+            let text = format!("its certificate {} was revoked", newest.serial);
+            return Err(fault(what(), text, "to readmit the node, issue a new one: phalanx node issue"));
+        }
+        Ok(newest)
+    }
+}

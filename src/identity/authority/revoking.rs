@@ -1,0 +1,202 @@
+//! Revokes node certificates, and gives out the revocation lists. Issuers and tokens are revoked in `issuers`.
+
+use std::path::Path;
+
+use rustls::pki_types::CertificateDer;
+
+use super::{
+    Authority, NO_RECORD,
+    ledger::{self, Issued, Leaf, Standing},
+};
+use crate::{
+    Error, Identity, NodeId,
+    identity::{
+        file::{self, PEM_LEN_MAX, fault, named},
+        pem::{self, lists_pem},
+        x509,
+    },
+    util::shown,
+};
+
+/// Revoking.
+impl Authority {
+    /// Revokes an identity: its certificate is on the authority's list from now on. Peers refuse it once they
+    /// have that list ([`Authority::crl_pem`], [`Identity::with_crl_pem`]). To revoke twice changes nothing.
+    ///
+    /// The list's number grows with each revocation and never falls behind the wall clock, so even a recreated list
+    /// supersedes the old one.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if another authority issued the identity. Nothing was revoked then.
+    ///
+    /// # Examples
+    /// See [`Identity::with_crl_pem`].
+    pub fn revoke(&self, identity: &Identity) -> Result<(), Error> {
+        let what = format!("certificate of {}", identity.own.name);
+        self.revoke_leaf(&identity.chain()[0], &what).map(|_| ())
+    }
+
+    /// Revokes the first certificate of a PEM text. It must be signed by this authority, but need not be on record.
+    ///
+    /// # Errors
+    /// Fails like [`Authority::revoke`], and if the text holds no node certificate.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, Standing};
+    /// # let dir = tempfile::tempdir()?;
+    /// let authority = Authority::generate("edge")?;
+    /// let paths = authority.issue(&NodeId::new("lb-1")?)?.write_to(dir.path())?;
+    /// let revoked = authority.revoke_certificate(&std::fs::read(paths.cert)?)?;
+    /// assert_eq!(revoked.standing, Standing::Revoked);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn revoke_certificate(&self, pem: &[u8]) -> Result<Issued, Error> {
+        self.revoke_first(pem, "certificate")
+    }
+
+    /// Like [`Authority::revoke_certificate`], reading the certificate from a file.
+    ///
+    /// # Errors
+    /// Fails like that function, and with [`Error::File`] if the file cannot be read.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId};
+    /// # let dir = tempfile::tempdir()?;
+    /// let authority = Authority::generate("edge")?;
+    /// let paths = authority.issue(&NodeId::new("lb-1")?)?.write_to(dir.path())?;
+    /// authority.revoke_certificate_file(&paths.cert)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn revoke_certificate_file(&self, path: impl AsRef<Path>) -> Result<Issued, Error> {
+        let path = path.as_ref();
+        let pem = file::read(path, "certificate", PEM_LEN_MAX)?;
+        self.revoke_first(&pem, &named("certificate", path))
+    }
+
+    fn revoke_first(&self, pem: &[u8], what: &str) -> Result<Issued, Error> {
+        let certificates = pem::certificates(pem, what)?;
+        let leaf = self.revoke_leaf(&certificates[0], what)?;
+        Ok(self.describe(&leaf))
+    }
+
+    fn revoke_leaf(&self, der: &CertificateDer<'static>, what: &str) -> Result<Leaf, Error> {
+        let leaf = Leaf::read(der.clone()).map_err(|text| fault(what, text, "name a node's certificate"))?;
+        if let Some(enrolled) = x509::facts(der).ok().as_ref().and_then(|facts| facts.marks.enrolled()) {
+            let remedy = format!("revoke its id: phalanx node revoke {}", shown::bare(enrolled.node));
+            return Err(fault(what, "an issuer made it, and would renew it", remedy));
+        }
+        let mut reason = String::new();
+        for root in self.roots() {
+            match root.check_issued(der) {
+                Ok(()) => return root.revoke(std::slice::from_ref(&leaf.raw_serial)).map(|_| leaf),
+                Err(error) => reason = error.to_string(),
+            }
+        }
+        let text = format!("this authority did not issue it ({reason})");
+        Err(fault(what, text, "ask the authority that did"))
+    }
+
+    /// Revokes all valid certificates on record for a node, under either root, and returns them. If a token on record
+    /// can have enrolled the node, this also [revokes its id](Authority::revoke_id).
+    ///
+    /// Expired certificates are revoked too if they have a grant, because their keys can backdate orders.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if neither a certificate nor a token for the node is on record. Nothing was revoked then.
+    ///
+    /// # Examples
+    /// See [`Authority`].
+    pub fn revoke_node(&self, node: &NodeId) -> Result<Vec<Issued>, Error> {
+        let name = self.name(Some(node.clone()));
+        let known: Vec<Leaf> =
+            self.ledger().iter().filter(|leaf| leaf.name.is_same_node(&name)).cloned().collect();
+        if self.tokens().iter().any(|token| token.may_enrol(node)) {
+            self.revoke_id(node)?;
+        } else if known.is_empty() {
+            let remedy = "check the id, or revoke by its certificate: phalanx node revoke --cert FILE";
+            return Err(fault(format!("node {node}"), NO_RECORD, remedy));
+        }
+        let is_usable =
+            |leaf: &Leaf| self.standing(leaf).0 == Standing::Valid || self.has_grants_in_force(leaf);
+        let known: Vec<_> = known.into_iter().filter(is_usable).collect();
+        for root in self.roots() {
+            let own = known.iter().filter(|leaf| root.is_named(&leaf.issuer));
+            root.revoke(&own.map(|leaf| leaf.raw_serial.clone()).collect::<Vec<_>>())?;
+        }
+        Ok(known.iter().map(|leaf| self.describe(leaf)).collect())
+    }
+
+    /// Revokes a certificate on record by its hexadecimal serial number: `4f0a`, `0x4F0A` or `4F:0A`.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if the number is malformed or not on record. Nothing was revoked then.
+    ///
+    /// # Examples
+    /// ```
+    /// # use phalanx::{Authority, NodeId, Standing};
+    /// let authority = Authority::generate("edge")?;
+    /// authority.issue(&NodeId::new("lb-1")?)?;
+    /// let serial = &authority.issued()[0].serial;
+    /// assert_eq!(authority.revoke_serial(serial)?.standing, Standing::Revoked);
+    /// assert!(authority.revoke_serial("4f0a").is_err());
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn revoke_serial(&self, serial: &str) -> Result<Issued, Error> {
+        let shown = shown::beginning(serial, 64);
+        let what = || format!("serial number {shown:?}");
+        let Some(number) = ledger::serial(serial) else {
+            return Err(fault(
+                what(),
+                "it is not a serial number",
+                "use the hexadecimal digits that phalanx node list shows",
+            ));
+        };
+        let leaf = self.ledger().get(&number).cloned();
+        let Some((leaf, root)) = leaf.as_ref().and_then(|leaf| Some((leaf, self.root_of(leaf)?))) else {
+            let text = match leaf {
+                Some(_) => "its root was dropped, nobody trusts it any more",
+                None => "this authority has no record of it",
+            };
+            let remedy = "check it with phalanx node list, or revoke by the certificate: phalanx node revoke --cert FILE";
+            return Err(fault(what(), text, remedy));
+        };
+        root.revoke(std::slice::from_ref(&leaf.raw_serial))?;
+        Ok(self.describe(leaf))
+    }
+
+    /// Signs the revocation lists again with greater numbers and returns them in PEM, for systems that require fresh
+    /// lists. phalanx itself accepts a list of any age.
+    ///
+    /// # Errors
+    /// [`Error::Identity`] if it cannot be signed.
+    ///
+    /// # Examples
+    /// ```
+    /// let authority = phalanx::certs::Authority::generate("edge")?;
+    /// let before = authority.crl_pem();
+    /// assert_ne!(authority.refresh_crl()?, before);
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    pub fn refresh_crl(&self) -> Result<Vec<u8>, Error> {
+        for root in self.roots() {
+            root.refresh()?;
+        }
+        Ok(self.crl_pem())
+    }
+
+    /// The current revocation list in PEM; during a rotation, one list for each root.
+    ///
+    /// # Examples
+    /// ```
+    /// let pem = phalanx::certs::Authority::generate("edge")?.crl_pem();
+    /// assert!(pem.starts_with(b"-----BEGIN X509 CRL-----"));
+    /// # Ok::<(), phalanx::Error>(())
+    /// ```
+    #[must_use]
+    pub fn crl_pem(&self) -> Vec<u8> {
+        let lists: Vec<_> = self.roots().map(|root| root.revocations().list.clone()).collect();
+        lists_pem(lists.iter().map(AsRef::as_ref))
+    }
+}
