@@ -135,7 +135,7 @@ impl ConfigFiles {
 
     /// Whether a process of this age has read the files as they are now.
     pub(super) fn are_older_than(&self, uptime: Duration) -> bool {
-        self.stamps.iter().all(|(_, modified, _)| modified.elapsed().is_ok_and(|age| age >= uptime))
+        self.stamps.iter().all(|(file, _)| age_of(file).is_some_and(|age| age >= uptime))
     }
 
     /// The state in which a row lets a server start that is to be in `state`. HAProxy warns of a row that enables a
@@ -208,6 +208,11 @@ impl ConfigFiles {
         config.parse(text);
         config
     }
+}
+
+/// The time since a file was last modified.
+fn age_of(file: &Path) -> Option<Duration> {
+    fs::metadata(file).ok()?.modified().ok()?.elapsed().ok()
 }
 
 /// The configuration files on a process's command line.
