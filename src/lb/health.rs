@@ -183,13 +183,20 @@ impl Health {
         Self::unhealthy(format!("no answer within {limit:?}"))
     }
 
-    /// Compares two reports, ignoring the time, and the streak counters unless `counts` is set.
-    fn says(&self, other: &Self, counts: bool) -> bool {
-        let report = |it: &Self| (it.status, it.check, it.address, it.is_unreachable, it.is_outdated);
-        let often = |health: &Self| (health.consecutive_successes, health.consecutive_failures);
-        report(self) == report(other)
-            && (&self.reason, &self.pool) == (&other.reason, &other.pool)
-            && (!counts || often(self) == often(other))
+    /// Whether two reports are equal apart from their times and streak counters.
+    fn has_same_result(&self, other: &Self) -> bool {
+        self.status == other.status
+            && self.check == other.check
+            && self.address == other.address
+            && self.is_unreachable == other.is_unreachable
+            && self.is_outdated == other.is_outdated
+            && self.reason == other.reason
+            && self.pool == other.pool
+    }
+
+    fn has_same_streak(&self, other: &Self) -> bool {
+        self.consecutive_successes == other.consecutive_successes
+            && self.consecutive_failures == other.consecutive_failures
     }
 }
 
@@ -499,6 +506,7 @@ impl HealthTable {
     ///
     /// The first [`HealthRules::checkers`] nodes by rendezvous hashing that have the target check it, by default in each
     /// zone.
+    ///
     /// Calling this shows that the node has the target. If higher-ranked nodes do not report within 5 to 10 s, this
     /// node takes over. Its report is withdrawn once others check in its place, or when the calls stop for three
     /// intervals and at least a minute. With a [`Fleet`](super::Fleet), a node also checks every backend of a pool that
@@ -575,7 +583,9 @@ impl HealthTable {
     /// ```
     pub fn on_turn(&self, callback: impl Fn(&str) + Send + Sync + 'static) -> Subscription {
         self.0.turns.subscribe(Box::new(move |turns| {
-            turns.0.iter().for_each(|target| callback(target));
+            for target in &*turns.0 {
+                callback(target);
+            }
         }))
     }
 

@@ -95,8 +95,14 @@ impl HealthLogic {
     }
 
     pub(crate) fn reported(&self, target: &str) -> Option<&Health> {
-        let me = self.observations.live.get(&self.observations.live.me)?;
-        self.observations.registers.own(target).filter(|own| is_present(own, me)).map(|own| &own.value)
+        Some(&self.present_report(target, &self.observations.live.me)?.value)
+    }
+
+    /// A node's report on a target, unless that node is gone or has not checked since it was away.
+    fn present_report(&self, target: &str, node: &NodeId) -> Option<&Register<Health>> {
+        let peer = self.observations.live.get(node)?;
+        let report = self.observations.registers.get(target)?.get(node)?;
+        is_present(report, peer).then_some(report)
     }
 
     #[cfg(any(test, feature = "sim"))]
@@ -124,26 +130,32 @@ impl HealthLogic {
         if let Some((_, checked)) = &mut self.stopped {
             checked.insert(target.into());
         }
-        if let Some(found) = self.settle(target, found, wanted)
-            && self.is_news(target, &found)
-        {
+        let Some(found) = self.settle(target, found, wanted) else { return };
+        if self.is_news(target, &found) {
             self.observations.report(target, found, None, changes);
         }
     }
 
     /// Applies rise and fall; `None` while the previous report stays.
     fn settle(&mut self, target: &str, mut found: Health, wanted: u32) -> Option<Health> {
-        let report = self.reported(target).map(|report| report.status);
-        // A new checker, too, needs more than one check to contradict the others.
-        let verdict = || self.observations.views().look(target, |view| view.map(|view| view.verdict));
-        let stands = report.or_else(verdict).unwrap_or_default();
-        let is_known = |status| !matches!(status, HealthStatus::Unknown);
-        if wanted <= 1 || stands == found.status || !is_known(stands) || !is_known(found.status) {
+        let previous = match self.reported(target) {
+            Some(report) => report.status,
+            // A new checker, too, needs more than one check to contradict the others.
+            None => self
+                .observations
+                .views()
+                .look(target, |view| view.map(|view| view.verdict))
+                .unwrap_or_default(),
+        };
+        let is_either_unknown = previous == HealthStatus::Unknown || found.status == HealthStatus::Unknown;
+        if wanted <= 1 || previous == found.status || is_either_unknown {
             self.streaks.remove(target);
             return Some(found);
         }
-        let before = self.streaks.remove(target).filter(|(status, _)| *status == found.status);
-        let times = before.map_or(0, |(_, times)| times) + 1;
+        let times = match self.streaks.remove(target) {
+            Some((status, times)) if status == found.status => times + 1,
+            _ => 1,
+        };
         if times < wanted {
             self.streaks.insert(target.into(), (found.status, times));
             return None;
@@ -160,44 +172,40 @@ impl HealthLogic {
     fn is_news(&self, target: &str, found: &Health) -> bool {
         let live = &self.observations.live;
         let rule = &self.observations.rules.rules.rule;
-        let is_said = |own: &&Register<Health>| live.get(&live.me).is_some_and(|me| is_present(own, me));
-        let Some(own) = self.observations.registers.own(target).filter(is_said) else { return true };
+        let Some(own) = self.present_report(target, &live.me) else { return true };
+        if !own.value.has_same_result(found) {
+            return true;
+        }
         // A custom rule may use the streak counters.
-        if !own.value.says(found, matches!(rule, HealthRule::Custom(_))) {
+        if matches!(rule, HealthRule::Custom(_)) && !own.value.has_same_streak(found) {
             return true;
         }
         // Versions order the checks, so write again to supersede a differing report. Of two live nodes that disagree,
         // only the one that finds the target healthy does: its report then still counts after it has gone.
-        let mut others = self.observations.registers.get(target).into_iter().flatten();
-        others.any(|(node, report)| {
-            let gives_way = || {
-                let is_there = live.get(node).is_some_and(|peer| is_present(report, peer));
-                found.status == HealthStatus::Healthy
-                    || matches!(rule, HealthRule::Latest)
-                    || !(is_there || self.awaits_successor(target))
-            };
-            *node != live.me
-                && is_known(report)
-                && report.value.status != found.status
-                && report.version >= own.version
-                && gives_way()
-        })
+        for (node, report) in self.observations.registers.get(target).into_iter().flatten() {
+            let disagrees = *node != live.me && is_known(report) && report.value.status != found.status;
+            if !disagrees || report.version < own.version {
+                continue;
+            }
+            if found.status == HealthStatus::Healthy || matches!(rule, HealthRule::Latest) {
+                return true;
+            }
+            if self.present_report(target, node).is_none() && !self.awaits_successor(target) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether another node may be about to replace a checker that has just gone. Until then this node's failing check
     /// must not overrule that checker: the fault may be in this node's own route.
     fn awaits_successor(&self, target: &str) -> bool {
         let live = &self.observations.live;
-        let reports = self.observations.registers.get(target);
-        let has_reported = |node: &NodeId| {
-            let report = reports.and_then(|reports| reports.get(node));
-            report.zip(live.get(node)).is_some_and(|(report, peer)| is_present(report, peer))
-        };
-        self.succession_until.is_some()
-            && self.candidates(live.my_zone()).any(|node| *node != live.me && !has_reported(node))
+        let is_awaited = |node: &NodeId| *node != live.me && self.present_report(target, node).is_none();
+        self.succession_until.is_some() && self.candidates(live.my_zone()).any(is_awaited)
     }
 
-    /// Withdraws this node's report of a target that the program does not have any more. Whether there was one.
+    /// Withdraws this node's report on a target that the program does not have any more. Returns whether there was one.
     pub(crate) fn withdraw(&mut self, target: &str, changes: &mut Changes<HealthView>) -> bool {
         self.streaks.remove(target);
         self.take_duty(target);
@@ -221,8 +229,9 @@ impl HealthLogic {
             None => (target.into(), Duty::new(now)),
         };
         let outdated = self.in_question(&target).cloned();
-        let was_in_question = std::mem::replace(&mut duty.is_rechecking, outdated.is_some());
-        if let Some(own) = outdated.filter(|_| was_in_question) {
+        let was_in_question = duty.is_rechecking;
+        duty.is_rechecking = outdated.is_some();
+        if was_in_question && let Some(own) = outdated {
             // Many programs report only changes, so no report since the last call confirms the old one.
             self.observations.report(&target, Health { is_outdated: false, ..own }, None, changes);
         }
@@ -254,7 +263,9 @@ impl HealthLogic {
 
     /// Marks this node's reports as outdated after an absence, and has all its targets checked again.
     fn mark_outdated(&mut self, except: &BTreeSet<Arc<str>>, changes: &mut Changes<HealthView>) {
-        self.duties.values_mut().for_each(|duty| duty.is_notified = false);
+        for duty in self.duties.values_mut() {
+            duty.is_notified = false;
+        }
         let mine = self.observations.registers.mine().map(|(target, own)| (Arc::clone(target), own.clone()));
         let mine: Vec<_> =
             mine.filter(|(target, own)| !own.is_outdated && !except.contains(target)).collect();
@@ -263,8 +274,9 @@ impl HealthLogic {
         }
     }
 
+    /// Decides whether this node checks a target. `vacant` is the start of its wait for other nodes' reports.
     fn turn(&self, target: &str, vacant: &mut Option<Moment>, now: Moment) -> Turn {
-        let vacant_since = vacant.take(); // only a wait keeps it
+        let vacant_since = vacant.take(); // it is set again only if the wait goes on
         if self.observations.rules.checked_here.look(target, |it| it.is_some()) {
             return Turn::Check;
         }
@@ -275,24 +287,29 @@ impl HealthLogic {
         let own = self.observations.registers.own(target);
         let me = rank(&live.me, target.as_bytes());
         let stands_before = |node: &NodeId| *node != live.me && rank(node, target.as_bytes()) > me;
-        let others =
-            self.observations.registers.get(target).into_iter().flatten().filter(|(node, report)| {
-                let is_near = |peer: &crate::lb::live_nodes::LiveNode| {
-                    rules.joins(peer.zone.as_deref(), zone) && is_present(report, peer)
-                };
-                *node != live.me && is_known(report) && live.get(node).is_some_and(is_near)
-            });
         let mut reporters = 0;
         let mut before = 0;
-        for (node, report) in others {
+        for (node, report) in self.observations.registers.get(target).into_iter().flatten() {
+            if *node == live.me || !is_known(report) {
+                continue;
+            }
+            let Some(peer) = live.get(node) else { continue };
+            if !rules.joins(peer.zone.as_deref(), zone) || !is_present(report, peer) {
+                continue;
+            }
             reporters += 1;
-            before += usize::from(stands_before(node) && own.is_none_or(|own| takes_over(report, own)));
+            if stands_before(node) && own.is_none_or(|own| takes_over(report, own)) {
+                before += 1;
+            }
         }
         if before >= count {
             return Turn::Rest;
         }
-        let place = || self.candidates(zone).filter(|node| stands_before(node)).count();
-        if own.is_some() || place() < count {
+        if own.is_some() {
+            return Turn::Check;
+        }
+        let place = self.candidates(zone).filter(|node| stands_before(node)).count();
+        if place < count {
             return Turn::Check;
         }
         if reporters >= count {
@@ -300,15 +317,17 @@ impl HealthLogic {
         }
         // Stagger by rank, or all nodes would start checking at once.
         let of = self.candidates(zone).count().max(1);
-        let share = u32::try_from(place() * 1_000 / of).unwrap_or(1_000);
-        let at = *vacant.insert(vacant_since.unwrap_or(now)) + PATIENCE + PATIENCE * share / 1_000;
+        let share = u32::try_from(place * 1_000 / of).unwrap_or(1_000);
+        let since = vacant_since.unwrap_or(now);
+        *vacant = Some(since);
+        let at = since + PATIENCE + PATIENCE * share / 1_000;
         if now >= at { Turn::Check } else { Turn::After(at) }
     }
 
     fn take_duty(&mut self, target: &str) -> Option<(Arc<str>, Duty)> {
-        self.duties
-            .remove_entry(target)
-            .inspect(|(target, duty)| _ = self.due.remove(&(duty.due, Arc::clone(target))))
+        let (target, duty) = self.duties.remove_entry(target)?;
+        self.due.remove(&(duty.due, Arc::clone(&target)));
+        Some((target, duty))
     }
 
     /// Stores a duty, with when it is revised next.
@@ -331,10 +350,10 @@ impl HealthLogic {
             return;
         }
         let turn = self.turn(&target, &mut duty.vacant, now);
-        let was_notified = std::mem::replace(&mut duty.is_notified, turn == Turn::Check);
-        if duty.is_notified && !was_notified {
+        if turn == Turn::Check && !duty.is_notified {
             self.turned.push(Arc::clone(&target));
         }
+        duty.is_notified = turn == Turn::Check;
         self.keep(target, duty, turn);
     }
 
@@ -408,7 +427,9 @@ impl TableLogic for HealthLogic {
         }
         if self.observations.live.sight == Sight::None {
             self.stopped.get_or_insert((now, BTreeSet::new()));
-        } else if let Some((_, checked)) = self.stopped.take().filter(|(since, _)| now >= *since + PATIENCE) {
+        } else if let Some((since, checked)) = self.stopped.take()
+            && now >= since + PATIENCE
+        {
             self.mark_outdated(&checked, changes); // a start writes all reports again, as if they were new
         }
         if has_settled {

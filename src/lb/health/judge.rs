@@ -28,7 +28,9 @@ impl Judge {
 
     /// Sets whether this node checks a target even if it is not its turn. Returns whether it begins to.
     pub(crate) fn check_here(&self, target: &Arc<str>, is_wanted: bool) -> bool {
-        self.checked_here.set(target, is_wanted.then(Arc::default).as_ref()).is_none() && is_wanted
+        let mark = is_wanted.then(Arc::<()>::default);
+        let before = self.checked_here.set(target, mark.as_ref());
+        is_wanted && before.is_none()
     }
 
     /// Whether the share of unhealthy targets exceeds the panic threshold.
@@ -88,9 +90,7 @@ impl Judge {
         if known.is_empty() {
             return (HealthStatus::Unknown, "nobody has an opinion".into());
         }
-        let mut services =
-            known.iter().filter_map(|opinion| Some((opinion.health.pool.as_ref()?, opinion.health.address)));
-        if services.next().is_some_and(|first| services.any(|other| other != first)) {
+        if names_several_services(&known) {
             return (HealthStatus::Unknown, "the reports are about different pools or addresses".into());
         }
         let unhealthy = match &self.rules.rule {
@@ -106,12 +106,16 @@ impl Judge {
                 return (status, who);
             }
             HealthRule::Custom(rule) => {
-                let status = catch_unwind(AssertUnwindSafe(|| rule(target, opinions)));
-                let status = status.unwrap_or_else(|said| {
-                    lines
-                        .push(move || _ = guarded::<()>("a health table's own rule", || resume_unwind(said)));
-                    HealthStatus::Unknown
-                });
+                let status = match catch_unwind(AssertUnwindSafe(|| rule(target, opinions))) {
+                    Ok(status) => status,
+                    Err(payload) => {
+                        // `guarded` logs the panic, once the table's lock is released.
+                        lines.push(move || {
+                            _ = guarded::<()>("a health table's own rule", || resume_unwind(payload));
+                        });
+                        HealthStatus::Unknown
+                    }
+                };
                 return (status, "by the program's own rule".into());
             }
         };
@@ -125,6 +129,14 @@ impl Judge {
         }
         (status, reason)
     }
+}
+
+/// Whether the reports that name a pool differ in their pools or addresses.
+fn names_several_services(opinions: &[&Opinion]) -> bool {
+    let mut services =
+        opinions.iter().filter_map(|opinion| Some((opinion.health.pool.as_ref()?, opinion.health.address)));
+    let Some(first) = services.next() else { return false };
+    services.any(|other| other != first)
 }
 
 fn contradicts(later: &Opinion, earlier: &Opinion) -> bool {
@@ -177,17 +189,23 @@ impl ViewRule for Judge {
                 present.push(opinion(false));
             } else if stands(register, peer) {
                 let came_back = register.value.is_outdated || (peer.is_here() && register.is_of(peer));
-                if came_back { &mut back } else { &mut past }.push(opinion(true));
+                if came_back {
+                    back.push(opinion(true));
+                } else {
+                    past.push(opinion(true));
+                }
             }
         }
         // Marking a report as outdated gives it a new version, so versions cannot show that it is the older one.
         let joins = |a: &Opinion, b: &Opinion| self.rules.joins(a.zone.as_deref(), b.zone.as_deref());
-        let down = back.iter().filter(|back| back.health.status == HealthStatus::Unhealthy);
-        let stronger: Vec<_> =
-            present.iter().chain(down).filter(|other| !back.is_empty() && is_known(other)).cloned().collect();
-        back.retain(|back| {
-            stronger.iter().all(|other| !joins(other, back) || other.health.status == back.health.status)
-        });
+        if !back.is_empty() {
+            let down = back.iter().filter(|back| back.health.status == HealthStatus::Unhealthy);
+            let stronger: Vec<_> =
+                present.iter().chain(down).filter(|other| is_known(other)).cloned().collect();
+            back.retain(|back| {
+                stronger.iter().all(|other| !joins(other, back) || other.health.status == back.health.status)
+            });
+        }
         // Until a returning node checks again, its "unhealthy" beats the earlier reports of nodes that are still gone.
         past.retain(|gone| {
             let is_later = |back: &Opinion| joins(back, gone) && contradicts(back, gone);
@@ -219,6 +237,7 @@ impl ViewRule for Judge {
     }
 }
 
+/// Updates a count after one target has begun or ceased to be part of it.
 fn change(count: &AtomicUsize, old: bool, new: bool) {
     match (old, new) {
         (false, true) => _ = count.fetch_add(1, SeqCst),
