@@ -116,10 +116,14 @@ impl Backend {
 
     /// The reason why the entry disables the backend, if it does.
     pub(crate) fn off(&self) -> Option<&str> {
-        self.disabled.as_deref().or_else(|| (self.weight == Some(0)).then_some("its weight is 0"))
+        match &self.disabled {
+            Some(reason) => Some(reason.as_str()),
+            None if self.weight == Some(0) => Some("its weight is 0"),
+            None => None,
+        }
     }
 
-    /// Also refuses a mistyped IPv4 address, and wrong pools and labels, which a stored record may have.
+    /// Validates a new entry. Unlike a stored record, it must have no mistyped IPv4 address and no invalid pool or label.
     pub(crate) fn check_new(&self) -> Result<(), Error> {
         if let Some(address) = self.address.as_ref().filter(|address| human::is_mistyped_ip(address)) {
             let fault = "an IPv4 address has four numbers from 0 to 255, without leading zeros";
@@ -160,7 +164,10 @@ impl Backend {
                 "each of several pools needs a name",
             ));
         }
-        self.other_pools.iter().try_for_each(|pool| check::text("the pool", pool))
+        for pool in &self.other_pools {
+            check::text("the pool", pool)?;
+        }
+        Ok(())
     }
 
     /// Drops further pools and labels that are invalid. Earlier releases ignore them, and so go on using the backend.
@@ -182,20 +189,24 @@ impl Backend {
             let fault = "use ip:port, [ipv6]:port or host:port";
             return Err(check::refused("the address", shown::quoted(address), fault));
         }
-        let texts = [("the zone", &self.zone), ("the pool", &self.pool), ("the reason", &self.disabled)];
-        texts.into_iter().try_for_each(|(what, text)| check::text(what, text.as_deref().unwrap_or_default()))
+        check::text("the zone", self.zone.as_deref().unwrap_or_default())?;
+        check::text("the pool", self.pool.as_deref().unwrap_or_default())?;
+        check::text("the reason", self.disabled.as_deref().unwrap_or_default())
     }
 }
 
 /// Whether a text is a host and port. Addresses end up in other programs' files, so spaces and quotes must not pass.
 fn is_address(text: &str) -> bool {
-    let is_name = |host: &str| {
-        let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-        (1..=253).contains(&host.len()) && host.bytes().all(is_part)
-    };
-    let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
-    let is_host = || text.rsplit_once(':').is_some_and(|(host, port)| is_name(host) && is_port(port));
-    text.parse::<SocketAddr>().map_or_else(|_| is_host(), |address| address.port() > 0)
+    if let Ok(address) = text.parse::<SocketAddr>() {
+        return address.port() > 0;
+    }
+    let Some((host, port)) = text.rsplit_once(':') else { return false };
+    is_host_name(host) && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+fn is_host_name(host: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+    (1..=253).contains(&host.len()) && host.bytes().all(is_allowed)
 }
 
 /// Reads a field that a record from before its introduction may have with another type.
@@ -249,7 +260,10 @@ impl<'de> Deserialize<'de> for Backend {
         }
 
         let backend = deserializer.deserialize_any(Written)?;
-        backend.check().map(|()| backend).map_err(de::Error::custom)
+        match backend.check() {
+            Ok(()) => Ok(backend),
+            Err(error) => Err(de::Error::custom(error)),
+        }
     }
 }
 

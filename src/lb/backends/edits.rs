@@ -56,23 +56,25 @@ impl Backends {
 
     /// Refuses writes that would make the list grow beyond its limits.
     pub(crate) fn check_room(&self, writes: &[EntryWrite]) -> Result<(), String> {
-        let (mut added, mut joined) = (0_isize, BTreeMap::<&str, isize>::new());
+        let mut added = 0_isize;
+        let mut joined = BTreeMap::<&str, isize>::new();
         for (listing, step) in writes.iter().flat_map(|write| [(&write.old, -1), (&write.new, 1)]) {
-            added += step * isize::from(listing.entry != Backend::default() || listing.weight().is_some());
+            if listing.entry != Backend::default() || listing.weight().is_some() {
+                added += step;
+            }
             for pool in listing.entry.pools() {
                 *joined.entry(pool).or_default() += step;
             }
         }
         let sizes = self.0.look(|list| {
             let (backends, pools) = list.counts();
-            let opened = |(pool, step): (&&str, &isize)| {
-                let size = pools.get(*pool).copied().unwrap_or(0);
-                isize::from(size.saturating_add_signed(*step) > 0) - isize::from(size > 0)
-            };
-            [
-                ("backends", backends, added, BACKENDS_MAX),
-                ("pools", pools.len(), joined.iter().map(opened).sum(), POOLS_MAX),
-            ]
+            let mut new_pools = 0_isize;
+            for (pool, step) in &joined {
+                let before = pools.get(*pool).copied().unwrap_or(0);
+                let after = before.saturating_add_signed(*step);
+                new_pools += isize::from(after > 0) - isize::from(before > 0);
+            }
+            [("backends", backends, added, BACKENDS_MAX), ("pools", pools.len(), new_pools, POOLS_MAX)]
         });
         for (what, size, growth, max) in sizes {
             let size = size.saturating_add_signed(growth);

@@ -138,9 +138,14 @@ impl EntryPast {
     /// The entry to edit, given the store's record or tombstone, which the table may not have seen yet.
     pub(super) fn current(mut self, last: Option<&SyncableState>, me: &NodeId) -> Stamped {
         let Some(last) = last else { return Stamped::default() };
-        let is_read = !last.deleted && self.merge(last, last.source_node == *me).is_ok();
         // No field from before a removal may return.
-        if is_read { self.merged } else { Stamped::whole(Backend::default(), last.version) }
+        if last.deleted {
+            return Stamped::whole(Backend::default(), last.version);
+        }
+        match self.merge(last, last.source_node == *me) {
+            Ok(_) => self.merged,
+            Err(_) => Stamped::whole(Backend::default(), last.version),
+        }
     }
 
     /// Merges the record that has won. Returns whether it must be written again.
@@ -162,8 +167,8 @@ impl EntryPast {
                 new.edits =
                     EntryField::ALL.map(|field| versions.edits.get(field.name()).copied().unwrap_or(0));
                 if overridden {
-                    new.listing.operator_weight =
-                        std::mem::replace(&mut new.listing.entry.weight, declared_weight);
+                    new.listing.operator_weight = new.listing.entry.weight;
+                    new.listing.entry.weight = declared_weight;
                 }
                 for field in EntryField::ALL {
                     if known.version(field) > new.version(field) {
@@ -175,12 +180,10 @@ impl EntryPast {
             Ok(_) if !is_own => needs_repair = self.merge_unversioned(&mut new),
             // This node has replaced the entry on purpose. Without versions, its peers would keep the edits.
             Ok(_) => {
-                needs_repair = self.with_unknown_fields(&new.listing) != new.listing
-                    || known
-                        .listing
-                        .differences(&new.listing)
-                        .into_iter()
-                        .any(|field| known.is_edited(field));
+                let drops_unknown_fields = self.with_unknown_fields(&new.listing) != new.listing;
+                let changed = known.listing.differences(&new.listing);
+                needs_repair =
+                    drops_unknown_fields || changed.into_iter().any(|field| known.is_edited(field));
                 new.base = record.version.saturating_add(2); // above the edits that they have kept
             }
             Err(_) => {} // a bare address, which no command writes
@@ -232,9 +235,11 @@ impl EntryPast {
             EntryField::Pool.copy(known, &mut new);
         }
         if known.operator_weight.is_some() {
-            let weight = std::mem::replace(&mut new.entry.weight, known.entry.weight);
-            new.operator_weight =
-                weight.filter(|_| weight == known.operator_weight || weight != known.entry.weight);
+            // An earlier release has one weight. It ends the operator's by writing the declared one, or none.
+            let weight = written.entry.weight;
+            let is_operators = weight == known.operator_weight || weight != known.entry.weight;
+            new.operator_weight = if is_operators { weight } else { None };
+            new.entry.weight = known.entry.weight;
         }
         new
     }
@@ -266,8 +271,10 @@ impl ListEntry for Backend {
     type Past = EntryPast;
 
     fn read(record: &SyncableState, is_own: bool, past: &mut EntryPast) -> Result<ReadEntry<Self>, Error> {
-        let repair = past.merge(record, is_own)?.then(|| past.merged.record()).transpose()?;
-        Ok(ReadEntry { entry: (!past.merged.is_emptied()).then(|| past.merged.listing.effective()), repair })
+        let needs_repair = past.merge(record, is_own)?;
+        let repair = if needs_repair { Some(past.merged.record()?) } else { None };
+        let entry = if past.merged.is_emptied() { None } else { Some(past.merged.listing.effective()) };
+        Ok(ReadEntry { entry, repair })
     }
 
     fn groups(&self) -> impl Iterator<Item = &str> {

@@ -137,7 +137,10 @@ impl EntryField {
             Self::Address => to.address.clone_from(&from.address),
             Self::Weight => to.weight = from.weight,
             Self::Zone => to.zone.clone_from(&from.zone),
-            Self::Pool => (to.pool, to.other_pools) = (from.pool.clone(), from.other_pools.clone()),
+            Self::Pool => {
+                to.pool.clone_from(&from.pool);
+                to.other_pools.clone_from(&from.other_pools);
+            }
             Self::Disabled => {
                 to.disabled.clone_from(&from.disabled);
                 target.disabled_by.clone_from(&source.disabled_by);
