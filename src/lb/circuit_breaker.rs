@@ -130,19 +130,23 @@ impl CircuitRule {
 
     /// The most severe state that enough breakers have reached.
     fn state(self, breakers: &[BreakerOpinion], nodes: usize) -> CircuitState {
-        let enough = |state| {
+        for state in [CircuitState::Open, CircuitState::HalfOpen] {
             let count = breakers.iter().filter(|opinion| opinion.breaker.state >= state).count();
-            match self {
-                Self::MostSevere => count >= 1,
-                Self::AtLeast(least) => count >= least,
-                #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
-                Self::Fraction(share) => count >= 1 && count as f64 >= share * nodes as f64,
+            if self.is_met_by(count, nodes) {
+                return state;
             }
-        };
-        [CircuitState::Open, CircuitState::HalfOpen]
-            .into_iter()
-            .find(|state| enough(*state))
-            .unwrap_or_default()
+        }
+        CircuitState::Closed
+    }
+
+    /// Whether `count` breakers are enough in a zone with this many nodes.
+    fn is_met_by(self, count: usize, nodes: usize) -> bool {
+        match self {
+            Self::MostSevere => count >= 1,
+            Self::AtLeast(least) => count >= least,
+            #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
+            Self::Fraction(share) => count >= 1 && count as f64 >= share * nodes as f64,
+        }
     }
 }
 
@@ -159,6 +163,10 @@ pub(crate) struct Circuits(pub(crate) CircuitRule);
 /// network path.
 fn counts(node: &NodeId, live: &Live) -> bool {
     live.get(node).is_some_and(|peer| peer.zone.as_deref() == live.my_zone())
+}
+
+fn has_half_opened(opinions: &[BreakerOpinion], node: &NodeId) -> bool {
+    opinions.iter().any(|opinion| opinion.node == *node && opinion.breaker.state == CircuitState::HalfOpen)
 }
 
 impl ViewRule for Circuits {
@@ -191,12 +199,13 @@ impl ViewRule for Circuits {
         let state = self.0.state(&opinions, live.alive_in(zone).count());
         let open = opinions.iter().filter(|opinion| opinion.breaker.state == CircuitState::Open);
         let error_rate = open.map(|opinion| opinion.breaker.error_rate).fold(0.0, f64::max);
-        let half_opened = |node: &NodeId| {
-            let is_half_open = |opinion: &BreakerOpinion| opinion.breaker.state == CircuitState::HalfOpen;
-            opinions.iter().any(|opinion| opinion.node == *node && is_half_open(opinion))
-        };
-        let prober = live.alive_in(zone).max_by_key(|node| (half_opened(node), rank(node, key.as_bytes())));
-        let probers = prober.filter(|_| state == CircuitState::HalfOpen).cloned().into_iter().collect();
+        let mut probers = Vec::new();
+        if state == CircuitState::HalfOpen {
+            let alive = live.alive_in(zone);
+            let prober =
+                alive.max_by_key(|node| (has_half_opened(&opinions, node), rank(node, key.as_bytes())));
+            probers.extend(prober.cloned());
+        }
         Some(CircuitView { state, error_rate, opinions, probers })
     }
 
@@ -270,10 +279,8 @@ impl CircuitBreakers {
     /// [`Error::InvalidReport`] if the rule is out of range; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rule: CircuitRule) -> Result<Self, Error> {
         rule.check()?;
-        Ok(Self(Arc::new(AttachedTable::attach(
-            cluster,
-            Observations::new(Circuits(rule), cluster.node_id()),
-        )?)))
+        let logic = Observations::new(Circuits(rule), cluster.node_id());
+        Ok(Self(Arc::new(AttachedTable::attach(cluster, logic)?)))
     }
 
     /// Opens this node's breaker for a target, for `period`; after it the breaker is closed unless it was
@@ -320,9 +327,8 @@ impl CircuitBreakers {
     pub fn recovered(&self, target: impl AsRef<str>) -> bool {
         self.0.act(|logic, now, changes| {
             let target = target.as_ref();
-            let is_half_open =
-                |view: Option<&CircuitView>| view.is_some_and(|view| view.state == CircuitState::HalfOpen);
-            let is_half_open = logic.views().look(target, is_half_open);
+            let state = logic.views().look(target, |view| view.map(|view| view.state));
+            let is_half_open = state == Some(CircuitState::HalfOpen);
             if is_half_open {
                 let recovery = Breaker { recovered: true, ..Breaker::without_period(CircuitState::Closed) };
                 logic.report(target, recovery, Some(now + RECOVERED), changes);
@@ -353,8 +359,8 @@ impl CircuitBreakers {
     /// Returns this node's own breaker for a target; `None` if it is closed.
     #[must_use]
     pub fn own(&self, target: impl AsRef<str>) -> Option<Breaker> {
-        self.0
-            .look(|logic| logic.own(target.as_ref()).filter(|own| own.state != CircuitState::Closed).cloned())
+        let own = self.0.look(|logic| logic.own(target.as_ref()).cloned());
+        own.filter(|own| own.state != CircuitState::Closed)
     }
 
     /// Every target for which a breaker is not closed.

@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 /// Rates are in thousandths.
 const ALL: u32 = 1_000;
-/// The inverse weight of the latest request: four failures in a row reach the limit, as does every other one for a
-/// while.
+/// The latest request has one fifth of the weight. Four failures in a row then reach the limit, and so does a run in
+/// which every second request fails.
 const LAST: u32 = 5;
+/// The failure rate at which the circuit opens.
 const TOO_MUCH: u32 = ALL / 2;
 
 /// A moving average of a backend's failure rate.

@@ -62,7 +62,8 @@ impl<V: ListEntry> AttachedTable<SharedList<V>> {
         let of = self.look(|list| list.state_type.clone());
         let driver = self.driver().ok_or(Error::NotRunning)?;
         let removed = driver.command(|protocol, now| {
-            protocol.check_grant(&of, now).map(|()| protocol.remove(&of, name, now))
+            protocol.check_grant(&of, now)?;
+            Ok::<_, Error>(protocol.remove(&of, name, now))
         });
         let removed = removed.ok_or(Error::NotRunning)??;
         if let Some(record) = &removed {
@@ -76,6 +77,7 @@ struct Stored<V: ListEntry> {
     version: (u64, NodeId),
     /// Removed locally, and not yet confirmed by the store.
     is_removed: bool,
+    /// The full read of the store in which the record was last seen.
     reading: u64,
     /// Boxed, because the nodes of the map are half empty.
     past: Box<V::Past>,
@@ -130,19 +132,21 @@ impl<V: ListEntry> SharedList<V> {
         let key = record.key.as_str();
         let version = (record.version, record.source_node.clone());
         // A local write is applied before the store delivers older changes.
-        if self.stored.get(key).is_some_and(|stored| {
-            stored.version > version || (stored.is_removed && stored.version == version)
-        }) {
+        if let Some(stored) = self.stored.get(key)
+            && (stored.version > version || (stored.is_removed && stored.version == version))
+        {
             return;
         }
         let key = shared_key(&self.stored, key);
         let mut past = self.stored.remove(&key).map(|stored| stored.past).unwrap_or_default();
-        let ReadEntry { entry, repair } = V::read(record, record.source_node == self.me, &mut past)
-            .unwrap_or_else(|error| {
+        let ReadEntry { entry, repair } = match V::read(record, record.source_node == self.me, &mut past) {
+            Ok(read) => read,
+            Err(error) => {
                 self.unreadable.note(record, error, &mut changes.lines);
                 *past = V::Past::default();
                 ReadEntry { entry: None, repair: None }
-            });
+            }
+        };
         self.repairs.remove(&*key);
         if let Some((value, options)) = repair {
             // The next version, so that any write that is on its way wins, and is read here.

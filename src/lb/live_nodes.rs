@@ -56,7 +56,7 @@ impl LiveNode {
         Self { standing: Liveness::Alive, is_recent: false, epoch: 0, returns: 0, zone }
     }
 
-    /// Whether it takes part: its reports count, and it can be given work.
+    /// Whether the node takes part: its reports count, and it can be given work.
     pub(crate) const fn is_here(&self) -> bool {
         matches!(self.standing, Liveness::Alive | Liveness::Suspected)
     }
@@ -109,7 +109,9 @@ impl Live {
                 NodeStatus::Dead => Liveness::Dead,
                 NodeStatus::Left => Liveness::Left,
             };
-            next = next.into_iter().chain(is_recent.then_some(ends)).min();
+            if is_recent && next.is_none_or(|next| ends < next) {
+                next = Some(ends);
+            }
             nodes.insert(id, LiveNode { standing, is_recent, epoch, returns, zone });
         }
         (Self { me, nodes, sight: Sight::Whole }, next)
@@ -128,9 +130,11 @@ impl Live {
     /// The view of a stopped node: members that were alive at the stop may still be.
     pub(crate) fn stopped(&self) -> Self {
         let mut live = Self { sight: Sight::None, ..self.clone() };
-        for (_, peer) in live.nodes.iter_mut().filter(|(node, peer)| **node != self.me && peer.may_live()) {
-            peer.standing = Liveness::Unreachable;
-            peer.is_recent = true;
+        for (node, peer) in &mut live.nodes {
+            if *node != self.me && peer.may_live() {
+                peer.standing = Liveness::Unreachable;
+                peer.is_recent = true;
+            }
         }
         live
     }
@@ -150,9 +154,10 @@ impl Live {
 
     /// Like `alive_in`, for all zones that fit.
     pub(super) fn alive_where(&self, fits: impl Fn(Option<&str>) -> bool) -> impl Iterator<Item = &NodeId> {
-        let is_alive = |peer: &LiveNode| peer.standing == Liveness::Alive;
-        let is_there = move |(_, peer): &(&NodeId, &LiveNode)| is_alive(peer) && fits(peer.zone.as_deref());
-        self.nodes.iter().filter(is_there).map(|(node, _)| node)
+        self.nodes
+            .iter()
+            .filter(move |(_, peer)| peer.standing == Liveness::Alive && fits(peer.zone.as_deref()))
+            .map(|(node, _)| node)
     }
 
     /// How many nodes that take part have a higher rank for `key` than `node`.

@@ -38,26 +38,33 @@ impl IpNetwork {
         let (address, address_len) = bits(address.to_canonical());
         len == address_len && (network ^ address).checked_shr(len - self.prefix).unwrap_or(0) == 0
     }
+
+    fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.trim().splitn(2, '/');
+        let address: IpAddr = parts.next()?.parse().ok()?;
+        let (_, len) = bits(address);
+        let prefix: u32 = match parts.next() {
+            Some(prefix) => prefix.parse().ok()?,
+            None => len,
+        };
+        if prefix > len {
+            return None;
+        }
+        // A network of IPv4-mapped addresses is that IPv4 network.
+        let canonical = address.to_canonical();
+        if address.is_ipv6() && canonical.is_ipv4() && prefix >= 96 {
+            return Some(Self { address: canonical, prefix: prefix - 96 });
+        }
+        Some(Self { address, prefix })
+    }
 }
 
 impl FromStr for IpNetwork {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let parse = || {
-            let mut parts = text.trim().splitn(2, '/');
-            let address: IpAddr = parts.next()?.parse().ok()?;
-            let len = bits(address).1;
-            let prefix = parts.next().map_or(Some(len), |prefix| prefix.parse().ok())?;
-            // A network of IPv4-mapped addresses is that IPv4 network.
-            let (address, short) = match address.to_canonical() {
-                IpAddr::V4(mapped) if len == 128 && prefix >= 96 => (mapped.into(), prefix - 96),
-                _ => (address, prefix),
-            };
-            (prefix <= len).then_some(Self { address, prefix: short })
-        };
         let fault = "use an address with a prefix length, such as 10.0.0.0/8 or fd00::/8";
-        parse().ok_or_else(|| check::refused("the network", shown::quoted(text), fault))
+        Self::parse(text).ok_or_else(|| check::refused("the network", shown::quoted(text), fault))
     }
 }
 

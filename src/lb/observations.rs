@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::live_nodes::{Live, LiveNode, Moment, Sight};
+use super::live_nodes::{Live, Moment, Sight};
 use super::registers::{NodeReports, Register, Registers, TableWrite};
 use super::table::{Changes, TableLogic};
 use super::views::Views;
@@ -100,8 +100,9 @@ impl<R: ViewRule> Observations<R> {
 
     /// Withdraws this node's report; `false` if there was none.
     pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<R::View>) -> bool {
-        let withdrawn = self.registers.withdraw(key);
-        withdrawn.inspect(|key| self.look(key, changes)).is_some()
+        let Some(key) = self.registers.withdraw(key) else { return false };
+        self.look(&key, changes);
+        true
     }
 
     /// Withdraws this node's reports from earlier epochs that it has not repeated.
@@ -127,11 +128,15 @@ impl<R: ViewRule> Observations<R> {
 
     /// The latest possible expiry times of other nodes' reports.
     fn lasting(&self, now: Moment) -> BTreeSet<(Moment, Arc<str>, NodeId)> {
-        let others = self.registers.all().filter(|(_, node, _)| **node != self.live.me);
-        let end = |(key, node, value): (&Arc<str>, &NodeId, &R::Value)| {
-            Some((now + R::lasts(value)?, Arc::clone(key), node.clone()))
-        };
-        others.filter_map(end).collect()
+        let mut ends = BTreeSet::new();
+        for (key, node, value) in self.registers.all() {
+            if *node != self.live.me
+                && let Some(lasts) = R::lasts(value)
+            {
+                ends.insert((now + lasts, Arc::clone(key), node.clone()));
+            }
+        }
+        ends
     }
 
     fn process_page(&mut self, changes: &mut Changes<R::View>) {
@@ -155,22 +160,23 @@ impl<R: ViewRule> TableLogic for Observations<R> {
 
     fn on_change(&mut self, change: &StateChange, epoch: u64, _: Moment, changes: &mut Changes<R::View>) {
         let Some(key) = self.registers.on_change(change, epoch, &mut changes.lines) else { return };
-        let is_void = |reports: &NodeReports<_>| {
-            reports.get(&self.live.me).is_some_and(|own| R::is_void(own, reports, &self.live))
-        };
-        if self.registers.get(&key).is_some_and(is_void) {
+        if let Some(reports) = self.registers.get(&key)
+            && let Some(own) = reports.get(&self.live.me)
+            && R::is_void(own, reports, &self.live)
+        {
             self.registers.withdraw(&key);
         }
         self.look(&key, changes);
     }
 
     fn set_live(&mut self, live: Arc<Live>, now: Moment, changes: &mut Changes<R::View>) {
-        let returned = |(node, peer): &(&NodeId, &LiveNode)| {
-            let before = self.live.get(node);
-            let is_back = |before: &LiveNode| before.epoch == peer.epoch && before.returns != peer.returns;
-            **node != live.me && before.is_some_and(is_back)
-        };
-        let returned: Vec<_> = live.nodes.iter().filter(returned).map(|(node, _)| node.clone()).collect();
+        let mut returned = Vec::new();
+        for (node, peer) in &live.nodes {
+            let Some(before) = self.live.get(node) else { continue };
+            if *node != live.me && before.epoch == peer.epoch && before.returns != peer.returns {
+                returned.push(node.clone());
+            }
+        }
         self.registers.outdate(&returned);
         self.live = live;
         self.ends = if self.live.sight == Sight::None { self.lasting(now) } else { BTreeSet::new() };
@@ -184,12 +190,16 @@ impl<R: ViewRule> TableLogic for Observations<R> {
     }
 
     fn end_reading(&mut self, _: Moment, changes: &mut Changes<R::View>) {
-        self.registers.end_reading().iter().for_each(|key| self.look(key, changes));
+        for key in self.registers.end_reading() {
+            self.look(&key, changes);
+        }
     }
 
     fn handle_timeout(&mut self, now: Moment, changes: &mut Changes<R::View>) {
         self.process_page(changes);
-        self.registers.end_own(now).iter().for_each(|key| self.look(key, changes));
+        for key in self.registers.end_own(now) {
+            self.look(&key, changes);
+        }
         while let Some((_, key, node)) = self.ends.first().filter(|(at, ..)| *at <= now).cloned() {
             self.ends.pop_first();
             self.registers.remove(&key, &node);

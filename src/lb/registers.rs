@@ -193,9 +193,13 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
         }
         match decode(&record.value) {
             Ok(value) => {
-                let version = record.version;
-                let reading = self.reading;
-                let register = Register { version, value, epoch, is_outdated: false, reading };
+                let register = Register {
+                    version: record.version,
+                    value,
+                    epoch,
+                    is_outdated: false,
+                    reading: self.reading,
+                };
                 Some(self.insert(key, record.source_node.clone(), register))
             }
             Err(error) => {
@@ -221,7 +225,10 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
     }
 
     pub(super) fn remove(&mut self, key: &str, node: &NodeId) -> Option<Arc<str>> {
-        let (key, registers) = self.keys.get_key_value(key).filter(|(_, all)| all.contains_key(node))?;
+        let (key, registers) = self.keys.get_key_value(key)?;
+        if !registers.contains_key(node) {
+            return None;
+        }
         let key = Arc::clone(key);
         if registers.len() == 1 {
             self.keys.remove(&key);
@@ -288,12 +295,20 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
             }
         };
         // Store the decoded value, so that times are rounded as on other nodes.
-        let (version, epoch, reading) = (u64::MAX, u64::MAX, self.reading); // the latest there is
-        let register = Register { version, value: read, epoch, is_outdated: false, reading };
+        // The report counts as the latest until the store has given it a version.
+        let register = Register {
+            version: u64::MAX,
+            value: read,
+            epoch: u64::MAX,
+            is_outdated: false,
+            reading: self.reading,
+        };
         let key = self.insert(key, self.me.clone(), register);
         self.forget_mine(&key);
         self.withdrawn.remove(&key);
-        self.ends.extend(ends.map(|ends| (ends, Arc::clone(&key))));
+        if let Some(ends) = ends {
+            self.ends.insert((ends, Arc::clone(&key)));
+        }
         self.mine.insert(Arc::clone(&key), Mine { value, ends });
         self.dirty.insert(Arc::clone(&key));
         Some(key)
@@ -368,20 +383,20 @@ impl<V: Serialize + DeserializeOwned + Clone + PartialEq> Registers<V> {
 
     /// Takes the next pending writes, each with its newest value.
     pub(super) fn take_writes(&mut self, urgent: bool, now: Moment) -> Vec<TableWrite> {
-        let dirty: Vec<_> = std::iter::from_fn(|| self.dirty.pop_first()).take(WRITES_LEN).collect();
-        let write = |key: Arc<str>| {
+        let mut writes = Vec::with_capacity(self.dirty.len().min(WRITES_LEN));
+        while writes.len() < WRITES_LEN
+            && let Some(key) = self.dirty.pop_first()
+        {
             let mine = self.mine.get(&key);
             let ttl = mine.and_then(|mine| mine.ends).map(|ends| ends.saturating_sub(now));
-            let state_type = self.state_type.clone();
-            let value = mine.map(|mine| mine.value.clone());
-            TableWrite {
-                state_type,
+            writes.push(TableWrite {
+                state_type: self.state_type.clone(),
                 key: key.to_string(),
-                value,
+                value: mine.map(|mine| mine.value.clone()),
                 options: Options { ttl, urgent },
                 version: None,
-            }
-        };
-        dirty.into_iter().map(write).collect()
+            });
+        }
+        writes
     }
 }

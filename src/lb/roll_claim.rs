@@ -56,7 +56,7 @@ pub(crate) enum Contest {
     Won,
     /// The roll must withdraw its claim, and may try again after a random pause.
     Undecided(String),
-    /// This roll runs.
+    /// Another roll runs in one of the pools. This is its claim.
     Lost(RollClaim),
 }
 
@@ -70,14 +70,16 @@ impl RollClaim {
         let mut claims = Vec::new();
         for record in records {
             let Ok(claim) = record.value.decode::<Self>() else { continue };
-            let has_ended = |node: &NodeInfo| {
-                node.epoch > claim.epoch || (node.epoch == claim.epoch && node.status == NodeStatus::Left)
-            };
-            if !nodes.get(&record.source_node).is_some_and(has_ended) {
+            if !nodes.get(&record.source_node).is_some_and(|node| claim.has_ended_at(node)) {
                 claims.push(Self { id: record.key, node_id: record.source_node.to_string(), ..claim });
             }
         }
         claims
+    }
+
+    /// Whether the claim's node has left or restarted since it wrote the claim.
+    fn has_ended_at(&self, node: &NodeInfo) -> bool {
+        node.epoch > self.epoch || (node.epoch == self.epoch && node.status == NodeStatus::Left)
     }
 
     /// Decides an attempt. `claims` must have been read after the `holders` of this claim were known.

@@ -361,16 +361,17 @@ impl<H: TableLogic> TableHandle<H> {
 
 impl<H: TableLogic> Shared<H> {
     fn act<R>(&self, act: impl FnOnce(&mut H, Moment, &mut Changes<H::View>) -> R) -> R {
-        let (result, wakes, writes) = self.with(|logic, now, changes| {
+        let (result, is_due_sooner, must_flush) = self.with(|logic, now, changes| {
             let before = logic.next_timeout();
-            let busy = logic.has_writes();
+            let had_writes = logic.has_writes();
             let result = act(logic, now, changes);
             let next = logic.next_timeout();
-            let sooner = next.is_some_and(|next| before.is_none_or(|before| next < before));
+            let is_due_sooner = next.is_some_and(|next| before.is_none_or(|before| next < before));
             // If writes were already pending, their flush takes these along.
-            (result, sooner, logic.has_writes() && !busy)
+            (result, is_due_sooner, logic.has_writes() && !had_writes)
         });
-        if (writes && self.flush() != Flush::Whole) || wakes {
+        let flush = if must_flush { self.flush() } else { Flush::Whole };
+        if flush != Flush::Whole || is_due_sooner {
             self.wake();
         }
         result
@@ -379,15 +380,16 @@ impl<H: TableLogic> Shared<H> {
     fn note_synced(&self, run: u64) {
         // Stored first, so that a hook that is being registered runs at least once.
         self.synced_run.store(run, SeqCst);
-        if let Some(hook) = self.on_synced.get().filter(|_| run != 0) {
+        if run != 0
+            && let Some(hook) = self.on_synced.get()
+        {
             hook();
         }
     }
 
     fn note_restored(&self) {
-        if !self.is_restored.swap(true, SeqCst)
-            && let Some(hook) = self.on_restored.get()
-        {
+        let was_restored = self.is_restored.swap(true, SeqCst);
+        if !was_restored && let Some(hook) = self.on_restored.get() {
             hook();
         }
     }
@@ -404,7 +406,9 @@ impl<H: TableLogic> Shared<H> {
         let mut changes = Changes::new(self.subscribers.has_readers());
         let result = change(&mut logic, self.now(), &mut changes);
         // Publishing under the lock keeps changes in order. No callback runs here.
-        changes.all.into_iter().for_each(|change| self.subscribers.publish(change));
+        for change in changes.all {
+            self.subscribers.publish(change);
+        }
         drop(logic);
         drop(changes.lines);
         result
@@ -461,10 +465,17 @@ impl<H: TableLogic> Shared<H> {
             logic.retry(write);
         }
         drop(logic);
-        if let Some(error) = fault.filter(|_| !self.has_warned.swap(true, SeqCst)) {
-            tracing::warn!(error = %OneLine(&error), "a table's records cannot be shared");
+        if let Some(error) = fault {
+            self.warn_once(&error);
         }
         Flush::Refused
+    }
+
+    fn warn_once(&self, error: &Error) {
+        let had_warned = self.has_warned.swap(true, SeqCst);
+        if !had_warned {
+            tracing::warn!(error = %OneLine(error), "a table's records cannot be shared");
+        }
     }
 
     fn wake(&self) {
@@ -492,7 +503,6 @@ struct Feeder<H: TableLogic> {
     unsynced: usize,
     /// When the table stops waiting for the sync.
     synced_by: Moment,
-
     /// Dropped to wake callers that wait for the table to catch up.
     marks: Vec<mpsc::Sender<()>>,
     retry_at: Option<Moment>,
@@ -512,7 +522,6 @@ impl<H: TableLogic> Feeder<H> {
             is_reading: false,
             unsynced: 0,
             synced_by: Moment::ZERO,
-
             marks: Vec::new(),
             retry_at: None,
         };
@@ -536,7 +545,8 @@ impl<H: TableLogic> Feeder<H> {
 
     async fn serve_as_task(mut self) {
         while let ControlFlow::Continue(rest) = poll_fn(|cx| Poll::Ready(self.work(cx))).await {
-            let mut sleeps = Some(Poll::Pending); // polled again, it was woken
+            // The future is pending once. The task is polled again only after it was woken.
+            let mut sleeps = Some(Poll::Pending);
             let woken = poll_fn(|_| sleeps.take().unwrap_or(Poll::Ready(())));
             match rest {
                 Some(rest) => _ = timeout(rest, woken).await,
@@ -567,7 +577,7 @@ impl<H: TableLogic> Feeder<H> {
 
     fn next_timeout(&self, shared: &Shared<H>) -> Option<Moment> {
         let logic = read(&shared.logic);
-        let retry_at = self.retry_at.filter(|_| logic.has_writes());
+        let retry_at = if logic.has_writes() { self.retry_at } else { None };
         let synced_by = self.is_reading.then_some(self.synced_by);
         logic.next_timeout().into_iter().chain(retry_at).chain(synced_by).chain(self.live_until).min()
     }
@@ -579,14 +589,14 @@ impl<H: TableLogic> Feeder<H> {
         let has_fallen_back = self.is_reading && driver.fallback().is_some();
         let Some(slice) = self.read_slice(cx) else { return Turn::Over };
         let is_full = slice.len() >= SLICE;
-        let mut members = self.live_until.is_some_and(|until| until <= shared.now());
+        let mut has_member_news = self.live_until.is_some_and(|until| until <= shared.now());
         let mut records = Vec::new();
         let mut lagged = false;
         for news in slice {
             match news {
                 TableInput::Record(StateChange::Lagged { .. }, _) => lagged = true,
                 TableInput::Record(change, epoch) => records.push((change, epoch)),
-                TableInput::Members => members = true,
+                TableInput::Members => has_member_news = true,
                 TableInput::Synced => self.unsynced = self.unsynced.saturating_sub(1),
                 TableInput::Reset => {
                     Self::on_change(shared, &std::mem::take(&mut records)); // from the previous run
@@ -598,11 +608,11 @@ impl<H: TableLogic> Feeder<H> {
         if lagged {
             self.start_reading(&driver, shared, false);
         }
-        if members {
+        if has_member_news {
             // Membership first, so that a returning node is alive before its records are applied.
             self.update_members(&driver, shared);
         }
-        let writes = Self::on_change(shared, &records);
+        let has_writes = Self::on_change(shared, &records);
         let is_catching_up = self.streams.iter().any(StateStream::is_catching_up);
         if self.is_reading && !is_catching_up && self.is_synced(shared.now()) {
             self.is_reading = false;
@@ -612,7 +622,7 @@ impl<H: TableLogic> Feeder<H> {
         }
         let now = shared.now();
         let mut more = is_full || is_catching_up;
-        if writes && self.retry_at.is_none_or(|at| at <= now) {
+        if has_writes && self.retry_at.is_none_or(|at| at <= now) {
             let flush = shared.flush();
             self.retry_at = (flush == Flush::Refused).then(|| now + RETRY);
             more |= flush == Flush::More;
@@ -659,7 +669,7 @@ impl<H: TableLogic> Feeder<H> {
 
     /// Starts a full read: the node started or stopped, a type was switched, or changes were missed.
     fn start_reading(&mut self, driver: &Arc<Driver>, shared: &Shared<H>, is_new: bool) {
-        let is_off = self.types.iter().any(|state_type| driver.switch_off(state_type).is_some());
+        let is_off = self.is_switched_off(driver);
         let run = driver.run_id();
         self.is_reading = !is_off && run.is_some();
         self.run = run.unwrap_or_default();
@@ -670,17 +680,26 @@ impl<H: TableLogic> Feeder<H> {
                 logic.end_reading(now, changes);
             });
             shared.note_synced(self.run);
-            return self.set_live(Live::alone(driver.node_id()), None, shared);
+            self.set_live(Live::alone(driver.node_id()), None, shared);
+            return;
         }
         if !self.is_reading {
-            return self.set_live(self.live.stopped(), None, shared);
+            self.set_live(self.live.stopped(), None, shared);
+            return;
         }
         let is_synced = driver.read(Core::is_synced).unwrap_or(false);
         self.unsynced = if is_synced { 0 } else { self.streams.len() };
-        self.streams.iter_mut().for_each(StateStream::read_again);
+        for stream in &mut self.streams {
+            stream.read_again();
+        }
         self.synced_by = shared.now() + self.absence;
         shared.with(|logic, now, _| logic.begin_reading(is_new, now));
         self.update_members(driver, shared);
+    }
+
+    /// Whether the settings keep one of the table's types from being shared.
+    fn is_switched_off(&self, driver: &Driver) -> bool {
+        self.types.iter().any(|state_type| driver.switch_off(state_type).is_some())
     }
 
     /// Whether the node is synced, or has waited long enough for a peer.
@@ -689,14 +708,18 @@ impl<H: TableLogic> Feeder<H> {
     }
 
     fn update_members(&mut self, driver: &Driver, shared: &Shared<H>) {
-        let is_off = self.types.iter().any(|state_type| driver.switch_off(state_type).is_some());
-        let Some(members) = driver.presences(has_tables).filter(|_| !is_off) else { return };
+        if self.is_switched_off(driver) {
+            return;
+        }
+        let Some(members) = driver.presences(has_tables) else { return };
         let ends = |since: Instant| (since + self.absence).saturating_duration_since(shared.begun);
         let members = members.into_iter().map(|(id, presence, since)| (id, presence, ends(since)));
         let now = shared.now();
-        let (live, until) = Live::of(driver.node_id(), members, now);
-        let is_joining = self.is_reading && !self.is_synced(now);
-        self.set_live(if is_joining { live.joining(&self.live) } else { live }, until, shared);
+        let (mut live, until) = Live::of(driver.node_id(), members, now);
+        if self.is_reading && !self.is_synced(now) {
+            live = live.joining(&self.live);
+        }
+        self.set_live(live, until, shared);
     }
 
     fn set_live(&mut self, live: Live, until: Option<Moment>, shared: &Shared<H>) {
@@ -708,10 +731,14 @@ impl<H: TableLogic> Feeder<H> {
     }
 }
 
+/// The result of one batch of writes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Flush {
+    /// No write is pending any more.
     Whole,
+    /// Further writes are pending.
     More,
+    /// The core has refused some writes, which are pending again.
     Refused,
 }
 

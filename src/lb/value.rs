@@ -42,19 +42,24 @@ pub(crate) fn check(state_type: &StateType, key: &str, value: &Value) -> Result<
     } else {
         return Ok(());
     };
-    read.map_err(|error| {
-        let fault = match error {
-            Error::Decode { source } => match source.downcast_ref() {
-                // The decoder's own message names a byte of the encoding.
-                Some(rmp_serde::decode::Error::TypeMismatch(_)) => {
-                    "invalid type: a field has a value of another kind".into()
-                }
-                _ => source.to_string(),
-            },
-            other => other.to_string(),
-        };
-        Error::Unreadable { state_type: state_type.to_string(), key: key.into(), fault, expected }
+    read.map_err(|error| Error::Unreadable {
+        state_type: state_type.to_string(),
+        key: key.into(),
+        fault: describe(&error),
+        expected,
     })
+}
+
+/// Says why a value cannot be read.
+fn describe(error: &Error) -> String {
+    let Error::Decode { source } = error else { return error.to_string() };
+    match source.downcast_ref() {
+        // The decoder's own message names a byte of the encoding.
+        Some(rmp_serde::decode::Error::TypeMismatch(_)) => {
+            "invalid type: a field has a value of another kind".into()
+        }
+        _ => source.to_string(),
+    }
 }
 
 fn reads<V: DeserializeOwned>(value: &Value) -> Result<(), Error> {
@@ -76,7 +81,9 @@ fn health(value: &Value) -> Result<(), Error> {
 }
 
 fn flow(key: &str, value: &Value) -> Result<(), Error> {
-    FlowKey::from_key(key).ok_or_else(|| Error::Decode { source: "its key is not a flow key".into() })?;
+    if FlowKey::from_key(key).is_none() {
+        return Err(Error::Decode { source: "its key is not a flow key".into() });
+    }
     Claim::from_value(value).map(drop)
 }
 
