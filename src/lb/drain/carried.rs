@@ -73,12 +73,14 @@ impl Locals {
     /// Registers a balancer and returns its name, numbered if the name was taken.
     pub(crate) fn add(&self, name: &str) -> String {
         let mut balancers = write(&self.balancers);
-        let numbered = (2_u64..).map(|number| format!("{name}-{number}"));
-        let mut names = std::iter::once(name.to_owned()).chain(numbered);
-        let name = names.find(|name| name != PROGRAM && !balancers.contains_key(name));
-        let name = name.expect("there are more numbers than balancers");
-        balancers.insert(name.clone(), BalancerView { is_silent: true, ..BalancerView::default() });
-        name
+        let mut unique = name.to_owned();
+        let mut number = 1_u64;
+        while unique == PROGRAM || balancers.contains_key(&unique) {
+            number += 1;
+            unique = format!("{name}-{number}");
+        }
+        balancers.insert(unique.clone(), BalancerView { is_silent: true, ..BalancerView::default() });
+        unique
     }
 
     /// Returns whether the update changed anything.
@@ -93,7 +95,12 @@ impl Locals {
     /// Replaces a balancer's report. Returns whether that changed anything.
     pub(in crate::lb) fn replace(&self, name: &str, view: BalancerView) -> bool {
         let mut balancers = write(&self.balancers);
-        balancers.get_mut(name).filter(|old| **old != view).map(|old| *old = view).is_some()
+        let Some(balancer) = balancers.get_mut(name) else { return false };
+        if *balancer == view {
+            return false;
+        }
+        *balancer = view;
+        true
     }
 
     pub(in crate::lb) fn amend(&self, name: &str, part: BalancerView) {

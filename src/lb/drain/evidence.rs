@@ -153,14 +153,12 @@ impl PoolServer {
 
     /// Whether a person's word means this server: its name, a scope, or its host with or without the port.
     pub(crate) fn is_meant_by(&self, word: &str) -> bool {
-        let is_at = |at: SocketAddr| {
-            word.trim_matches(['[', ']']).parse::<IpAddr>() == Ok(at.ip())
-                || self.host.as_ref().is_some_and(|host| word == format!("{host}:{}", at.port()))
-        };
-        word == self.name
-            || self.has_scope(word)
-            || self.host.as_deref() == Some(word)
-            || self.address.is_some_and(is_at)
+        if word == self.name || self.has_scope(word) || self.host.as_deref() == Some(word) {
+            return true;
+        }
+        let Some(address) = self.address else { return false };
+        word.trim_matches(['[', ']']).parse::<IpAddr>() == Ok(address.ip())
+            || self.host.as_ref().is_some_and(|host| word == format!("{host}:{}", address.port()))
     }
 }
 
@@ -275,9 +273,10 @@ impl BalancerView {
     #[must_use]
     pub fn answer(&self, target: &str) -> Option<DrainAnswer> {
         // A scope is reported only once the balancer has seen an order for it.
-        let is_scope =
-            || target.contains(['/', ':']) && self.servers.iter().any(|server| server.has_scope(target));
-        let carried = self.carried.get(target).copied().or_else(|| is_scope().then(Carried::default));
+        let mut carried = self.carried.get(target).copied();
+        if carried.is_none() && self.has_scope(target) {
+            carried = Some(Carried::default());
+        }
         if self.is_silent {
             // A balancer that has never answered may have any target.
             let may_have = carried.is_some() || self.carried.is_empty();
@@ -290,6 +289,11 @@ impl BalancerView {
                 DrainAnswer::Open { count: open, why: self.lingering.get(target).cloned() }
             }
         })
+    }
+
+    /// Whether `target` is a scope of one of the balancer's servers.
+    fn has_scope(&self, target: &str) -> bool {
+        target.contains(['/', ':']) && self.servers.iter().any(|server| server.has_scope(target))
     }
 
     /// The balancer's answer on one order for `target`.

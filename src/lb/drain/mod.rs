@@ -123,11 +123,23 @@ impl Drain {
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.repeats?))
     }
 
+    /// The time until the deadline, which for a repeated order counts from the first one.
+    fn time_left(&self) -> Option<Duration> {
+        let deadline = self.deadline?;
+        let Some(first) = self.first_given() else { return Some(deadline) };
+        let passed = clock::wall_now().duration_since(first).unwrap_or_default();
+        // A clock that runs ahead must not end a repeated order at once.
+        Some(deadline.saturating_sub(passed).max(deadline.min(REST_MIN)))
+    }
+
     pub(crate) fn check(&self) -> Result<(), Error> {
         check::text("the proxy's name", &self.proxy_name)?;
         check::text("who orders it", &self.who)?;
         check::text("the reason", &self.why)?;
-        self.deadline.map_or(Ok(()), |deadline| check::period("the deadline", deadline))
+        if let Some(deadline) = self.deadline {
+            check::period("the deadline", deadline)?;
+        }
+        Ok(())
     }
 }
 
@@ -303,12 +315,7 @@ impl Drains {
         check::key_within(target, TARGET_LEN_MAX)?;
         drain.check()?;
         let value = Value::encode(&drain)?;
-        let passed = drain.first_given().and_then(|first| clock::wall_now().duration_since(first).ok());
-        // A clock that runs ahead must not end a repeated order at once.
-        let rest = |deadline: Duration| {
-            deadline.saturating_sub(passed.unwrap_or_default()).max(deadline.min(REST_MIN))
-        };
-        let options = Options { ttl: drain.deadline.map(rest), urgent: true };
+        let options = Options { ttl: drain.time_left(), urgent: true };
         let driver = self.sharing_driver()?;
         let id = orders::name_of((clock::entropy(), clock::entropy()));
         let key = orders::key_of(target, &id);
@@ -352,13 +359,13 @@ impl Drains {
             driver.command(|protocol, now| protocol.check_grant(&StateType::DRAIN, now)).transpose()?;
         }
         for key in keys {
-            let _silence = self.0.table.pause_feeder();
+            let _paused = self.0.table.pause_feeder();
             let removed = driver.command(|protocol, now| {
-                protocol
-                    .check_grant(&StateType::DRAIN, now)
-                    .map(|()| protocol.remove(&StateType::DRAIN, key, now))
+                protocol.check_grant(&StateType::DRAIN, now)?;
+                Ok::<_, Error>(protocol.remove(&StateType::DRAIN, key, now))
             });
-            if removed.ok_or(Error::NotRunning)??.is_some() {
+            let removed = removed.ok_or(Error::NotRunning)??;
+            if removed.is_some() {
                 self.0.table.act(|logic, _, changes| logic.take_back(key, changes));
             }
         }
@@ -429,7 +436,11 @@ impl Drains {
 
     /// Notes a question about a drained target. A program that keeps asking has the target, and may have connections to it.
     pub(super) fn note_interest(&self, target: &str) {
-        self.0.asked.look(target, |asked| _ = asked.map(|asked| asked.store(true, SeqCst)));
+        self.0.asked.look(target, |asked| {
+            if let Some(asked) = asked {
+                asked.store(true, SeqCst);
+            }
+        });
     }
 
     /// Every target for which an order is in force.
@@ -495,13 +506,14 @@ impl Drains {
 
     fn too_late(&self, target: &str, limit: Duration) -> Error {
         let view = self.status(target);
-        let obstacle =
-            |node: &NodeId| view.nodes.get(node).and_then(|at| at.held.as_ref().or(at.unknown.as_ref()));
-        let name = |node: &NodeId| match obstacle(node) {
-            Some(held) => format!("{node} ({})", crate::util::shown::one_line(held)),
-            None => node.to_string(),
-        };
-        let names: Vec<_> = view.waiting_for.iter().map(name).collect();
+        let mut names = Vec::new();
+        for node in &view.waiting_for {
+            let obstacle = view.nodes.get(node).and_then(|at| at.held.as_ref().or(at.unknown.as_ref()));
+            match obstacle {
+                Some(obstacle) => names.push(format!("{node} ({})", crate::util::shown::one_line(obstacle))),
+                None => names.push(node.to_string()),
+            }
+        }
         let remedy = match view.state {
             DrainState::Active => "no order is in force; start one".into(),
             _ => format!("{} connections are open; waiting for {}", view.open, names.join(", ")),

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::carried::{LocalLoad, Locals};
 use super::{Drain, DrainAnswer, DrainState, DrainView, NodeProgress, Order};
-use crate::lb::live_nodes::{Live, Liveness, Moment, Sight};
-use crate::lb::registers::{Registers, TableWrite, Unreadable, decode, shared_key};
+use crate::lb::live_nodes::{Live, LiveNode, Liveness, Moment, Sight};
+use crate::lb::registers::{NodeReports, Registers, TableWrite, Unreadable, decode, shared_key};
 use crate::lb::table::{Changes, TableLogic};
 use crate::lb::views::Views;
 use crate::wire::limits;
@@ -74,6 +74,16 @@ enum Use {
     Has,
     /// Assumed not to have the target, and reported as such.
     HasNot,
+}
+
+impl Use {
+    /// The end of the current period, unless the use is decided.
+    const fn due(self) -> Option<Moment> {
+        match self {
+            Self::New(at) | Self::Watched(at) => Some(at),
+            Self::Has | Self::HasNot => None,
+        }
+    }
 }
 
 pub(crate) struct Drained {
@@ -175,7 +185,7 @@ impl Drained {
         names.map(key).collect()
     }
 
-    /// An order was removed here.
+    /// Applies the removal of an order through this node.
     pub(crate) fn take_back(&mut self, key: &str, changes: &mut Changes<DrainView>) {
         // Pending store changes for this key are older.
         self.removed.insert(key.into());
@@ -328,8 +338,11 @@ impl Drained {
     /// Notes that the program has a drained target, since it has reported on it.
     fn note_use(&mut self, target: &str, changes: &mut Changes<DrainView>) {
         let Some(used) = self.uses.get_mut(target) else { return };
-        if std::mem::replace(used, Use::Has) == Use::HasNot {
-            let (target, own) = (target.into(), self.reported(target));
+        let was_apart = *used == Use::HasNot;
+        *used = Use::Has;
+        if was_apart {
+            let own = self.reported(target);
+            let target: Arc<str> = target.into();
             self.report(&target, &Progress { apart: false, ..own });
             self.look(&target, changes);
         }
@@ -380,7 +393,8 @@ impl Drained {
             Ok(drain) => drain,
             Err(error) => {
                 self.unreadable.note(record, error, &mut changes.lines);
-                return self.remove_order(&record.key, changes);
+                self.remove_order(&record.key, changes);
+                return;
             }
         };
         let (target, name) = parts_of(&record.key);
@@ -392,9 +406,10 @@ impl Drained {
         };
         let target = shared_key(&self.orders, target);
         let orders = self.orders.entry(Arc::clone(&target)).or_default();
-        let known = orders.get(name).and_then(|known| known.ends);
+        let known_end = orders.get(name).and_then(|known| known.ends);
         // An order without a name is a plain record, whose deadline is only displayed.
-        let ends = known.or_else(|| Some(now + order.drain.deadline.filter(|_| !name.is_empty())?));
+        let deadline = if name.is_empty() { None } else { order.drain.deadline };
+        let ends = known_end.or(deadline.map(|deadline| now + deadline));
         orders.insert(name.into(), Stored { order, version: record.version, reading: self.reading, ends });
         if !self.uses.contains_key(&target) {
             let used = self.first_use(&target, now);
@@ -417,8 +432,9 @@ impl Drained {
         let (target, name) = parts_of(key);
         let Some(orders) = self.orders.get_mut(target) else { return };
         if orders.remove(name).is_some() {
-            self.follow(&target.into());
-            self.look(&target.into(), changes);
+            let target: Arc<str> = target.into();
+            self.follow(&target);
+            self.look(&target, changes);
         }
     }
 
@@ -444,13 +460,10 @@ impl Drained {
 
     /// Determines which draining targets the program does not have, and reports them as `apart`.
     fn note_uses(&mut self, now: Moment, changes: &mut Changes<DrainView>) {
-        let is_due =
-            |(_, used): &(&Arc<str>, &Use)| matches!(used, Use::New(at) | Use::Watched(at) if *at <= now);
-        let due: Vec<_> =
-            self.uses.iter().filter(is_due).map(|(target, used)| (Arc::clone(target), *used)).collect();
+        let due = self.uses.iter().filter(|(_, used)| used.due().is_some_and(|at| at <= now));
+        let due: Vec<_> = due.map(|(target, used)| (Arc::clone(target), *used)).collect();
         for (target, used) in due {
-            let was_asked =
-                self.asked.look(&target, |asked| asked.is_some_and(|asked| asked.swap(false, SeqCst)));
+            let was_asked = self.take_asked(&target);
             let used = match used {
                 Use::New(_) => Use::Watched(now + self.absence / 2),
                 _ if was_asked || self.reported(&target) != Progress::default() => Use::Has,
@@ -465,7 +478,13 @@ impl Drained {
         }
     }
 
-    /// Drops the orders that are over, and follows that up for their targets and for those that are `touched`.
+    /// Returns whether the program has asked for a target since the last call.
+    fn take_asked(&self, target: &str) -> bool {
+        let Some(asked) = self.asked.get(target) else { return false };
+        asked.swap(false, SeqCst)
+    }
+
+    /// Drops the orders that are over. Then updates the progress and the views of their targets, and of the `touched` ones.
     fn end_orders(
         &mut self,
         is_over: impl Fn(&Stored) -> bool,
@@ -485,6 +504,7 @@ impl Drained {
         }
     }
 
+    /// Recomputes a target's view.
     fn look(&mut self, target: &Arc<str>, changes: &mut Changes<DrainView>) {
         let new = self.orders.get(target).map(|orders| self.view_of(target, orders));
         changes.show(&self.views, target, new);
@@ -503,12 +523,11 @@ impl Drained {
         if self.live.sight == Sight::Joining {
             view.state = DrainState::Draining; // the members are not known yet
         }
-        let [reports, of_nodes] = [target, OF_NODE].map(|key| self.progress.get(key));
+        let reports = self.progress.get(target);
+        let of_nodes = self.progress.get(OF_NODE);
         for (node, peer) in &self.live.nodes {
-            let [progress, of_node] = [reports, of_nodes].map(|reports| {
-                reports?.get(node).filter(|register| register.is_of(peer)).map(|register| &register.value)
-            });
-            let progress = progress.cloned().unwrap_or_default();
+            let progress = current_report(reports, node, peer).cloned().unwrap_or_default();
+            let of_node = current_report(of_nodes, node, peer);
             let of_order = progress.order.as_ref().is_some_and(|order| orders.contains_key(order));
             let outlasts =
                 (of_order && progress.outlasts) || of_node.map_or(self.doubts_leavers, |own| own.outlasts);
@@ -518,11 +537,10 @@ impl Drained {
             let done = of_order && progress.done;
             let is_pending = !done && !progress.apart;
             if !peer.is_here() && !peer.is_recent {
-                view.unconfirmed.extend(is_pending.then(|| node.clone()));
+                if is_pending {
+                    view.unconfirmed.insert(node.clone());
+                }
                 continue;
-            }
-            if of_order {
-                view.open = view.open.saturating_add(progress.open);
             }
             if is_pending {
                 view.state = DrainState::Draining;
@@ -530,15 +548,21 @@ impl Drained {
             }
             let mut shown = NodeProgress {
                 zone: peer.zone.clone(),
-                open: of_order.then_some(progress.open),
+                open: None,
                 done,
                 serves: !progress.apart,
                 is_missing: !peer.is_here(),
-                held: progress.held.filter(|_| of_order),
-                unknown: progress.unknown.filter(|_| of_order),
+                held: None,
+                unknown: None,
                 old_worker: None,
                 caveat: None,
             };
+            if of_order {
+                view.open = view.open.saturating_add(progress.open);
+                shown.open = Some(progress.open);
+                shown.held = progress.held;
+                shown.unknown = progress.unknown;
+            }
             if done {
                 shown.old_worker = progress.old_worker;
                 shown.caveat = progress.caveat;
@@ -550,6 +574,16 @@ impl Drained {
         view.orders = stored.into_iter().map(|(_, stored)| stored.order.clone()).collect();
         view
     }
+}
+
+/// A node's report, unless it is from an earlier epoch.
+fn current_report<'a>(
+    reports: Option<&'a NodeReports<Progress>>,
+    node: &NodeId,
+    peer: &LiveNode,
+) -> Option<&'a Progress> {
+    let register = reports?.get(node)?;
+    register.is_of(peer).then_some(&register.value)
 }
 
 impl TableLogic for Drained {
@@ -614,10 +648,7 @@ impl TableLogic for Drained {
     }
 
     fn next_timeout(&self) -> Option<Moment> {
-        let watched = self.uses.values().filter_map(|used| match used {
-            Use::New(at) | Use::Watched(at) => Some(*at),
-            Use::Has | Use::HasNot => None,
-        });
+        let watched = self.uses.values().copied().filter_map(Use::due);
         let ends = self.orders.values().flat_map(BTreeMap::values).filter_map(|stored| stored.ends);
         watched.chain(ends).chain(self.counted_at).chain(self.swept_at).min()
     }

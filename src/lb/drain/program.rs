@@ -71,7 +71,10 @@ impl ProgramLoad {
 
     /// Notes that the program counts its requests. Returns whether that is news.
     pub(in crate::lb) fn begin_counting(&self) -> bool {
-        !self.is_counting.load(Relaxed) && !self.is_counting.swap(true, SeqCst)
+        if self.is_counting.load(Relaxed) {
+            return false; // without a write, since every request comes here
+        }
+        !self.is_counting.swap(true, SeqCst)
     }
 
     pub(in crate::lb) fn note_asked(&self) {
