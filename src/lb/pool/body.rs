@@ -105,11 +105,11 @@ impl<B: Body> Body for PoolBody<B> {
             Some(Ok(frame)) => frame.is_trailers() || inner.is_end_stream(),
             Some(Err(_)) | None => true,
         };
-        if has_ended
-            && let Some(picked) = this.picked.take()
-            && matches!(frame, Some(Err(_)))
-        {
+        if let (Some(Err(_)), Some(picked)) = (&frame, &*this.picked) {
             picked.erred();
+        }
+        if has_ended {
+            *this.picked = None; // the request no longer counts as open
         }
         Poll::Ready(frame)
     }

@@ -94,9 +94,11 @@ where
             refused: Vec::new(),
             stage: Stage::Over,
         };
-        let sent =
-            self.pool.pick().map_err(Into::into).and_then(|picked| exchange.prepare(picked, head, body));
-        let sending = match sent {
+        let prepared = match self.pool.pick() {
+            Ok(picked) => exchange.prepare(picked, head, body),
+            Err(no_backend) => Err(no_backend.into()),
+        };
+        let sending = match prepared {
             Ok(request) => Some(self.inner.call(request)),
             Err(error) => {
                 exchange.stage = Stage::Failed(error);

@@ -261,8 +261,9 @@ impl PoolRoster {
             PoolStanding::Down if !self.terms.may_be_emptied => &[Set::Down],
             PoolStanding::Down | PoolStanding::Drained | PoolStanding::Disabled => &[],
         };
-        let (Some(address), [_, ..]) = (facts.address, sets) else {
-            return Seat { facts, slot: None, places: Vec::new() };
+        let address = match facts.address {
+            Some(address) if !sets.is_empty() => address,
+            _ => return Seat { facts, slot: None, places: Vec::new() },
         };
         let count = self.terms.locals.program.counter(name);
         let reporter = Arc::clone(&self.terms.reporter);
@@ -324,7 +325,7 @@ impl Snapshot {
         {
             return Some(slot);
         }
-        // The floor has left some backends. They may lack an address, which the floor does not know.
+        // The backends that the floor has kept may all lack an address, which it does not know. Failing ones then stand in.
         if ready.total() == 0 { down.choose(accept) } else { ready.choose(accept) }
     }
 }

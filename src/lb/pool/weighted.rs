@@ -46,10 +46,10 @@ impl<'a> Drawn<'a> {
     ///
     /// A backend that fails at once has few open requests, and would otherwise draw more than its share.
     fn or_better(self, second: Option<Self>) -> &'a Arc<Slot> {
-        let has_less_load = |second: &Self| {
-            second.open().saturating_mul(self.weight) < self.open().saturating_mul(second.weight)
-        };
-        second.filter(|second| has_less_load(second) && !second.count.has_erred()).unwrap_or(self).slot
+        let Some(second) = second else { return self.slot };
+        let has_less_load =
+            second.open().saturating_mul(self.weight) < self.open().saturating_mul(second.weight);
+        if has_less_load && !second.count.has_erred() { second.slot } else { self.slot }
     }
 }
 
@@ -145,13 +145,14 @@ fn find(sums: &[u64], point: u64) -> (usize, u64) {
     (index, index.checked_sub(1).map_or(0, |before| sums[before]))
 }
 
-fn running_sums(weights: impl Iterator<Item = u64>) -> Vec<u64> {
+fn running_sums(weights: impl ExactSizeIterator<Item = u64>) -> Vec<u64> {
     let mut sum = 0;
-    let add = |weight| {
+    let mut sums = Vec::with_capacity(weights.len());
+    for weight in weights {
         sum += weight;
-        sum
-    };
-    weights.map(add).collect()
+        sums.push(sum);
+    }
+    sums
 }
 
 #[cfg(test)]
