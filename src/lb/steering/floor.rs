@@ -201,7 +201,9 @@ impl BackendCounts {
 }
 
 pub(super) fn count(total: &mut usize, applies: bool, step: isize) {
-    *total = total.saturating_add_signed(step * isize::from(applies));
+    if applies {
+        *total = total.saturating_add_signed(step);
+    }
 }
 
 /// The bound on checks and circuits in a pool.

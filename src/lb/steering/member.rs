@@ -52,11 +52,15 @@ impl Orders {
     /// Removes the drain, `disabled` and a weight of 0, for which `weight` stands in.
     pub(super) fn without_exclusions(mut self, weight: Option<u32>) -> Self {
         self.is_drained = false;
-        if let Some(entry) = self.entry.as_mut().filter(|it| it.off().is_some() || it.below_floor) {
+        if let Some(entry) = &mut self.entry
+            && (entry.off().is_some() || entry.below_floor)
+        {
             let entry = Arc::make_mut(entry);
             entry.disabled = None;
             entry.below_floor = false;
-            entry.weight = if entry.weight == Some(0) { weight } else { entry.weight };
+            if entry.weight == Some(0) {
+                entry.weight = weight;
+            }
         }
         self
     }
@@ -101,7 +105,9 @@ impl PoolBackend {
     /// The fleet's orders, with the previous address in place of one outside the networks.
     pub(super) fn wanted(&self, networks: &[IpNetwork]) -> Orders {
         let mut entry = self.listed.clone();
-        if let Some(entry) = entry.as_mut().filter(|_| self.listed_outside(networks).is_some()) {
+        if let Some(entry) = &mut entry
+            && self.listed_outside(networks).is_some()
+        {
             Arc::make_mut(entry).address = self.obeyed.entry.as_ref().and_then(|entry| entry.address.clone());
         }
         Orders { entry, is_drained: self.drain.is_some() }
@@ -131,6 +137,11 @@ impl PoolBackend {
         }
     }
 
+    /// Whether a balancer has the backend already, from its own configuration or from the shared list.
+    pub(super) fn is_known_to_balancers(&self) -> bool {
+        !self.configured.is_empty() || self.obeyed.entry.as_ref().is_some_and(|entry| entry.address.is_some())
+    }
+
     pub(super) fn is_ordered_in(&self, pool: &str) -> bool {
         self.configured.iter().any(|((of, _), state)| of == pool && *state == PoolMember::Ordered)
     }
@@ -151,7 +162,9 @@ impl PoolBackend {
         let mut pools: BTreeSet<_> = self.configured.keys().map(|(pool, _)| pool.as_str()).collect();
         // An entry that only names a pool gives no balancer a backend.
         let has_address = orders.entry.as_ref().is_some_and(|entry| entry.address.is_some());
-        pools.extend(orders.pools().filter(|_| has_address));
+        if has_address {
+            pools.extend(orders.pools());
+        }
         pools
     }
 
@@ -162,9 +175,12 @@ impl PoolBackend {
         if !listed.is_empty() {
             return listed;
         }
-        let configured = self.configured.keys().next().map(|(pool, _)| pool.as_str());
+        if let Some((pool, _)) = self.configured.keys().next() {
+            return vec![pool.as_str()];
+        }
+        let has_address = self.obeyed.entry.as_ref().is_some_and(|entry| entry.address.is_some());
         let has_results = self.health != Results::default() || self.circuit != Results::default();
-        Vec::from_iter(configured.or(self.obeyed.pools().next()).or(has_results.then_some("")))
+        if has_address || has_results { vec![""] } else { Vec::new() }
     }
 
     /// Whether only balancers with checks of their own have the backend. No floor overrules those.

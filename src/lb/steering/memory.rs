@@ -40,8 +40,12 @@ impl Steering {
 
     /// The state to save; `None` if this node simply follows the fleet.
     pub(crate) fn memory(&self) -> Option<Memory> {
+        let has_decided = self.has_synced || self.is_restored || self.is_frozen();
+        if !self.may_deviate() || !has_decided {
+            return None;
+        }
         let obeyed = self.members.iter().filter(|(_, member)| member.obeyed != Orders::default());
-        (self.may_deviate() && (self.has_synced || self.is_restored || self.is_frozen())).then(|| Memory {
+        Some(Memory {
             format: FORMAT,
             frozen: self.frozen,
             obeyed: obeyed.map(|(name, member)| (name.to_string(), member.obeyed.clone())).collect(),

@@ -36,7 +36,7 @@ pub use self::{
 };
 use super::live_nodes::{Live, Moment};
 use super::table::{Changes, TableLogic};
-use super::{Backend, HealthStatus, IpNetwork, registers::TableWrite, views::Views};
+use super::{HealthStatus, IpNetwork, registers::TableWrite, views::Views};
 use crate::{StateChange, StateType};
 
 /// The type of the records that let a removal cross the floor. A tombstone has no room for that flag.
@@ -115,15 +115,19 @@ impl Steering {
 
     pub(crate) fn learn(&mut self, name: &Arc<str>, fact: Fact, now: Moment, changes: &mut Changes<Steered>) {
         let awaits_check = self.first_check_of(name, &fact, now);
-        self.awaited.extend(awaits_check.map(|until| (until, Arc::clone(name))));
         let member = self.members.entry(Arc::clone(name)).or_default();
-        member.awaits_check = awaits_check.or(member.awaits_check);
+        if let Some(until) = awaits_check {
+            self.awaited.insert((until, Arc::clone(name)));
+            member.awaits_check = Some(until);
+        }
         match fact {
             Fact::Listed(entry, at) => {
-                let changes_pool =
-                    |new: &Backend| member.listed.as_ref().is_some_and(|old| old.pools().ne(new.pools()));
-                member.is_waived &= entry.as_deref().is_none_or(changes_pool);
-                member.awaits_check = member.awaits_check.filter(|_| entry.is_some());
+                if let Some(new) = &entry {
+                    // A waiver is for a removal, or for a move to other pools.
+                    member.is_waived &= member.listed.as_ref().is_some_and(|old| old.pools().ne(new.pools()));
+                } else {
+                    member.awaits_check = None;
+                }
                 member.listed = entry;
                 member.listed_at = Some(at);
                 member.resolved_outside = None;
@@ -141,14 +145,9 @@ impl Steering {
     /// The end of the wait for a first check, if the fact lists a new backend in a pool that somebody checks.
     fn first_check_of(&self, name: &str, fact: &Fact, now: Moment) -> Option<Moment> {
         let Fact::Listed(Some(entry), _) = fact else { return None };
-        let is_in_use = |member: &PoolBackend| {
-            !member.configured.is_empty()
-                || member.obeyed.entry.as_ref().is_some_and(|old| old.address.is_some())
-        };
-        let is_new = self.has_synced
-            && entry.address.is_some()
-            && !self.members.get(name).is_some_and(|it| is_in_use(it));
         let wait = self.rules.first_check?;
+        let is_known = self.members.get(name).is_some_and(|member| member.is_known_to_balancers());
+        let is_new = self.has_synced && entry.address.is_some() && !is_known;
         (is_new && pools_of(entry).any(|pool| self.is_checked(pool))).then(|| now + wait)
     }
 
@@ -233,9 +232,10 @@ impl Steering {
 
     /// Takes the decisions that had to wait for the cluster's whole state.
     pub(crate) fn on_synced(&mut self, now: Moment, changes: &mut Changes<Steered>) {
-        if std::mem::replace(&mut self.has_synced, true) {
+        if self.has_synced {
             return;
         }
+        self.has_synced = true;
         // A node without a past takes all entries into their pools first, so that the floor applies to their orders.
         if self.follows_orders() && self.may_deviate() && !self.is_restored {
             for member in self.members.values_mut() {
@@ -314,7 +314,9 @@ impl Steering {
         }
         let held_by = self.holding_pool(member, &wanted).map(Box::from);
         let obeyed = if held_by.is_some() { member.harmless_part(wanted) } else { wanted };
-        self.revision += u64::from(obeyed != member.obeyed);
+        if obeyed != member.obeyed {
+            self.revision += 1;
+        }
         if let Some(member) = self.members.get_mut(name) {
             member.held_by = held_by;
             member.obeyed = obeyed;
@@ -328,24 +330,28 @@ impl Steering {
             return None;
         }
         let pools = member.taken_from(wanted);
-        let is_full = |seat: &&PoolEntry| {
-            let counts = &self.pools[&seat.pool];
-            let floor = self.rules.floors.for_orders(&seat.pool);
-            if !seat.is_wanted {
-                // Even without a floor, the last backend stays while its replacement awaits a check.
-                return seat.state == SeatState::Working
-                    && counts.all.working == 0
-                    && (floor.is_on() || counts.new > 0);
-            }
-            let mut taken = BackendCounts::default();
-            taken.count(seat.state, 1);
-            let margin = counts.all.margin("", floor, taken);
-            // One failed check of the last backend must not turn a held order into an outage.
-            margin.crosses_floor || (margin.is_last && member.held_by.as_deref() == Some(&seat.pool))
-        };
-        member.seats.iter().filter(|seat| pools.contains(&*seat.pool)).find(is_full).map(|seat| &*seat.pool)
+        let mut seats = member.seats.iter().filter(|seat| pools.contains(&*seat.pool));
+        seats.find(|seat| self.is_at_floor(member, seat)).map(|seat| &*seat.pool)
     }
 
+    /// Whether the pool of `seat` cannot spare the backend.
+    fn is_at_floor(&self, member: &PoolBackend, seat: &PoolEntry) -> bool {
+        let counts = &self.pools[&seat.pool];
+        let floor = self.rules.floors.for_orders(&seat.pool);
+        if !seat.is_wanted {
+            // Even without a floor, the last backend stays while its replacement awaits a check.
+            return seat.state == SeatState::Working
+                && counts.all.working == 0
+                && (floor.is_on() || counts.new > 0);
+        }
+        let mut taken = BackendCounts::default();
+        taken.count(seat.state, 1);
+        let margin = counts.all.margin("", floor, taken);
+        // One failed check of the last backend must not turn a held order into an outage.
+        margin.crosses_floor || (margin.is_last && member.held_by.as_deref() == Some(&seat.pool))
+    }
+
+    /// Updates a backend's part in the counts of its pools.
     fn recount(&mut self, name: &Arc<str>) {
         let Some(member) = self.members.get_mut(name) else { return };
         let seats = member.current_seats(&self.rules.networks);
@@ -372,7 +378,9 @@ impl Steering {
     fn settle_trust(&mut self, name: &str, now: Moment, changes: &mut Changes<Steered>) {
         let floor = self.health_floor(name);
         let is_frozen = self.is_frozen();
-        if self.pools.get_mut(name).is_some_and(|pool| pool.settle_trust(floor, is_frozen, now)) {
+        let Some(pool) = self.pools.get_mut(name) else { return };
+        let has_changed = pool.settle_trust(floor, is_frozen, now);
+        if has_changed {
             for member in &self.pools[name].members {
                 self.show(member, changes);
             }
@@ -393,10 +401,11 @@ impl Steering {
             if self.pools.get(&name).is_some_and(|pool| pool.members.is_empty()) {
                 self.pools.remove(&name);
             }
-            match self.pools.get(&name).and_then(|pool| pool.checks_until) {
-                Some(_) => self.timed.insert(name),
-                None => self.timed.remove(&name),
-            };
+            if self.pools.get(&name).is_some_and(|pool| pool.checks_until.is_some()) {
+                self.timed.insert(name);
+            } else {
+                self.timed.remove(&name);
+            }
         }
     }
 

@@ -10,7 +10,7 @@ use super::member::{Orders, PoolBackend};
 use super::{
     Steering,
     floor::{BackendCounts, SeatState, Trusted},
-    pool::{PoolCounts, PoolEntry},
+    pool::PoolCounts,
 };
 use crate::lb::Backend;
 
@@ -135,7 +135,7 @@ impl Steering {
             is_disabled: member.obeyed.is_off() || (is_undecided && wanted.is_off()),
             is_down: trusted.excludes(member.health.evidence(awaits_check)),
             is_broken: trusted.excludes(member.circuit.evidence(false)),
-            down_in: failed.into_iter().filter(|_| !kept.is_empty()).map(Into::into).collect(),
+            down_in: if kept.is_empty() { Vec::new() } else { failed.into_iter().map(Into::into).collect() },
             awaits_check,
             is_checked_here: awaits_check
                 || pools.iter().filter_map(|pool| self.pools.get(*pool)).any(PoolCounts::is_checked_here),
@@ -156,8 +156,10 @@ impl Steering {
     }
 
     fn trusted_in(&self, member: &PoolBackend, pool: &str) -> Trusted {
-        let pool = self.pools.get(pool).filter(|_| !member.is_judged_by_balancers());
-        pool.map_or(Trusted::Fleet, |pool| pool.trusted)
+        match self.pools.get(pool) {
+            Some(pool) if !member.is_judged_by_balancers() => pool.trusted,
+            _ => Trusted::Fleet,
+        }
     }
 
     /// Whether the results that count in a pool exclude the backend.
@@ -192,39 +194,44 @@ impl Steering {
                 let entry = if is_removal { None } else { member.obeyed.entry.clone() };
                 let after = Orders { entry, is_drained: !is_removal };
                 let pools = member.taken_from(&after);
-                let is_left = |seat: &&PoolEntry| {
-                    seat.is_wanted
-                        && pools.contains(&*seat.pool)
-                        && only.as_ref().is_none_or(|only| *only == seat.pool)
-                };
-                seats
-                    .extend(member.seats.iter().filter(is_left).map(|seat| ((&seat.pool, name), seat.state)));
+                for seat in &member.seats {
+                    let is_meant = only.as_ref().is_none_or(|only| *only == seat.pool);
+                    if is_meant && seat.is_wanted && pools.contains(&*seat.pool) {
+                        seats.insert((&seat.pool, name), seat.state);
+                    }
+                }
             }
         }
         let mut lost = BTreeMap::<&String, BackendCounts>::new();
         for ((pool, _), state) in seats {
             lost.entry(pool).or_default().count(state, 1);
         }
-        let margin = |(pool, lost): (&String, _)| {
-            self.pools[pool].all.margin(pool, self.rules.floors.for_orders(pool), lost)
-        };
-        lost.into_iter().map(margin).collect()
+        let mut margins = Vec::new();
+        for (pool, counts) in lost {
+            margins.push(self.pools[pool].all.margin(pool, self.rules.floors.for_orders(pool), counts));
+        }
+        margins
     }
 
     /// The backends that get requests in a pool. One that the floor keeps does so without working.
     pub(crate) fn in_use<'a>(&'a self, pool: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
-        self.members_of(pool).filter(move |name| {
-            let member = &self.members[*name];
-            let mut judging = member.health_pools();
-            if judging.contains(&pool) || judging.is_empty() {
-                judging = vec![pool];
-            }
-            member.seats.iter().any(|seat| seat.pool == pool && seat.state != SeatState::Ordered)
-                && member.unused.iter().all(|(of, _)| of != pool)
-                && member
-                    .passes_in(pool)
-                    .unwrap_or_else(|| judging.iter().any(|pool| !self.fails_in(member, pool)))
-        })
+        self.members_of(pool).filter(move |name| self.is_in_use(&self.members[*name], pool))
+    }
+
+    fn is_in_use(&self, member: &PoolBackend, pool: &str) -> bool {
+        let is_allowed =
+            member.seats.iter().any(|seat| seat.pool == pool && seat.state != SeatState::Ordered);
+        if !is_allowed || member.unused.iter().any(|(of, _)| of == pool) {
+            return false;
+        }
+        if let Some(passes) = member.passes_in(pool) {
+            return passes;
+        }
+        let judging = member.health_pools();
+        if judging.is_empty() || judging.contains(&pool) {
+            return !self.fails_in(member, pool);
+        }
+        judging.iter().any(|other| !self.fails_in(member, other))
     }
 
     /// The number of backends in each pool that has any.

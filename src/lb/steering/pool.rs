@@ -49,7 +49,9 @@ pub(in crate::lb) struct PoolCounts {
 impl PoolCounts {
     pub(super) fn seat(&mut self, name: &Arc<str>, seat: &PoolEntry) {
         self.members.insert(Arc::clone(name));
-        self.waiting.extend(seat.waits_since.map(|since| (since, Arc::clone(name))));
+        if let Some(since) = seat.waits_since {
+            self.waiting.insert((since, Arc::clone(name)));
+        }
         self.count(seat, 1);
     }
 
@@ -77,13 +79,14 @@ impl PoolCounts {
 
     /// Decides whose results count. Returns whether that, or this node's duty to check the pool, has changed.
     pub(super) fn settle_trust(&mut self, floor: HealthFloor, is_frozen: bool, now: Moment) -> bool {
-        let before = (self.trusted, self.is_checked_here());
+        let trusted_before = self.trusted;
+        let was_checked_here = self.is_checked_here();
         self.trusted = self.tally.trusted(floor, self.new, is_frozen);
-        if self.trusted == Trusted::Fleet && before.0 != Trusted::Fleet {
+        if self.trusted == Trusted::Fleet && trusted_before != Trusted::Fleet {
             self.checks_until = Some(now + KEEPS_CHECKING);
         }
         self.checks_until.take_if(|until| *until <= now);
-        before != (self.trusted, self.is_checked_here())
+        self.trusted != trusted_before || self.is_checked_here() != was_checked_here
     }
 
     pub(super) fn is_checked_here(&self) -> bool {
