@@ -49,7 +49,8 @@ impl Balancer {
 
     /// Replaces all that was reported of the balancer, except its [pools](Self::report_pools), in one step.
     pub fn report_all(&self, view: BalancerView) {
-        if self.fleet.drains.locals().replace(&self.name, view) {
+        let is_news = self.fleet.drains.locals().replace(&self.name, view);
+        if is_news {
             self.fleet.note_unused();
             self.fleet.drains.note_locals(None);
         }
@@ -64,14 +65,16 @@ impl Balancer {
 
     /// Reports that the balancer does not answer. Drains of its backends wait until it does.
     pub fn report_unreachable(&self) {
-        if self.fleet.drains.locals().update(&self.name, |balancer| balancer.is_silent = true) {
+        let is_news = self.fleet.drains.locals().update(&self.name, |balancer| balancer.is_silent = true);
+        if is_news {
             self.fleet.drains.note_locals(None);
         }
     }
 
     /// Reports that nothing can be said of the balancer's backends, and why. Their drains wait for the next report.
     pub fn report_silence(&self, fault: BalancerStatus) {
-        if self.fleet.drains.locals().silence(&self.name, fault) {
+        let is_news = self.fleet.drains.locals().silence(&self.name, fault);
+        if is_news {
             self.fleet.drains.note_locals(None);
         }
     }

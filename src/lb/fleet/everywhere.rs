@@ -141,8 +141,8 @@ impl Fleet {
         question: &impl Serialize,
         nodes: Vec<(NodeId, Duration)>,
     ) -> BTreeMap<NodeId, Result<A, Error>> {
-        let longest = nodes.iter().map(|(_, limit)| *limit).max();
-        let Some((driver, longest)) = self.0.steering.driver().zip(longest) else { return BTreeMap::new() };
+        let Some(longest) = nodes.iter().map(|(_, limit)| *limit).max() else { return BTreeMap::new() };
+        let Some(driver) = self.0.steering.driver() else { return BTreeMap::new() };
         let question = Bytes::from(rmp_serde::to_vec_named(question).expect("names can be encoded"));
         let asked = Arc::clone(&driver);
         let asking = async move {
@@ -151,9 +151,9 @@ impl Fleet {
                 let driver = Arc::clone(&asked);
                 let question = question.clone();
                 asking.spawn(async move {
-                    // Every order would otherwise wait the whole limit for an answer that cannot come.
-                    let answer = match driver.read(|protocol| protocol.node(&node)?.reached_through).flatten()
-                    {
+                    let helper = driver.read(|protocol| protocol.node(&node)?.reached_through).flatten();
+                    let answer = match helper {
+                        // Every order would otherwise wait the whole limit for an answer that cannot come.
                         Some(helper) => Err(out_of_reach(&node, channel, &helper)),
                         None => driver.request(&node, channel, question, limit).await,
                     };

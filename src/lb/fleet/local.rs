@@ -85,8 +85,12 @@ impl Fleet {
             let listed = steering.pools.iter().filter(|(_, pool)| pool.unlisted == BackendCounts::default());
             lacking.extend(listed.map(|(name, _)| name.clone()).filter(|name| !name.is_empty()));
         });
-        let mut all = self.0.drains.locals().each(|view| view.pools.clone()).into_values();
-        all.try_fold(lacking, |lacking, pools| Some(&lacking - &pools?)).unwrap_or_default()
+        for pools in self.0.drains.locals().each(|view| view.pools.clone()).into_values() {
+            // A balancer whose pools are unknown may have any.
+            let Some(pools) = pools else { return BTreeSet::new() };
+            lacking.retain(|pool| !pools.contains(pool));
+        }
+        lacking
     }
 
     /// The last report of each balancer of this node, by name. The program's own requests are listed under `program`.
@@ -97,7 +101,9 @@ impl Fleet {
             self.add_unused_of_program(program);
         }
         for view in all.values_mut() {
-            view.fault = view.fault.take().or_else(|| self.own_status());
+            if view.fault.is_none() {
+                view.fault = self.own_status();
+            }
         }
         all
     }
@@ -106,17 +112,21 @@ impl Fleet {
     #[cfg_attr(not(feature = "control"), expect(dead_code, reason = "only the control socket asks"))]
     pub(super) fn balancer_statuses(&self) -> BTreeMap<String, (BalancerStatus, Option<BTreeSet<String>>)> {
         let own = self.own_status();
-        let status = |view: &BalancerView| {
-            own.clone().filter(|_| view.fault.is_none()).unwrap_or_else(|| view.status())
+        let status = |view: &BalancerView| match &own {
+            Some(own) if view.fault.is_none() => own.clone(),
+            _ => view.status(),
         };
         self.0.drains.locals().each(|view| (status(view), view.pools.clone()))
     }
 
     fn own_status(&self) -> Option<BalancerStatus> {
-        let frozen =
-            || BalancerStatus::new(BalancerCondition::Frozen, "its node is frozen, and ignores the fleet");
-        let observing = || BalancerStatus::new(BalancerCondition::Observing, "its node only observes");
-        self.is_frozen().then(frozen).or_else(|| self.is_observing().then(observing))
+        if self.is_frozen() {
+            Some(BalancerStatus::new(BalancerCondition::Frozen, "its node is frozen, and ignores the fleet"))
+        } else if self.is_observing() {
+            Some(BalancerStatus::new(BalancerCondition::Observing, "its node only observes"))
+        } else {
+            None
+        }
     }
 
     /// The number of backends in each pool, and how many of them take requests at this node.
@@ -170,7 +180,7 @@ impl Fleet {
             resolved.iter().copied().filter(|at| network::allows(networks, at.ip())).collect();
         if !networks.is_empty() {
             let name = Arc::from(name.as_ref());
-            let outside = resolved.first().copied().filter(|_| allowed.is_empty());
+            let outside = if allowed.is_empty() { resolved.first().copied() } else { None };
             self.0
                 .steering
                 .act(|steering, now, changes| steering.learn(&name, Fact::Resolved(outside), now, changes));
@@ -237,6 +247,9 @@ impl Inner {
             self.steering.act(|steering, now, changes| steering.set_frozen(is_frozen, now, changes));
         self.note_may_hold();
         self.drains.note_locals(None);
-        self.memory.as_ref().map_or(Ok(()), |file| file.save()).map(|()| is_change)
+        if let Some(file) = &self.memory {
+            file.save()?;
+        }
+        Ok(is_change)
     }
 }

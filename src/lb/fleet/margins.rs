@@ -43,10 +43,12 @@ impl PoolChange {
             if is_replaced && old.entry.address != new.entry.address {
                 kept.clear();
             }
-            change
-                .removed
-                .extend(old.served().difference(&kept).map(|pool| (name.clone(), Some((*pool).into()))));
-            change.added.extend(new.served().difference(&kept).map(|pool| (name.clone(), (*pool).into())));
+            for pool in old.served().difference(&kept) {
+                change.removed.push((name.clone(), Some((*pool).into())));
+            }
+            for pool in new.served().difference(&kept) {
+                change.added.push((name.clone(), (*pool).into()));
+            }
         }
         change
     }
@@ -99,20 +101,21 @@ impl Fleet {
         let earlier = records.waits(|peer| is_asked(peer) && peer.current().is_none());
         let question = (&change.taken, &change.removed);
         let losses: Vec<_> = change.losses().collect();
-        let answers =
+        let (of_current, of_earlier) =
             tokio::join!(self.ask_each(FLOOR, &question, current), self.ask_each(MARGINS, &losses, earlier));
-        let (answers, mut silent) = answered(answers.0.into_iter().chain(answers.1));
+        let (answers, mut silent) = answered(of_current.into_iter().chain(of_earlier));
         silent.retain(|node| !by_node.contains_key(node));
         by_node.extend(answers);
 
         let mut all: Vec<PoolMargin> = by_node.into_values().flatten().collect();
-        let mut own = self.margins_at_balancers(&change.taken, &change.removed);
         if self.has_no_balancer() {
-            // The floor of its settings stands in only for a pool that no balancer has.
-            own = self.margins_of(&change.taken, &change.removed);
+            // The floor of this node's settings stands in only for a pool that no balancer has.
+            let mut own = self.margins_of(&change.taken, &change.removed);
             own.retain(|own| all.iter().all(|margin| margin.pool != own.pool));
+            all.extend(own);
+        } else {
+            all.extend(self.margins_at_balancers(&change.taken, &change.removed));
         }
-        all.append(&mut own);
         (all.into_iter().map(|margin| with_gains(margin, &gained)).collect(), silent)
     }
 
@@ -158,7 +161,8 @@ impl Fleet {
             losses.iter().map(|(pool, _)| (pool.clone(), BTreeMap::new())).collect();
         let drains = self.0.drains.all();
         self.0.backends.select(|name, listing| {
-            for pool in pools_of(&listing.entry).filter(|_| listing.entry.address.is_some()) {
+            listing.entry.address.as_ref()?; // without an address, no balancer has the backend
+            for pool in pools_of(&listing.entry) {
                 let Some(members) = listed.get_mut(pool) else { continue };
                 let state = if listing.is_off() || drains.contains_key(name) {
                     SeatState::Ordered
@@ -207,7 +211,9 @@ impl BalancerRecord {
                 let is_idle = *state == SeatState::Working && idle.is_some_and(|idle| idle.contains(name));
                 let state = if is_idle { SeatState::Idle } else { *state };
                 all.count(state, 1);
-                taken.count(state, isize::from(*is_taken));
+                if *is_taken {
+                    taken.count(state, 1);
+                }
             }
             if taken != BackendCounts::default() {
                 margins.push(all.margin(pool, self.floor_of(pool), taken));

@@ -12,8 +12,18 @@ use crate::{Cluster, Error, Subscription, types::error::OneLine};
 pub(super) struct MemoryFile {
     path: PathBuf,
     steering: TableHandle<Steering>,
-    /// The revision that was saved last, and whether that failed. Locked while writing.
-    saved: Mutex<(Option<u64>, bool)>,
+    /// Locked while writing.
+    last_save: Mutex<LastSave>,
+}
+
+/// The result of the last attempt to write the file.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum LastSave {
+    #[default]
+    Never,
+    /// The file has this revision of the memory.
+    Revision(u64),
+    Failed,
 }
 
 /// Attaches the steering, which resumes from the file if there is one.
@@ -33,7 +43,7 @@ pub(super) fn attach(
         }
     }
     let table = AttachedTable::attach(cluster, steering)?;
-    let file = MemoryFile { path, steering: table.handle(), saved: Mutex::default() };
+    let file = MemoryFile { path, steering: table.handle(), last_save: Mutex::default() };
     Ok((table, Some(Arc::new(file))))
 }
 
@@ -43,8 +53,10 @@ impl MemoryFile {
         let file = Arc::downgrade(self);
         steering.subscribe(move |_| {
             let Some(file) = file.upgrade() else { return };
-            let had_failed = lock(&file.saved).1;
-            if let Some(error) = file.save().err().filter(|_| !had_failed) {
+            let had_failed = *lock(&file.last_save) == LastSave::Failed;
+            if let Err(error) = file.save()
+                && !had_failed
+            {
                 tracing::warn!(error = %OneLine(&error), "the obeyed and held orders cannot be saved");
             }
         })
@@ -52,24 +64,32 @@ impl MemoryFile {
 
     /// Writes the memory if it has changed, or removes the file if there is nothing to remember.
     pub(super) fn save(&self) -> Result<(), Error> {
-        let mut saved = lock(&self.saved);
-        let news = |steering: &Steering| {
-            (*saved != (Some(steering.revision()), false)).then(|| (steering.revision(), steering.memory()))
-        };
-        let Some((revision, memory)) = self.steering.look(news) else { return Ok(()) };
+        let mut last_save = lock(&self.last_save);
+        let news = self.steering.look(|steering| {
+            let revision = steering.revision();
+            if *last_save == LastSave::Revision(revision) {
+                None
+            } else {
+                Some((revision, steering.memory()))
+            }
+        });
+        let Some((revision, memory)) = news else { return Ok(()) };
         let written = match memory {
             Some(memory) => self.write(&memory.encode()),
             None if self.path.exists() => fs::remove_file(&self.path),
             None => Ok(()),
         };
-        *saved = (Some(revision), written.is_err());
+        *last_save = if written.is_ok() { LastSave::Revision(revision) } else { LastSave::Failed };
         written.map_err(|error| {
             Error::file("write", &self.path, error, "check the directory's rights and free space")
         })
     }
 
     fn write(&self, bytes: &[u8]) -> io::Result<()> {
-        self.path.parent().map_or(Ok(()), files::create_dir)?;
-        files::sync_name(&files::replace(&self.path, bytes)?)
+        if let Some(dir) = self.path.parent() {
+            files::create_dir(dir)?;
+        }
+        let replaced = files::replace(&self.path, bytes)?;
+        files::sync_name(&replaced)
     }
 }

@@ -204,7 +204,9 @@ impl Drop for Inner {
     fn drop(&mut self) {
         self.shown.close();
         let subscriptions = std::mem::take(&mut *lock(&self.subscriptions));
-        subscriptions.into_iter().for_each(Subscription::unsubscribe);
+        for subscription in subscriptions {
+            subscription.unsubscribe();
+        }
     }
 }
 
@@ -229,7 +231,9 @@ impl Fleet {
     /// [`Error::InvalidReport`] if a rule is out of range; [`Error::File`] if the memory file cannot be read; any error of [`attach`](Self::attach).
     pub fn attach_with(cluster: &Cluster, rules: FleetRules) -> Result<Self, Error> {
         check::period("the time for which a circuit opens", rules.open_for)?;
-        rules.first_check.map_or(Ok(()), |wait| check::period("the wait for a first check", wait))?;
+        if let Some(wait) = rules.first_check {
+            check::period("the wait for a first check", wait)?;
+        }
         let local = SteeringRules {
             floors: rules.min_ready,
             networks: rules.backend_networks,
@@ -246,9 +250,13 @@ impl Fleet {
             memory_file::attach(cluster, Steering::new(local.clone()), rules.memory_file)?;
         let threads = cluster.driver().threads();
         let shown = FleetViews::follow(&health, &circuits, &drains, &backends, &steering, &local, threads);
+        let mut subscriptions = Vec::new();
+        if let Some(file) = &memory {
+            subscriptions.push(file.follow(&steering));
+        }
         let inner = Arc::new(Inner {
             threads: Arc::clone(threads),
-            subscriptions: Mutex::new(memory.iter().map(|file| file.follow(&steering)).collect()),
+            subscriptions: Mutex::new(subscriptions),
             health,
             circuits,
             drains,

@@ -62,7 +62,8 @@ impl Names {
             return (None, false);
         };
         let found = self.lookup(text);
-        (self.choose(view, text, found.as_deref().unwrap_or_default()).first().copied(), found.is_none())
+        let allowed = self.choose(view, text, found.as_deref().unwrap_or_default());
+        (allowed.first().copied(), found.is_none())
     }
 
     /// Returns the allowed addresses of a listed backend, beginning with the one in use. Waits for the first lookup.
@@ -132,7 +133,8 @@ impl Names {
 
     async fn look_up(self, text: String) {
         let found: BTreeSet<_> = tokio::net::lookup_host(&text).await.into_iter().flatten().collect();
-        let (found, lookups) = (Vec::from_iter(found), &mut lock(&self.known).lookups);
+        let found = Vec::from_iter(found);
+        let lookups = &mut lock(&self.known).lookups;
         let Some(lookup) = lookups.get_mut(&text) else { return };
         if !lookup.has_ended || (!found.is_empty() && found != lookup.found) {
             lookup.found = found;

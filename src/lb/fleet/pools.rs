@@ -109,7 +109,12 @@ impl Inner {
 async fn resolve(fleet: Weak<Inner>, names: Names) {
     let Some(new_host) = fleet.upgrade().map(|fleet| fleet.shown.rosters.new_host()) else { return };
     let mut lookups = names.changes();
-    while let Some(has_hosts) = fleet.upgrade().map(|fleet| review(&Fleet(fleet), &names)) {
+    loop {
+        // The task must not keep the fleet alive while it waits.
+        let has_hosts = match fleet.upgrade() {
+            Some(fleet) => review(&Fleet(fleet), &names),
+            None => return,
+        };
         if !has_hosts {
             new_host.notified().await;
             continue;

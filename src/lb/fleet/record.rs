@@ -178,12 +178,18 @@ impl Fleet {
         let locals = self.0.drains.locals();
         let mut all = Vec::new();
         for (name, reasons) in locals.each(|view| view.unused.clone()).into_values().flatten() {
-            all.extend(reasons.into_iter().min_by_key(|unused| unused.cause).map(|unused| (name, unused)));
+            if let Some(unused) = reasons.into_iter().min_by_key(|unused| unused.cause) {
+                all.push((name, unused));
+            }
         }
         if locals.program.is_counting() {
-            for name in [Exclusion::Health, Exclusion::Circuit].map(|it| self.0.shown.gate.all(it)).concat() {
-                if locals.program.counted(&name).is_some() {
-                    all.extend(self.unused_by_program(&name).map(|unused| (name.to_string(), unused)));
+            let mut failing = self.0.shown.gate.all(Exclusion::Health);
+            failing.extend(self.0.shown.gate.all(Exclusion::Circuit));
+            for name in failing {
+                if locals.program.counted(&name).is_some()
+                    && let Some(unused) = self.unused_by_program(&name)
+                {
+                    all.push((name.to_string(), unused));
                 }
             }
         }

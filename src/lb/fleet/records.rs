@@ -24,6 +24,19 @@ impl MemberRecord {
     pub(super) fn current(&self) -> Option<&BalancerRecord> {
         self.last.as_ref().filter(|record| record.epoch == self.info.epoch && !self.is_gone())
     }
+
+    /// Whether the member may send requests. A balancer may go on doing so after its agent is gone.
+    fn may_serve(&self) -> bool {
+        match &self.last {
+            Some(record) if !record.balancers.is_empty() => true,
+            _ => !self.is_gone() && self.current().is_none_or(|record| record.has_balancer),
+        }
+    }
+
+    fn is_known_to_lack(&self, pool: &str) -> bool {
+        let pools = self.last.as_ref().and_then(|record| record.pools.as_ref());
+        pools.is_some_and(|pools| !pools.contains(pool))
+    }
 }
 
 /// The members' records. This node's is computed afresh.
@@ -33,7 +46,9 @@ impl BalancerRecords {
     pub(crate) fn of(cluster: &Cluster, fleet: &Fleet) -> Self {
         let mut records = BTreeMap::new();
         for record in cluster.states(&StateType::per_node(TYPE)) {
-            records.extend(record.value.decode::<BalancerRecord>().ok().map(|it| (record.source_node, it)));
+            if let Ok(decoded) = record.value.decode::<BalancerRecord>() {
+                records.insert(record.source_node, decoded);
+            }
         }
         records.insert(cluster.node_id(), fleet.record(cluster));
         let mut all = BTreeMap::new();
@@ -56,16 +71,8 @@ impl BalancerRecords {
 
     /// Whether the fleet has balancers, and all are known to lack the pool.
     pub(crate) fn lack(&self, pool: &str) -> bool {
-        let may_serve = |member: &&MemberRecord| match &member.last {
-            Some(record) if !record.balancers.is_empty() => true,
-            _ => !member.is_gone() && member.current().is_none_or(|record| record.has_balancer),
-        };
-        let lacks = |member: &MemberRecord| {
-            let pools = member.last.as_ref().and_then(|record| record.pools.as_ref());
-            pools.is_some_and(|pools| !pools.contains(pool))
-        };
-        let mut serving = self.0.values().filter(may_serve).peekable();
-        serving.peek().is_some() && serving.all(lacks)
+        let mut serving = self.0.values().filter(|member| member.may_serve()).peekable();
+        serving.peek().is_some() && serving.all(|member| member.is_known_to_lack(pool))
     }
 
     /// Says why a node's balancers obey no order, if the node observes or is frozen.

@@ -44,12 +44,17 @@ impl OnDemand {
 
     /// Asks each balancer, and returns the wait for their reports; `None` if there is none to wait for.
     pub(super) fn ask(&self) -> Option<impl Future<Output = ()> + use<>> {
-        let ask = |balancer: &mpsc::Sender<LoadQuery>| {
+        let mut answers = Vec::new();
+        for balancer in &*lock(&self.0) {
             let (sender, answer) = oneshot::channel();
-            balancer.try_send(LoadQuery { _answered: sender }).ok().map(|()| answer)
-        };
-        let answers: Vec<_> = lock(&self.0).iter().filter_map(ask).collect();
-        (!answers.is_empty()).then_some(async move {
+            if balancer.try_send(LoadQuery { _answered: sender }).is_ok() {
+                answers.push(answer);
+            }
+        }
+        if answers.is_empty() {
+            return None;
+        }
+        Some(async move {
             for answer in answers {
                 let _ = answer.await; // the sender is only ever dropped
             }

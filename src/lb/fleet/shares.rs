@@ -43,9 +43,9 @@ impl Fleet {
         for own in servers().filter(is_meant) {
             let others = servers().filter(|other| other.pool == own.pool && other.name != own.name);
             let total = weight + others.map(|other| self.weight_in_use(view, other)).sum::<u64>();
-            shares.extend(
-                (weight * 100 + total / 2).checked_div(total).map(|percent| (own.pool.clone(), percent)),
-            );
+            if let Some(percent) = (weight * 100 + total / 2).checked_div(total) {
+                shares.push((own.pool.clone(), percent));
+            }
         }
         shares
     }

@@ -4,7 +4,7 @@
 //! instead. The process that has the node finds all such sockets at its start, so two upgrades in a row or a crash in
 //! between lose none. It tells each the drained backends, and adds the answer to the node's progress.
 //!
-//! One connection carries one question and one answer, each a MessagePack map that ends with the sender's half.
+//! One connection carries one question and one answer, each a MessagePack map. The sender then shuts its half down.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -88,8 +88,8 @@ impl Inner {
         let (keep_alive, alive) = mpsc::channel();
         let fleet = Arc::downgrade(self);
         *lock(&self.succession) = Succession::Asking { _alive: keep_alive };
-        if let Err(error) = self.threads.run("phalanx-upgrade", move || keep_asking(&fleet, sockets, &alive))
-        {
+        let started = self.threads.run("phalanx-upgrade", move || keep_asking(&fleet, sockets, &alive));
+        if let Err(error) = started {
             self.drains.note_earlier(None);
             warn_of_uncounted_requests(&error);
         }
@@ -113,7 +113,7 @@ fn old_sockets(upgrade: &Path) -> Vec<PathBuf> {
 fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Receiver<()>) {
     let mut load = EarlierLoad::new();
     while let Some(fleet) = fleet.upgrade() {
-        // A part of the drains would open the other drained backends there.
+        // Before the sync, the question would lack some drains, and the old process would use those backends again.
         if fleet.steering.look(Steering::has_synced) {
             let drained = fleet.shown.drained();
             // This question opens the backends that it does not name, so their earlier counts prove nothing any more.
@@ -124,7 +124,8 @@ fn keep_asking(fleet: &Weak<Inner>, mut sockets: Vec<PathBuf>, alive: &mpsc::Rec
                 return;
             }
             if sockets.is_empty() {
-                return fleet.drains.note_earlier(None);
+                fleet.drains.note_earlier(None);
+                return;
             }
             fleet.drains.note_earlier(Some(load.clone()));
         }
@@ -148,11 +149,11 @@ fn ask_all(sockets: &mut Vec<PathBuf>, drained: BTreeSet<Arc<str>>) -> EarlierLo
             answer => answer.unwrap_or_default(),
         };
         sockets.push(socket);
-        let add = |(name, count): (String, u64)| {
-            let more = *open.get(&name)?;
-            Some((name, count.saturating_add(more)))
-        };
-        sum = sum.into_iter().filter_map(add).collect();
+        // A backend that one process has not counted is unknown in the sum.
+        sum.retain(|name, _| open.contains_key(name));
+        for (name, count) in &mut sum {
+            *count = count.saturating_add(open[name]);
+        }
     }
     sum
 }
@@ -200,11 +201,14 @@ impl Inner {
         // A program that does not count shows by `stop` that its requests have ended.
         let has_stopped =
             self.steering.driver().is_none_or(|driver| driver.status() == crate::Status::Stopped);
-        let count = |name: &Arc<str>| {
-            let open = self.drains.locals().program.open_at(name);
-            Some((name.to_string(), open.or(has_stopped.then_some(0))?))
-        };
-        send(stream, &Answer { format: FORMAT, open: question.drained.iter().filter_map(count).collect() })
+        let mut open = EarlierLoad::new();
+        for name in &question.drained {
+            let count = self.drains.locals().program.open_at(name);
+            if count.is_some() || has_stopped {
+                open.insert(name.to_string(), count.unwrap_or(0));
+            }
+        }
+        send(stream, &Answer { format: FORMAT, open })
     }
 }
 

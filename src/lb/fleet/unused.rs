@@ -47,7 +47,9 @@ impl Fleet {
     /// Enters the backends to which the program sends no requests into its report.
     pub(super) fn add_unused_of_program(&self, view: &mut BalancerView) {
         for name in view.carried.keys() {
-            view.unused.extend(self.unused_by_program(name).map(|unused| (name.clone(), vec![unused])));
+            if let Some(unused) = self.unused_by_program(name) {
+                view.unused.insert(name.clone(), vec![unused]);
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! Passes the tables' changes to the steering, combines both into one view per backend, and publishes changes. Runs
-//! under the tables' locks, so it takes none but the steering's, which comes after all others, and the health table's
-//! after the list's.
+//! under the tables' locks, so their order matters: the steering's lock comes after all others, and the health table's
+//! after the list's. This code takes no other table's lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::SeqCst};
@@ -216,9 +216,9 @@ impl FleetViews {
     fn synced_hook(self: &Arc<Self>, bit: u8) -> impl Fn() + Send + Sync + use<> {
         let shown = Arc::downgrade(self);
         move || {
-            if let Some(shown) = shown.upgrade()
-                && shown.unsynced.fetch_and(!bit, SeqCst) == bit
-            {
+            let Some(shown) = shown.upgrade() else { return };
+            let was_last = shown.unsynced.fetch_and(!bit, SeqCst) == bit;
+            if was_last {
                 shown.steering.act(Steering::on_synced);
             }
         }
@@ -229,13 +229,16 @@ impl FleetViews {
             self.note(name, Fact::of_health(view, &self.me));
         }
         let fails_open = self.judge.fails_open();
-        if self.fails_open.swap(fails_open, SeqCst) != fails_open {
+        let failed_open_before = self.fails_open.swap(fails_open, SeqCst);
+        if fails_open != failed_open_before {
             self.steering.look(|_| {
                 for name in self.rosters.backends() {
                     self.seat(&name, &self.steered.get(&name).unwrap_or_default());
                 }
             });
-            self.gate.all(Exclusion::Health).iter().for_each(|name| self.publish(name));
+            for name in self.gate.all(Exclusion::Health) {
+                self.publish(&name);
+            }
         }
     }
 
@@ -341,7 +344,8 @@ impl FleetViews {
         // A backend without an entry counts as ready. A reader must not take the removal of a disabled one for its return.
         let was_disabled =
             |old: &Arc<BackendView>| old.state == BackendState::Disabled && old.entry.address.is_some();
-        let was_out = removed.remove(name) || published.get(name).is_some_and(was_disabled);
+        let was_removed = removed.remove(name);
+        let was_out = was_removed || published.get(name).is_some_and(was_disabled);
         let is_listed = self.steered.look(name, |view| view.is_some_and(|view| view.entry.is_some()));
         if was_out && !is_listed && new.as_ref().is_some_and(|new| new.state == BackendState::Ready) {
             removed.insert(Arc::clone(name));
