@@ -62,24 +62,10 @@ pub(super) fn nearest<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
 }
 
 /// The edit distance, counting insertions, deletions, substitutions and adjacent swaps.
+///
+/// Its cost is the product of both lengths, so callers cut `from` short.
 pub(crate) fn distance(from: &[char], to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    // The last two rows of the table: a swap looks back two.
-    let mut before = Vec::new();
-    let mut last: Vec<usize> = (0..=to.len()).collect();
-    for (row, letter) in from.iter().enumerate() {
-        let mut next = vec![row + 1];
-        for (column, other) in to.iter().enumerate() {
-            let replaced = last[column] + usize::from(letter != other);
-            let mut edits = replaced.min(last[column + 1] + 1).min(next[column] + 1);
-            if row > 0 && column > 0 && from[row - 1] == *other && *letter == to[column - 1] {
-                edits = edits.min(before[column - 1] + 1);
-            }
-            next.push(edits);
-        }
-        before = std::mem::replace(&mut last, next);
-    }
-    last[to.len()]
+    strsim::osa_distance(&from.iter().collect::<String>(), to)
 }
 
 #[cfg(test)]
@@ -94,6 +80,7 @@ mod tests {
         assert_eq!(distance(&chars(""), "abc"), 3);
         assert_eq!(distance(&chars("abc"), ""), 3);
         assert_eq!(distance(&chars("zone"), "zone"), 0);
+        assert_eq!(distance(&chars("ca"), "abc"), 3, "a swapped pair is not edited again");
     }
 
     #[test]
