@@ -2,6 +2,7 @@
 
 use std::{
     fs::File,
+    future::ready,
     io::{self, Read as _, Seek as _},
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
@@ -10,17 +11,32 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::process::{Child, Command};
+use tokio::{
+    process::{Child, Command},
+    sync::watch,
+    time::timeout,
+};
 
 use crate::shown;
 
+/// The time limit of a command that has no setting for it.
 const LIMIT: Duration = Duration::from_secs(30);
 /// The bytes of a failed command's output that are logged.
 const OUTPUT_MAX: u64 = 1_000;
 
+/// The reason why a command has no exit status.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ShellError {
+    #[error("took longer than {} s", .0.as_secs())]
+    TimedOut(Duration),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// A running command. Dropping it ends all its processes, unless the command has ended by itself.
 pub(crate) struct ShellCommand {
     pub(crate) child: Child,
+    end: watch::Sender<bool>,
 }
 
 impl ShellCommand {
@@ -40,11 +56,37 @@ impl ShellCommand {
         command.args(["-c", line]).current_dir(Path::new(".").join(dir)).envs(variables.iter().copied());
         command.env_remove(crate::ca::enrol::VARIABLE); // the command's output is logged
         command.process_group(0).stdin(Stdio::null()).stdout(stdout).stderr(stderr);
-        Ok(Self { child: command.spawn()? })
+        Ok(Self { child: command.spawn()?, end: watch::Sender::new(false) })
     }
 
-    pub(crate) async fn wait(mut self) -> io::Result<ExitStatus> {
-        self.child.wait().await
+    /// A flag that `finish` sets when the shell has ended.
+    pub(crate) fn ended(&self) -> watch::Receiver<bool> {
+        self.end.subscribe()
+    }
+
+    /// Awaits the command's end, and `reading`, which empties its pipes. The limit covers both. If the limit passes or
+    /// `reading` fails while the command runs, all its processes are killed.
+    pub(crate) async fn finish<T>(
+        mut self,
+        limit: Duration,
+        reading: impl Future<Output = io::Result<T>>,
+    ) -> Result<(ExitStatus, T), ShellError> {
+        let both = async { tokio::try_join!(reading, self.wait()) };
+        let Ok(both) = timeout(limit, both).await else { return Err(ShellError::TimedOut(limit)) };
+        let (read, status) = both?;
+        Ok((status, read))
+    }
+
+    /// Awaits the end of a command without pipes, for the usual time.
+    async fn status(self) -> Result<ExitStatus, ShellError> {
+        let (status, ()) = self.finish(LIMIT, ready(Ok(()))).await?;
+        Ok(status)
+    }
+
+    async fn wait(&mut self) -> io::Result<ExitStatus> {
+        let status = self.child.wait().await;
+        self.end.send_replace(true);
+        status
     }
 
     /// Sends a signal to all processes of the command, unless its end has been awaited.
@@ -90,29 +132,42 @@ pub(crate) async fn ignores_hangups() -> bool {
 
 /// Whether a command succeeds that has `text` in the variable `TEXT`.
 async fn holds(line: &str, text: &str) -> Result<bool, String> {
-    let fault = |error| format!("sh cannot be run ({error})");
-    let command =
+    let started =
         ShellCommand::start_with(line, Path::new("."), &[("TEXT", text)], Stdio::null(), Stdio::null());
-    Ok(command.map_err(fault)?.wait().await.map_err(fault)?.success())
+    let status = match started {
+        Ok(command) => command.status().await,
+        Err(error) => Err(ShellError::Io(error)),
+    };
+    match status {
+        Ok(status) => Ok(status.success()),
+        Err(error) => Err(format!("sh cannot be run ({error})")),
+    }
 }
 
 /// Runs a command in `dir`. Its output goes to the file `output`, not to a pipe: a daemon that it starts would keep a pipe
 /// open, and die of it when the agent ends.
 pub(crate) async fn run_into_file(line: &str, dir: &Path, output: &Path) -> Result<(), String> {
-    let ran = async {
-        let _ = std::fs::remove_file(output); // an earlier daemon may still write there
-        let mut file = File::options().read(true).append(true).create_new(true).mode(0o600).open(output)?;
-        let command = ShellCommand::start(line, dir, file.try_clone()?.into(), file.try_clone()?.into())?;
-        let Ok(status) = tokio::time::timeout(LIMIT, command.wait()).await else {
-            return Ok(Err(format!("took longer than {} s", LIMIT.as_secs())));
-        };
-        let status = status?;
-        let mut said = Vec::new();
-        file.rewind()?;
-        file.take(OUTPUT_MAX).read_to_end(&mut said)?;
-        let failure = || format!("ended with {status}: {}", String::from_utf8_lossy(&said).trim());
-        io::Result::Ok(if status.success() { Ok(()) } else { Err(failure()) })
+    let why = match status_and_output(line, dir, output).await {
+        Ok((status, _)) if status.success() => return Ok(()),
+        Ok((status, said)) => format!("ended with {status}: {}", String::from_utf8_lossy(&said).trim()),
+        Err(late @ ShellError::TimedOut(_)) => late.to_string(),
+        Err(ShellError::Io(error)) => format!("cannot be run: {error}"),
     };
-    let ran = ran.await.unwrap_or_else(|error| Err(format!("cannot be run: {error}")));
-    ran.map_err(|why| format!("{line:?} {why}"))
+    Err(format!("{line:?} {why}"))
+}
+
+/// Runs a command into the file `output`, and returns its status and the beginning of that file.
+async fn status_and_output(
+    line: &str,
+    dir: &Path,
+    output: &Path,
+) -> Result<(ExitStatus, Vec<u8>), ShellError> {
+    let _ = std::fs::remove_file(output); // an earlier daemon may still write there
+    let mut file = File::options().read(true).append(true).create_new(true).mode(0o600).open(output)?;
+    let command = ShellCommand::start(line, dir, file.try_clone()?.into(), file.try_clone()?.into())?;
+    let status = command.status().await?;
+    let mut said = Vec::new();
+    file.rewind()?;
+    file.take(OUTPUT_MAX).read_to_end(&mut said)?;
+    Ok((status, said))
 }

@@ -8,7 +8,10 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{shell::ShellCommand, shown};
+use crate::{
+    shell::{ShellCommand, ShellError},
+    shown,
+};
 
 /// The longest output, in bytes: 400 for each backend of a full list.
 const OUTPUT_MAX: usize = 8 << 20;
@@ -19,23 +22,26 @@ const SHOWN_MAX: usize = 300;
 /// it open, as the master of `ssh`'s `ControlPersist` does.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// Returns the output of a command that succeeds. Dropping the future ends the command.
-pub(super) async fn run(line: &str, dir: &Path) -> Result<Vec<u8>, String> {
-    let ran = async {
-        let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
-        let pipes = command.child.stdout.take().zip(command.child.stderr.take());
-        let (out, err) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-        let (end, ended) = watch::channel(false);
-        let waiting = async {
-            let status = command.child.wait().await;
-            end.send_replace(true);
-            status
-        };
-        let (output, last_error, status) =
-            tokio::try_join!(bounded(out, &ended), last_line(err, &ended), waiting)?;
-        if status.success() { Ok(output) } else { Err(io::Error::other(format!("{status}{last_error}"))) }
-    };
-    ran.await.map_err(|error| format!("the command failed: {error}"))
+/// Returns the output of a command that succeeds within `limit`. Dropping the future ends the command.
+pub(super) async fn run(line: &str, dir: &Path, limit: Duration) -> Result<Vec<u8>, String> {
+    match output_of(line, dir, limit).await {
+        Ok(output) => Ok(output),
+        Err(ShellError::TimedOut(_)) => Err(format!("there was no answer within the timeout of {limit:?}")),
+        Err(ShellError::Io(error)) => Err(format!("the command failed: {error}")),
+    }
+}
+
+async fn output_of(line: &str, dir: &Path, limit: Duration) -> Result<Vec<u8>, ShellError> {
+    let mut command = ShellCommand::start(line, dir, Stdio::piped(), Stdio::piped())?;
+    let pipes = command.child.stdout.take().zip(command.child.stderr.take());
+    let Some((out, err)) = pipes else { return Err(ShellError::Io(io::ErrorKind::BrokenPipe.into())) };
+    let ended = command.ended();
+    let reading = async { tokio::try_join!(bounded(out, &ended), last_line(err, &ended)) };
+    let (status, (output, last_error)) = command.finish(limit, reading).await?;
+    if !status.success() {
+        return Err(ShellError::Io(io::Error::other(format!("{status}{last_error}"))));
+    }
+    Ok(output)
 }
 
 async fn bounded(mut pipe: impl AsyncRead + Unpin, ended: &watch::Receiver<bool>) -> io::Result<Vec<u8>> {

@@ -55,9 +55,7 @@ async fn fetch(settings: &SourceSettings) -> Fetched {
     let began = clock::now();
     match &settings.kind {
         SourceKind::Command(line) => {
-            let late = |_| Err(format!("there was no answer within the timeout of {:?}", settings.timeout));
-            let output =
-                timeout(settings.timeout, command::run(line, &settings.dir)).await.unwrap_or_else(late);
+            let output = command::run(line, &settings.dir, settings.timeout).await;
             Fetched {
                 began,
                 found: output.and_then(|output| output::read(&output, settings)),
