@@ -1,8 +1,9 @@
-//! Reads the durations, addresses and paths of the agent's tables as people type them.
+//! Reads the durations, ranges, addresses and paths of the agent's tables as people type them.
 
 use std::{
     marker::PhantomData,
     net::SocketAddr,
+    ops::RangeBounds,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -44,6 +45,32 @@ impl<'de> Deserialize<'de> for GivenDuration {
     }
 }
 
+impl From<GivenDuration> for Duration {
+    fn from(given: GivenDuration) -> Self {
+        given.span
+    }
+}
+
+/// Reads a duration or a count, or its default. `Err` has the value that is out of range, for the caller's message.
+pub(super) fn within<T: PartialOrd>(
+    range: impl RangeBounds<T>,
+    given: Option<impl Into<T>>,
+    default: T,
+) -> Result<T, T> {
+    let value: T = given.map_or(default, Into::into);
+    if range.contains(&value) { Ok(value) } else { Err(value) }
+}
+
+/// Whether a text can stand in a request line or in `Host`: it is not empty, and has only visible ASCII characters.
+pub(super) fn is_word(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+/// Whether a value is a pasted key or certificate.
+pub(super) fn is_pem(value: &toml::Value) -> bool {
+    value.as_str().is_some_and(shown::is_pem)
+}
+
 /// Reads a string, or any other value as it is written, so that a number may stand with or without quotes.
 pub(super) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
@@ -61,7 +88,17 @@ pub(super) fn address<'de, T: From<SocketAddr>, D: Deserializer<'de>>(
 pub(super) fn path_below(dir: &Path, path: &Path) -> PathBuf {
     // An earlier version has made a directory called `~`, and a balancer may read from there.
     let is_literal = path.starts_with("~") && dir.join("~").is_dir();
-    path.to_str().filter(|_| !is_literal).map_or_else(|| dir.join(path), |text| located(text, Some(dir)))
+    match path.to_str() {
+        Some(text) if !is_literal => located(text, Some(dir)),
+        _ => dir.join(path),
+    }
+}
+
+/// Resolves each path that is set, as [`path_below`] does.
+pub(super) fn resolve_paths<const N: usize>(dir: &Path, paths: [&mut Option<PathBuf>; N]) {
+    for path in paths.into_iter().flatten() {
+        *path = path_below(dir, path);
+    }
 }
 
 /// Reads `[table]` and `[[table]]`.

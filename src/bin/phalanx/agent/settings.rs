@@ -18,7 +18,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use crate::{
     agent::{
         balancers, checks, group,
-        input::{self, address, path_below},
+        input::{self, address, is_pem, resolve_paths},
         issuer::IssuerSettings,
         limits::{Dialect, LimitSettings},
         policy::{FleetPolicy, HealthSettings, PoolSettings},
@@ -176,7 +176,6 @@ impl AgentSettings {
             });
         }
         let own = tables.get("agent").and_then(toml::Value::as_table);
-        let is_pem = |value: &toml::Value| value.as_str().is_some_and(shown::is_pem);
         if let Some((key, _)) = own.and_then(|own| own.iter().find(|(_, value)| is_pem(value))) {
             let key = shown::quoted(key);
             return Err(format!(
@@ -201,9 +200,7 @@ impl AgentSettings {
         })?;
         // Paths are relative to the file, like the node's.
         let dir = path.parent().unwrap_or(Path::new(""));
-        for given in [&mut settings.socket, &mut settings.ready_file].into_iter().flatten() {
-            *given = path_below(dir, given);
-        }
+        resolve_paths(dir, [&mut settings.socket, &mut settings.ready_file]);
         settings.checks = check;
         settings.pools = pool;
         settings.health = health;

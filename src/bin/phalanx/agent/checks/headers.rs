@@ -5,6 +5,8 @@ use hyper::{
     header::{HOST, HeaderName, HeaderValue},
 };
 
+use crate::agent::input::is_word;
+
 const HEADERS_MAX: usize = 100;
 /// The headers that frame a request, which is the client's job.
 const FRAMING: [&str; 3] = ["content-length", "te", "transfer-encoding"];
@@ -25,9 +27,8 @@ pub(super) fn read(given: Option<toml::Value>, host: Option<String>) -> Result<H
         if FRAMING.contains(&name.as_str()) {
             return Err(format!("header {name}: the check frames its request itself; take it out"));
         }
-        let is_host = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
         let text =
-            value.as_str().map(|text| text.trim_matches(' ')).filter(|text| name != HOST || is_host(text));
+            value.as_str().map(|text| text.trim_matches(' ')).filter(|text| name != HOST || is_word(text));
         let value = text.and_then(|text| HeaderValue::from_str(text).ok());
         let mut value =
             value.ok_or_else(|| format!("header {name}: use a valid text of one line, in quotes"))?;

@@ -15,7 +15,10 @@ use super::{
     tls::{self, CheckTls},
 };
 use crate::{
-    agent::{http_client, input::GivenDuration},
+    agent::{
+        http_client,
+        input::{GivenDuration, is_word, within},
+    },
     client::protocol::is_mistyped_ip,
     shown,
 };
@@ -249,13 +252,16 @@ fn address_of(text: &str, port: Option<u16>) -> Result<String, String> {
 }
 
 fn path_of(key: &str, path: &str) -> Result<PathAndQuery, String> {
-    let is_valid = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
-    http_client::target(path).ok().filter(|_| is_valid).ok_or_else(|| {
-        format!(
-            "{key} = {}: a path begins with / and has no blanks; write others as %20",
-            shown::quoted(path)
-        )
-    })
+    if path.starts_with('/')
+        && is_word(path)
+        && let Ok(target) = http_client::target(path)
+    {
+        return Ok(target);
+    }
+    Err(format!(
+        "{key} = {}: a path begins with / and has no blanks; write others as %20",
+        shown::quoted(path)
+    ))
 }
 
 fn body_of(text: String) -> Result<String, String> {
@@ -266,7 +272,7 @@ fn body_of(text: String) -> Result<String, String> {
 }
 
 fn host_of(host: String) -> Result<String, String> {
-    if !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_graphic()) {
+    if is_word(&host) {
         return Ok(host);
     }
     Err(format!("host = {}: use a name as browsers send it", shown::quoted(&host)))
@@ -290,12 +296,9 @@ fn expected(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> 
 }
 
 fn span(name: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
-    let span = given.map_or(default, |given| given.span);
-    let seconds = span.as_secs_f64();
-    if (0.05..=3_600.0).contains(&seconds) {
-        return Ok(span);
-    }
-    Err(format!("{name} = {seconds}: use seconds from 0.05 to 3600, or a unit as in \"500ms\""))
+    within(Duration::from_millis(50)..=Duration::from_secs(3_600), given, default).map_err(|span| {
+        format!("{name} = {}: use seconds from 0.05 to 3600, or a unit as in \"500ms\"", span.as_secs_f64())
+    })
 }
 
 fn warnings(of: &Selection, spans: [(&str, Option<GivenDuration>); 2]) -> Vec<String> {
@@ -314,8 +317,7 @@ fn warnings(of: &Selection, spans: [(&str, Option<GivenDuration>); 2]) -> Vec<St
 }
 
 fn times(name: &str, given: Option<u32>, default: u32) -> Result<u32, String> {
-    let times = given.unwrap_or(default);
-    if (1..=100).contains(&times) { Ok(times) } else { Err(format!("{name} = {times}: use 1 to 100")) }
+    within(1..=100, given, default).map_err(|times| format!("{name} = {times}: use 1 to 100"))
 }
 
 #[cfg(test)]

@@ -25,7 +25,11 @@ use zeroize::Zeroizing;
 
 use super::verifier::{BackendVerifier, covers};
 use crate::{
-    agent::{clock, input::path_below, sync::lock},
+    agent::{
+        clock,
+        input::{is_pem, resolve_paths},
+        sync::lock,
+    },
     shown,
 };
 
@@ -87,7 +91,6 @@ struct Loaded {
 impl CheckTls {
     /// Reads `tls = true` or a table. No error quotes a value, which may be a key.
     pub(super) fn from_value(value: toml::Value) -> Result<Option<Self>, String> {
-        let is_pem = |value: &toml::Value| value.as_str().is_some_and(shown::is_pem);
         let tls: Self = match value {
             toml::Value::Boolean(is_on) => return Ok(is_on.then(Self::default)),
             toml::Value::Table(keys) if keys.values().any(is_pem) => {
@@ -111,9 +114,7 @@ impl CheckTls {
 
     /// Resolves the paths and reads the files.
     pub(super) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
-        for path in [&mut self.ca, &mut self.cert, &mut self.key].into_iter().flatten() {
-            *path = path_below(dir, path);
-        }
+        resolve_paths(dir, [&mut self.ca, &mut self.cert, &mut self.key]);
         self.config().map(drop)
     }
 

@@ -12,7 +12,7 @@ use phalanx::{for_command::dns::DnsRecords, lb::BackendLabels};
 use serde::Deserialize;
 
 use crate::{
-    agent::input::GivenDuration,
+    agent::input::{GivenDuration, within},
     client::protocol::{DeclaredBackend, one_or_more},
     shown,
 };
@@ -141,9 +141,8 @@ impl SourceTable {
 }
 
 fn span(key: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
-    let span = given.map_or(default, |given| given.span);
-    let is_valid = (Duration::from_millis(100)..=Duration::from_secs(24 * 3_600)).contains(&span);
-    if is_valid { Ok(span) } else { Err(format!("{key} of {span:?}: use \"100ms\" to \"24h\"")) }
+    within(Duration::from_millis(100)..=Duration::from_secs(24 * 3_600), given, default)
+        .map_err(|span| format!("{key} of {span:?}: use \"100ms\" to \"24h\""))
 }
 
 impl SourceSettings {
