@@ -8,9 +8,9 @@ use std::{
 use toml::de::{DeTable, DeValue};
 
 use super::{
-    Config,
-    check::{FaultList, add_unreported, read_bounded},
-    enrolment,
+    Config, enrolment,
+    faults::{FaultList, add_unreported},
+    file::read_bounded,
     keys::{ConfigField, Given, PROFILE, file_keys, slot, unquoted, variable},
     misplaced,
     nearest::{distance, nearest},

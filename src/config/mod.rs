@@ -4,6 +4,8 @@ mod address;
 mod changes;
 mod check;
 mod enrolment;
+mod faults;
+mod file;
 mod keys;
 mod load;
 mod misplaced;
@@ -28,7 +30,9 @@ pub use self::keys::located;
 pub(crate) use self::nearest::distance;
 pub(crate) use self::{
     address::{Advertise, Host, Seed},
-    check::{Checked, add_unreported, read_bounded},
+    check::Checked,
+    faults::add_unreported,
+    file::read_bounded,
     seeds_file::{SEEDS_FILE_LEN_MAX, seeds_in},
 };
 pub use self::{changes::Updated, tls_options::TlsOptions};

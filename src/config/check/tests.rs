@@ -1,8 +1,14 @@
 //! Tests of `check` and its messages, independent of the process's environment.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
-use super::*;
+use super::{
+    values::{DAY, YEAR},
+    *,
+};
+#[cfg(unix)]
+use crate::config::file::{fault_in_file, read_bounded};
+use crate::config::{Profile, Sign};
 
 /// Each fault of the config, as its user reads it.
 fn told(config: &Config) -> Vec<String> {

@@ -1,0 +1,175 @@
+//! Loads the node's identity, and compares the settings of TLS, the id and the zone with it.
+
+use std::path::Path;
+
+use crate::{
+    Error, Identity, NodeId,
+    config::{AUTO, Config, TlsConfig, enrolment::PendingEnrolment, faults::FaultList, file::fault_in_file},
+    identity::{FilePaths, Files, NameRule},
+    util::shown,
+};
+
+impl Config {
+    pub(super) fn find_faulty_names(&self, faults: &mut FaultList) {
+        let Some(names) = &self.names else { return };
+        let (fault, remedy) = match NameRule::parse(names) {
+            Err(fault) => fault,
+            Ok(_) if self.token_file.is_some() => {
+                ("tokens yield phalanx's own names".into(), "leave it or tls.token-file out")
+            }
+            Ok(rule)
+                if self.identity.as_ref().is_some_and(|identity| identity.name_rule() != Some(&rule)) =>
+            {
+                ("the program's identity was not read by this rule".into(), "use Identity::from_pem_named")
+            }
+            Ok(_) => return,
+        };
+        faults.add("tls.names", shown::quoted(names), fault, remedy);
+    }
+
+    /// The parsed `tls.names`, unless it is faulty.
+    pub(crate) fn name_rule(&self) -> Option<NameRule> {
+        NameRule::parse(self.names.as_deref()?).ok()
+    }
+
+    pub(super) fn find_identity(&self, faults: &mut FaultList) -> Option<Identity> {
+        // `find_faults` reports files that are not set, and a faulty rule.
+        let files = self.tls.files().filter(|_| self.names.is_none() || self.name_rule().is_some());
+        self.identity.clone().or_else(|| load(&files?, self.name_rule().as_ref(), faults))
+    }
+
+    pub(super) fn find_node_id(
+        &self,
+        identity: Option<&Identity>,
+        enrolment: Option<&PendingEnrolment>,
+        faults: &mut FaultList,
+    ) -> NodeId {
+        let configured = (self.node_id != AUTO).then_some(self.node_id.as_str());
+        if let Some(certified) =
+            identity.and_then(Identity::node_id).or(enrolment.map(|it| it.node_id.clone()))
+        {
+            if let Some(id) = configured.filter(|id| *id != certified.as_str()) {
+                let remedy = "use \"auto\", or give the node its own certificate";
+                faults.add(
+                    "node-id",
+                    shown::quoted(id),
+                    format!("the certificate names {certified}"),
+                    remedy,
+                );
+            }
+            return certified;
+        }
+        // Without an identity the node is not enabled, or the fault is already reported.
+        if identity.is_some() && configured.is_none() && self.state_dir.is_some() {
+            let remedy = "write an id of its own for each node, or leave state-dir out";
+            faults.add("node-id", AUTO, "each start makes a new one, which finds no state", remedy);
+        }
+        if identity.is_some() && !self.tls.shared_certificate {
+            let remedy = "give the node a certificate of its own, or set it to true on every node";
+            faults.add("tls.shared-certificate", false, "the certificate names no node", remedy);
+        }
+        configured.and_then(|id| NodeId::new(id).ok()).unwrap_or_else(NodeId::random) // an invalid one is reported
+    }
+
+    pub(super) fn find_zone(
+        &self,
+        identity: Option<&Identity>,
+        enrolment: Option<&PendingEnrolment>,
+        faults: &mut FaultList,
+    ) -> Option<String> {
+        let of_token = match (identity, enrolment) {
+            (Some(identity), _) => identity.zone().filter(|_| identity.is_enrolled()),
+            (None, enrolment) => enrolment.and_then(|enrolment| enrolment.zone.as_deref()),
+        };
+        let zone = self.zone.as_deref().or(of_token);
+        let value = zone.map_or_else(|| "none".into(), shown::quoted);
+        if let Some(pinned) = of_token.filter(|pinned| Some(*pinned) != zone) {
+            faults.add(
+                "zone",
+                value,
+                format!("the node's token pins the zone {pinned:?}"),
+                "leave the key out",
+            );
+        } else if let Some(Err(error)) = identity.map(|identity| identity.check_zone(zone)) {
+            faults.add_error("zone", value, &error);
+        }
+        zone.map(Into::into)
+    }
+}
+
+impl TlsConfig {
+    pub(super) fn find_faults(&self, enabled: bool, has_token: bool, faults: &mut FaultList) {
+        let files = [("tls.ca", &self.ca), ("tls.cert", &self.cert), ("tls.key", &self.key)];
+        let given = |wanted: bool| {
+            let keys = files.iter().filter(move |(_, path)| path.is_some() == wanted);
+            keys.map(|(key, _)| *key).collect::<Vec<_>>()
+        };
+        match (given(true).as_slice(), self.crl.is_some()) {
+            ([], _) if enabled && has_token => faults.add(
+                "tls",
+                "none",
+                "the node has a token, but no place for its certificate",
+                "set state-dir, or tls.ca, tls.cert and tls.key",
+            ),
+            ([], false) if self.watch => faults.add(
+                "tls.watch",
+                true,
+                "there are no files to be watched",
+                "set tls.ca, tls.cert and tls.key, or leave it out",
+            ),
+            ([], false) if enabled => faults.add(
+                "tls",
+                "none",
+                "the node has no certificate",
+                "set tls.ca, tls.cert and tls.key, or give the config an identity",
+            ),
+            ([], false) | ([_, _, _], _) => {}
+            (present, _) => {
+                let present = if present.is_empty() { "tls.crl".into() } else { present.join(" and ") };
+                for key in given(false) {
+                    let fault = format!("it is required with {present}");
+                    faults.add(key, "none", fault, "tls.ca, tls.cert and tls.key belong together");
+                }
+            }
+        }
+    }
+}
+
+/// Loads the identity, reporting each error under the key that names its file.
+fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> Option<Identity> {
+    let FilePaths { ca, cert, key, crl } = paths;
+    let files = [("tls.ca", ca.as_path()), ("tls.cert", cert), ("tls.key", key)];
+    let before = faults.0.len();
+    for (key, path) in files.into_iter().chain(crl.as_deref().map(|crl| ("tls.crl", crl))) {
+        // Checked separately first, so that all missing files are reported at once.
+        if let Some((fault, remedy)) = fault_in_file(path) {
+            faults.add(key, path.display(), fault, remedy);
+        }
+    }
+    if faults.0.len() > before {
+        return None;
+    }
+    let without_lists = FilePaths { crl: None, ..paths.clone() };
+    let identity = Files::read(&without_lists)
+        .and_then(|files| files.load(rule))
+        .map_err(|error| {
+            let (name, path) = blamed(&error, &files);
+            faults.add_error(name, path.display(), &error);
+        })
+        .ok()?;
+    let Some(crl) = crl else { return Some(identity) };
+    identity.with_crl_file(crl).map_err(|error| faults.add_error("tls.crl", crl.display(), &error)).ok()
+}
+
+/// The file that an error names, or else the certificate, which everything must match.
+fn blamed<'a>(error: &Error, files: &[(&'static str, &'a Path); 3]) -> (&'static str, &'a Path) {
+    let [_, cert, _] = *files;
+    let is_about = |path: &Path| match error {
+        Error::File { path: named, .. } => named == path,
+        Error::Identity { what, .. } => what.contains(&shown::path(path)),
+        _ => false,
+    };
+    // The longest path first: one may be the beginning of another.
+    let named = files.iter().copied().filter(|(_, path)| is_about(path));
+    named.min_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len())).unwrap_or(cert)
+}

@@ -1,0 +1,104 @@
+//! Warns of settings that are valid but probably unintended.
+
+use std::path::PathBuf;
+
+use crate::{
+    Identity, Roles, StateType,
+    config::{
+        Config, TlsConfig,
+        address::{Host, Seed, is_loopback},
+        nearest,
+    },
+    identity::examine::left_out,
+    util::shown,
+};
+
+impl Config {
+    /// Warnings about settings that are valid but probably unintended.
+    pub(in crate::config) fn warnings(&self, identity: Option<&Identity>) -> Vec<String> {
+        let mut warnings = self.remarks.clone();
+        warnings.extend(identity.map(Identity::warnings).unwrap_or_default());
+        if let Some(files) = self.tls.files().filter(|_| self.enabled && self.identity.is_none()) {
+            warnings.extend(left_out(&files));
+        }
+        warnings.extend(self.misspelt_types());
+        warnings.extend(self.unfilled());
+        let elsewhere = |seed: &Seed| matches!(seed, Seed::Address(seed) if !is_loopback(seed.ip()));
+        if let Some(advertise) = self.parsed_advertise()
+            && let Host::Ip(ip) = advertise.host
+            && is_loopback(ip)
+            && self.parsed_seeds().iter().any(elsewhere)
+        {
+            warnings.push(format!(
+                "advertise-address = {ip}: the seeds are on other hosts, which cannot reach it"
+            ));
+        }
+        if self.bind_address.is_loopback() && self.parsed_seeds().iter().any(elsewhere) {
+            let ip = self.bind_address;
+            warnings
+                .push(format!("bind-address = {ip}: the seeds are on other hosts, which it cannot reach"));
+        }
+        let TlsConfig { ca, cert, key, crl, .. } = &self.tls;
+        if self.identity.is_some() && self.tls.watch {
+            warnings
+                .push("tls.watch = true: nothing is watched, the program gave an identity of its own".into());
+        }
+        let is_enrolled = identity.is_some_and(Identity::is_enrolled);
+        if is_enrolled && cfg!(not(feature = "authority")) {
+            warnings
+                .push("tls.cert: this program cannot renew it; build it with the feature `authority`".into());
+        }
+        if is_enrolled && cert.is_none() {
+            warnings.push("tls.cert: without it, the node cannot save its renewed certificates".into());
+        }
+        if self.identity.is_some() && !is_enrolled && [ca, cert, key, crl].into_iter().any(Option::is_some) {
+            warnings.push("tls: its files are not read, the program gave an identity of its own".into());
+        }
+        warnings
+    }
+
+    /// Warns of names in `sign-types` that resemble built-in types, and of `guard-types` without roles.
+    fn misspelt_types(&self) -> Vec<String> {
+        let built_in = StateType::BUILT_IN.map(|of| of.to_string());
+        let built_in = built_in.each_ref().map(String::as_str);
+        let near = |name: &String| {
+            let near = nearest::nearest(name, &built_in).filter(|near| near != name)?;
+            Some(format!("sign-types: {} is not a built-in type; did you mean {near}?", shown::quoted(name)))
+        };
+        let is_idle = self.roles == Roles::Off && !self.guard_types.is_empty();
+        let idle = is_idle.then(|| "guard-types guards nothing while roles = \"off\"".to_owned());
+        self.sign_types.iter().filter_map(near).chain(idle).collect()
+    }
+
+    /// Warns of unexpanded placeholders in paths and the zone.
+    pub(in crate::config) fn unfilled(&self) -> Vec<String> {
+        let TlsConfig { ca, cert, key, crl, .. } = &self.tls;
+        let files = [
+            ("state-dir", &self.state_dir),
+            ("seeds-file", &self.seeds_file),
+            ("tls.ca", ca),
+            ("tls.cert", cert),
+            ("tls.key", key),
+            ("tls.crl", crl),
+        ];
+        let text =
+            |(key, path): (_, &Option<PathBuf>)| Some((key, path.as_ref()?.to_string_lossy().into_owned()));
+        let texts = files.into_iter().filter_map(text).chain(self.zone.clone().map(|zone| ("zone", zone)));
+        let is_unfilled = |text: &str| {
+            text.contains("${")
+                || text.contains("{{")
+                || text.split('/').any(|part| part.starts_with(['~', '$']))
+        };
+        let warning = |(key, text): (&str, String)| {
+            let why = match key {
+                _ if is_unfilled(&text) => "it is used literally, placeholders are not expanded",
+                "zone" if text.contains(['"', '\'', '#']) => {
+                    "quotes and comments in it are a part of the name"
+                }
+                _ => return None,
+            };
+            Some(format!("{key} = {}: {why}", shown::quoted(&text)))
+        };
+        texts.filter_map(warning).collect()
+    }
+}
