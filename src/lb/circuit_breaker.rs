@@ -319,7 +319,12 @@ impl CircuitBreakers {
     /// Closes only this node's breaker for a target. Returns whether it was open or half-open.
     pub fn close(&self, target: impl AsRef<str>) -> bool {
         // A closed breaker needs no record.
-        self.0.act(|logic, _, changes| logic.withdraw(target.as_ref(), changes))
+        self.0.act(|logic, _, changes| {
+            let target = target.as_ref();
+            let was_closed = logic.own(target).is_none_or(|own| own.state == CircuitState::Closed);
+            logic.withdraw(target, changes);
+            !was_closed
+        })
     }
 
     /// Reports a successful trial request, which closes the half-open circuit in this zone. Returns `false` and does
@@ -389,5 +394,22 @@ impl CircuitBreakers {
 
     pub(super) fn table(&self) -> &AttachedTable<Observations<Circuits>> {
         &self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Config;
+
+    #[test]
+    fn closing_a_breaker_that_has_recovered_returns_false() {
+        let cluster = Cluster::new(Config::default()).unwrap();
+        let breakers = CircuitBreakers::attach(&cluster).unwrap();
+        breakers.half_open("b").unwrap();
+        assert!(breakers.recovered("b"));
+        assert!(!breakers.close("b"));
+        breakers.half_open("b").unwrap();
+        assert!(breakers.close("b"));
     }
 }
