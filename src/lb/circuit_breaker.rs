@@ -144,8 +144,9 @@ impl CircuitRule {
         match self {
             Self::MostSevere => count >= 1,
             Self::AtLeast(least) => count >= least,
+            // A quotient is rounded as the share was. A product is not: 0.28 * 25.0 is over 7.
             #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
-            Self::Fraction(share) => count >= 1 && count as f64 >= share * nodes as f64,
+            Self::Fraction(share) => count >= 1 && count as f64 / nodes as f64 >= share,
         }
     }
 }
@@ -401,6 +402,12 @@ impl CircuitBreakers {
 mod tests {
     use super::*;
     use crate::Config;
+
+    #[test]
+    fn exactly_the_share_of_breakers_opens_a_circuit() {
+        assert!(CircuitRule::Fraction(0.28).is_met_by(7, 25));
+        assert!(!CircuitRule::Fraction(0.28).is_met_by(6, 25));
+    }
 
     #[test]
     fn closing_a_breaker_that_has_recovered_returns_false() {

@@ -97,8 +97,9 @@ impl Judge {
             HealthRule::Any => !against.is_empty(),
             HealthRule::Majority => against.len() * 2 > known.len(),
             HealthRule::AtLeast(least) => against.len() >= *least,
+            // A quotient is rounded as the share was. A product is not: 0.28 * 25.0 is over 7.
             #[expect(clippy::cast_precision_loss, reason = "nobody has 2^52 nodes")]
-            HealthRule::Fraction(share) => against.len() as f64 >= share * known.len() as f64,
+            HealthRule::Fraction(share) => against.len() as f64 / known.len() as f64 >= *share,
             HealthRule::Latest => {
                 let last = known.iter().max_by_key(|opinion| (opinion.version, &opinion.node));
                 let status = last.map(|last| last.health.status).unwrap_or_default();

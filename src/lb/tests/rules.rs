@@ -305,6 +305,14 @@ fn judged(rules: HealthRules, said: &[(usize, HealthStatus)]) -> HealthStatus {
 }
 
 #[test]
+fn exactly_the_share_of_reports_makes_a_target_unhealthy() {
+    use HealthStatus::{Healthy, Unhealthy};
+    let rules = HealthRules { rule: HealthRule::Fraction(0.28), ..HealthRules::default() };
+    let said: Vec<_> = (1..=25).map(|node| (node, if node <= 7 { Unhealthy } else { Healthy })).collect();
+    assert_eq!(found(rules, &said, live(0, 26)), Unhealthy);
+}
+
+#[test]
 fn each_rule_judges_the_same_opinions_in_its_own_way() {
     use HealthStatus::{Healthy, Unhealthy, Unknown};
     let rules = |rule| HealthRules { rule, ..HealthRules::default() };
