@@ -163,7 +163,7 @@ impl Fleet {
             asking.join_all().await.into_iter().collect()
         };
         // Each request has its own limit; this one is a backstop.
-        driver.within(longest + GRACE, asking).await.ok().flatten().unwrap_or_default()
+        driver.within(longest.saturating_add(GRACE), asking).await.ok().flatten().unwrap_or_default()
     }
 }
 

@@ -71,6 +71,13 @@ async fn a_circuit_that_nobody_tries_does_not_stay_half_open() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_query_of_all_nodes_accepts_the_longest_time_limit() {
+    let nodes = fleet(1).await;
+    let attached = crate::lb::Fleet::attach(&nodes[0]).unwrap();
+    assert!(attached.everywhere(Duration::MAX).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_type_that_is_off_for_a_moment_only_loses_nothing_of_its_node() {
     let fleet = fleet(2).await;
     let tables: Vec<_> = fleet.iter().map(|node| HealthTable::attach(node).unwrap()).collect();
