@@ -3,7 +3,7 @@
 //! the path.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::SystemTime,
 };
 
@@ -20,7 +20,10 @@ use super::{
     pem,
     x509::{self, Facts, unix_time},
 };
-use crate::{Error, Grants};
+use crate::{
+    Error, Grants,
+    util::{clock, sync::lock},
+};
 
 /// The most intermediate authorities learned from peers: far more than a cluster has.
 pub(super) const SHOWN_MAX: usize = 64;
@@ -44,7 +47,7 @@ pub(crate) struct NewAuthorities {
 
 impl NewAuthorities {
     pub(super) fn add(&self, authority: CertificateDer<'_>) {
-        let mut new = self.new.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut new = lock(&self.new);
         if new.len() < SHOWN_MAX && !new.contains(&authority) {
             new.push(authority.into_owned());
             self.news.notify_one();
@@ -54,7 +57,7 @@ impl NewAuthorities {
     /// Waits for new authorities and takes them.
     pub(crate) async fn next(&self) -> Vec<CertificateDer<'static>> {
         self.news.notified().await;
-        std::mem::take(&mut self.new.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *lock(&self.new))
     }
 }
 
@@ -130,9 +133,10 @@ impl Authorities {
         path: &VerifiedPath<'_>,
         rules: &PathRules<'_>,
     ) -> Result<ValidPath, webpki::Error> {
-        let root = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
-        let root = root.ok_or(webpki::Error::UnknownIssuer)?;
-        let (root, limits) = (&self.roots[root], &self.limits[root]);
+        let index = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
+        let index = index.ok_or(webpki::Error::UnknownIssuer)?;
+        let root = &self.roots[index];
+        let limits = &self.limits[index];
         let mut issuers = path.intermediate_certificates();
         if !limits.allow(&path.end_entity().der()) || !issuers.all(|issuer| limits.allow(&issuer.der())) {
             return Err(webpki::Error::NameConstraintViolation);
@@ -218,17 +222,7 @@ pub(super) fn as_sent(
     chain.retain(|certificate| !is_root(certificate));
     chain.insert(0, leaf);
     for _ in 0..CHAIN_MAX {
-        let sent: Vec<_> = chain.iter().filter_map(|certificate| x509::facts(certificate).ok()).collect();
-        let needs = |issuer: &Facts| {
-            let has_one = |certificate: &Facts| sent.iter().any(|sent| has_issued(sent, certificate));
-            sent.iter().any(|certificate| has_issued(issuer, certificate) && !has_one(certificate))
-        };
-        let is_missing = |issuer: &Facts| needs(issuer) && !has_issued(issuer, issuer);
-        let parsed = known.iter().filter_map(|der| Some((der, x509::facts(der).ok()?)));
-        // The CA file may still list an intermediate next to its renewal.
-        let rank =
-            |(_, facts): &(_, Facts)| (facts.not_before <= crate::util::clock::wall_now(), facts.not_after);
-        let Some((issuer, _)) = parsed.filter(|(_, facts)| is_missing(facts)).max_by_key(rank) else { break };
+        let Some(issuer) = missing_issuer(&chain, known) else { break };
         let len = encoded_len(&chain) + encoded_len(std::slice::from_ref(issuer));
         if chain.len() == CHAIN_MAX || len > CHAIN_LEN_MAX {
             break;
@@ -236,6 +230,28 @@ pub(super) fn as_sent(
         chain.push(issuer.clone());
     }
     chain
+}
+
+/// An intermediate in `known` that has issued a certificate of `chain`, whose issuer the chain lacks.
+fn missing_issuer<'a>(
+    chain: &[CertificateDer<'static>],
+    known: &'a [CertificateDer<'static>],
+) -> Option<&'a CertificateDer<'static>> {
+    let sent: Vec<_> = chain.iter().filter_map(|certificate| x509::facts(certificate).ok()).collect();
+    let has_issuer = |certificate: &Facts| sent.iter().any(|issuer| has_issued(issuer, certificate));
+    let now = clock::wall_now();
+    let mut candidates = Vec::new();
+    for der in known {
+        let Ok(issuer) = x509::facts(der) else { continue };
+        let is_needed = sent.iter().any(|below| has_issued(&issuer, below) && !has_issuer(below));
+        if is_needed && !has_issued(&issuer, &issuer) {
+            candidates.push((der, issuer));
+        }
+    }
+    // The CA file may still list an intermediate next to its renewal.
+    let (best, _) =
+        candidates.into_iter().max_by_key(|(_, facts)| (facts.not_before <= now, facts.not_after))?;
+    Some(best)
 }
 
 /// Whether the authority at `at` chains to another certificate of `all` that acts as a root.
@@ -268,26 +284,25 @@ pub(super) fn encoded_len(chain: &[CertificateDer<'_>]) -> usize {
     chain.iter().map(|certificate| 2 + certificate.len()).sum()
 }
 
-/// The certificate authorities of a CA file.
+/// The certificate authorities of a CA file, each once.
 pub(super) fn roots(pem: &[u8], what: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let mut roots = pem::certificates(pem, what)?;
-    for (at, root) in roots.iter().enumerate() {
-        let refuse = |text: String| {
+    let mut roots = Vec::new();
+    for (at, root) in pem::certificates(pem, what)?.into_iter().enumerate() {
+        if let Err(text) = check_authority(&root) {
             let text = format!("certificate {} in it: {text}", at + 1);
-            fault(what, text, "list the authorities' certificates, and nothing else")
-        };
-        let facts = x509::facts(root).map_err(refuse)?;
-        if !facts.is_ca {
-            return Err(refuse("it is not a certificate authority's".into()));
+            return Err(fault(what, text, "list the authorities' certificates, and nothing else"));
         }
-        webpki::anchor_from_trusted_cert(root).map_err(|error| refuse(error.to_string()))?;
+        if !roots.contains(&root) {
+            roots.push(root);
+        }
     }
-    let mut seen = Vec::new();
-    roots.retain(|root| {
-        !seen.contains(root) && {
-            seen.push(root.clone());
-            true
-        }
-    });
     Ok(roots)
+}
+
+fn check_authority(certificate: &CertificateDer<'_>) -> Result<(), String> {
+    if !x509::facts(certificate)?.is_ca {
+        return Err("it is not a certificate authority's".into());
+    }
+    webpki::anchor_from_trusted_cert(certificate).map_err(|error| error.to_string())?;
+    Ok(())
 }

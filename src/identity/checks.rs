@@ -1,10 +1,10 @@
 //! Checks whether a node may start with an identity, or change to it while it runs.
 
-use std::{sync::Arc, time::SystemTime};
+use std::time::SystemTime;
 
 use super::{
-    ALLOW_ISSUERS, Identity, ListInForce, Policy, RejectionKind, RevocationList, Role, Trust, constraints,
-    crl, file::fault, x509,
+    ALLOW_ISSUERS, Identity, ListInForce, Policy, RejectionKind, Role, Trust, constraints, crl, file::fault,
+    x509,
 };
 use crate::Error;
 
@@ -12,17 +12,22 @@ impl Identity {
     /// A warning for each list whose issuer is unknown, and for grants without effect.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let signers = self.signer_facts();
-        // The issuers of enrolled nodes are expected to be unknown, until one of their nodes connects.
-        let strange =
-            self.crls.iter().filter(|list| !list.is_of_issuer() && ListInForce::of(list, &signers).is_none());
-        let warning = |list: &Arc<RevocationList>| {
+        let mut warnings = Vec::new();
+        for list in &*self.crls {
+            // The issuers of enrolled nodes are expected to be unknown, until one of their nodes connects.
+            if list.is_of_issuer() || ListInForce::of(list, &signers).is_some() {
+                continue;
+            }
             let issuer = list.issuer_name();
-            format!(
+            warnings.push(format!(
                 "the revocation list of {issuer:?} has an unknown issuer: it applies only to peers whose chain has that \
                  authority; leave it out if that is no longer trusted"
-            )
-        };
-        strange.map(warning).chain(self.grants_warning()).collect()
+            ));
+        }
+        if let Some(warning) = self.grants_warning() {
+            warnings.push(warning);
+        }
+        warnings
     }
 
     /// Checks that a node may start with this identity: it is valid at `now`, and its own roots accept it.
@@ -57,24 +62,28 @@ impl Identity {
         }
         let trust = Trust::new(self, policy)?;
         for role in [Role::Dialled, Role::Dialler] {
-            trust.judge(self.chain(), role, x509::unix_time(now)).map_err(|rejection| {
-                let remedy = match rejection.kind {
-                    RejectionKind::Constraints => constraints::REMEDY,
-                    RejectionKind::Revoked if self.is_enrolled() => "enrol again with a new token",
-                    RejectionKind::Revoked => "issue a new certificate, with a new key",
-                    RejectionKind::NoList => "add its issuer's list to tls.crl, or turn tls.crl-required off",
-                    RejectionKind::UnknownIssuer => &self.remedy_for_unknown_issuer(),
-                    RejectionKind::Malformed if self.is_enrolled() => ALLOW_ISSUERS,
-                    RejectionKind::Purpose => {
-                        "name a certificate that the CA file's authority issued for serverAuth and clientAuth"
-                    }
-                    _ => "correct that, and issue a new certificate",
-                };
+            if let Err(rejection) = trust.judge(self.chain(), role, x509::unix_time(now)) {
                 let text = format!("peers that trust the same CA file would refuse it: {}", rejection.reason);
-                fault(what(), text, remedy)
-            })?;
+                return Err(fault(what(), text, self.remedy_for(rejection.kind)));
+            }
         }
         Ok(())
+    }
+
+    fn remedy_for(&self, rejection: RejectionKind) -> String {
+        let remedy = match rejection {
+            RejectionKind::Constraints => constraints::REMEDY,
+            RejectionKind::Revoked if self.is_enrolled() => "enrol again with a new token",
+            RejectionKind::Revoked => "issue a new certificate, with a new key",
+            RejectionKind::NoList => "add its issuer's list to tls.crl, or turn tls.crl-required off",
+            RejectionKind::UnknownIssuer => return self.remedy_for_unknown_issuer(),
+            RejectionKind::Malformed if self.is_enrolled() => ALLOW_ISSUERS,
+            RejectionKind::Purpose => {
+                "name a certificate that the CA file's authority issued for serverAuth and clientAuth"
+            }
+            _ => "correct that, and issue a new certificate",
+        };
+        remedy.into()
     }
 
     /// Whether one of its own lists revokes the certificate, or an authority above it.

@@ -4,7 +4,10 @@
 use rustls::pki_types::{CertificateDer, Der, TrustAnchor};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 
-use super::{SpiffeName, x509};
+use super::{
+    SpiffeName,
+    x509::{self, wrapped},
+};
 
 pub(super) const REMEDY: &str = "use a certificate of an authority that may issue it";
 
@@ -31,10 +34,11 @@ impl UriLimits {
 
     /// Whether a certificate satisfies the constraints.
     pub(super) fn allow(&self, der: &CertificateDer<'_>) -> bool {
-        let is_free = self.permitted.is_empty() && self.excluded.is_empty();
-        is_free
-            || x509::uris(der)
-                .is_ok_and(|(uris, hides_some)| !hides_some && uris.iter().all(|uri| self.allow_uri(uri)))
+        if self.permitted.is_empty() && self.excluded.is_empty() {
+            return true;
+        }
+        let Ok((uris, has_unreadable_name)) = x509::uris(der) else { return false };
+        !has_unreadable_name && uris.iter().all(|uri| self.allow_uri(uri))
     }
 
     fn allow_uri(&self, uri: &str) -> bool {
@@ -83,20 +87,6 @@ fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     };
     let (content, rest) = rest.split_at_checked(length)?;
     Some((tag, content, rest))
-}
-
-fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
-    let mut der = vec![tag];
-    if let Ok(length @ ..0x80) = u8::try_from(content.len()) {
-        der.push(length);
-    } else {
-        let length = content.len().to_be_bytes();
-        let length: Vec<_> = length.into_iter().skip_while(|byte| *byte == 0).collect();
-        der.push(0x80 | u8::try_from(length.len()).unwrap_or(0)); // eight at most
-        der.extend(length);
-    }
-    der.extend(content);
-    der
 }
 
 fn host_of(uri: &str) -> Option<&str> {

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     hash::Hasher as _,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::SystemTime,
 };
 
@@ -18,7 +18,7 @@ use super::{
     marks::Enrolled,
     x509::{self, Facts, ListFacts, Scope},
 };
-use crate::Error;
+use crate::{Error, util::sync::lock};
 
 /// The bits of an issuer id that distinguish its lists of different scopes.
 const PART: u64 = 0xff_ffff;
@@ -61,14 +61,14 @@ impl RevocationList {
             .map_err(|text| fault(what, text, "name the authority's complete list of nodes' certificates"))?;
         let list = Self::new(Bytes::copy_from_slice(der), &facts);
         if list.signer(signers).is_none() {
-            let is_namesake = |signer: &&Facts| x509::is_same_name(&signer.subject, &facts.issuer);
-            let is_its_key = |signer: &Facts| signer.key_id.is_some() && signer.key_id == facts.key_id;
-            if signers.iter().any(|signer| is_namesake(&signer)) && !is_accepted(&facts.algorithm) {
+            let has_its_name = |signer: &Facts| x509::is_same_name(&signer.subject, &facts.issuer);
+            let has_its_key = |signer: &Facts| signer.key_id.is_some() && signer.key_id == facts.key_id;
+            if signers.iter().any(has_its_name) && !is_accepted(&facts.algorithm) {
                 let text = format!("it is signed with {}", algorithm(&facts.algorithm));
                 let remedy = "have the authority sign it with SHA-256 (for RSA-PSS, with a salt of 32 bytes)";
                 return Err(fault(what, text, remedy));
             }
-            if signers.iter().filter(is_namesake).any(is_its_key) {
+            if signers.iter().any(|signer| has_its_name(signer) && has_its_key(signer)) {
                 let text = "it was changed since its authority signed it";
                 return Err(fault(what, text, "fetch the authority's list again"));
             }
@@ -110,7 +110,7 @@ impl RevocationList {
     /// Whether `authority` issued the list, by name and signature. `cRLSign` is not required: the holder of that key
     /// could issue certificates anyway.
     pub(super) fn is_by(&self, authority: &Facts) -> bool {
-        let mut verdicts = self.verdicts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verdicts = lock(&self.verdicts);
         if verdicts.len() >= VERDICTS_MAX {
             verdicts.clear();
         }
@@ -143,11 +143,11 @@ impl RevocationList {
 
     /// Whether both lists have the same issuer and scope, so that one supersedes the other.
     fn is_edition_of(&self, other: &Self, signers: &[Facts]) -> bool {
-        let is_of_one = match (self.signer(signers), other.signer(signers)) {
+        let has_same_issuer = match (self.signer(signers), other.signer(signers)) {
             (None, None) => self.issuer == other.issuer && self.key_id == other.key_id,
             (one, other) => one == other,
         };
-        is_of_one && self.scope == other.scope
+        has_same_issuer && self.scope == other.scope
     }
 }
 

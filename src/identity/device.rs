@@ -81,10 +81,11 @@ impl Device {
         let mut queue = lock(&self.queue);
         let ahead = queue.turns.max(queue.handshakes());
         // Half of the places stay free for this node's own dials.
-        (ahead < WAITING_MAX / 2 && queue.time_for(ahead) <= TURN_WITHIN).then(|| {
-            queue.turns += 1;
-            KeyTurn(Arc::clone(&self.queue))
-        })
+        if ahead >= WAITING_MAX / 2 || queue.time_for(ahead) > TURN_WITHIN {
+            return None;
+        }
+        queue.turns += 1;
+        Some(KeyTurn(Arc::clone(&self.queue)))
     }
 
     /// Blocks until the message is signed, as rustls requires.
@@ -93,12 +94,14 @@ impl Device {
             return Err("too many handshakes wait for it".into());
         }
         let (answer, answered) = sync_channel(1);
-        let number =
-            self.submit(KeyUse::Handshake, message.to_vec(), move |signed| drop(answer.try_send(signed)))?;
-        answered.recv_timeout(SIGN_MAX).unwrap_or_else(|_| {
-            lock(&self.queue).jobs.retain(|job| job.number != number);
-            Err(format!("no answer within {SIGN_MAX:?}"))
-        })
+        let number = self.submit(KeyUse::Handshake, message.to_vec(), move |signed| {
+            let _ = answer.try_send(signed); // the wait may have timed out
+        })?;
+        if let Ok(signed) = answered.recv_timeout(SIGN_MAX) {
+            return signed;
+        }
+        lock(&self.queue).jobs.retain(|job| job.number != number);
+        Err(format!("no answer within {SIGN_MAX:?}"))
     }
 
     /// Queues a message and returns the job's number. `answer` runs on the key's thread, before the next signature.
@@ -135,9 +138,11 @@ impl Device {
         let (waker, woken) = sync_channel(1);
         let key = Arc::clone(&self.key);
         let queue = Arc::clone(&self.queue);
-        let thread = thread::Builder::new().name("phalanx-signer".into());
-        let begun = thread.spawn(move || serve(&*key, &queue, &woken));
-        begun.map(|thread| Worker { waker, thread }).map_err(|error| format!("no thread for it: {error}"))
+        let builder = thread::Builder::new().name("phalanx-signer".into());
+        match builder.spawn(move || serve(&*key, &queue, &woken)) {
+            Ok(thread) => Ok(Worker { waker, thread }),
+            Err(error) => Err(format!("no thread for it: {error}")),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Checks each file of an identity separately, so that a fault in one does not hide those in the others.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 use zeroize::Zeroizing;
@@ -23,14 +23,17 @@ pub(crate) fn left_out(paths: &FilePaths) -> Vec<String> {
     ];
     let mut warnings = Vec::new();
     for (at, (key, path, _)) in files.iter().enumerate() {
-        let is_same = |other: &&(_, Option<&PathBuf>, _)| other.1 == *path;
-        let Some(path) = path.filter(|_| !files[..at].iter().any(|other| is_same(&other))) else { continue };
-        let wanted: Vec<_> = files.iter().filter(is_same).map(|(.., wanted)| *wanted).collect();
+        let Some(path) = *path else { continue };
+        if files[..at].iter().any(|(_, earlier, _)| *earlier == Some(path)) {
+            continue;
+        }
+        let settings = files.iter().filter(|(_, other, _)| *other == Some(path));
+        let wanted: Vec<_> = settings.map(|(.., wanted)| *wanted).collect();
         // Read errors were reported when the file was loaded.
         let text = Zeroizing::new(file::read(path, "file", CRL_LEN_MAX).unwrap_or_default());
-        warnings.extend(pem::others(&text, &wanted).into_iter().map(|(line, what)| {
-            format!("{key} = {}: {what} in line {line} is not read there", shown::path(path))
-        }));
+        for (line, what) in pem::others(&text, &wanted) {
+            warnings.push(format!("{key} = {}: {what} in line {line} is not read there", shown::path(path)));
+        }
     }
     warnings
 }
@@ -62,25 +65,38 @@ pub(super) fn name_in(
     rule: Option<&NameRule>,
     what: &str,
 ) -> Result<SpiffeName, Error> {
-    NameRule::name_in(rule, &chain[0]).map_err(|text| {
-        let is_authority =
-            |certificate: &CertificateDer<'_>| x509::facts(certificate).is_ok_and(|facts| facts.is_ca);
-        let own = chain.iter().position(|certificate| !is_authority(certificate));
-        match own {
-            Some(0) if rule.is_some() => fault(what, text, "issue it with one name that has the node's id in place of the *, or correct tls.names"),
-            Some(0) => fault(what, text, "issue it with one URI name: spiffe://<cluster>/node/<node-id>; or set tls.names, to take the id from a DNS name or another SPIFFE id"),
-            Some(at) => {
-                let text = format!(
-                    "an authority's certificate comes first in it, and the node's own is number {}",
-                    at + 1
-                );
-                fault(what, text, "put the node's own first, then its issuer's")
-            }
-            None => {
-                fault(what, "it is an authority's certificate", "name the one that was issued to the node")
-            }
+    NameRule::name_in(rule, &chain[0]).map_err(|text| explain_missing_name(chain, rule, what, text))
+}
+
+/// The error for a chain whose first certificate names no node, for the reason `text`.
+fn explain_missing_name(
+    chain: &[CertificateDer<'_>],
+    rule: Option<&NameRule>,
+    what: &str,
+    text: String,
+) -> Error {
+    let is_authority =
+        |certificate: &CertificateDer<'_>| x509::facts(certificate).is_ok_and(|facts| facts.is_ca);
+    match chain.iter().position(|certificate| !is_authority(certificate)) {
+        Some(0) if rule.is_some() => {
+            let remedy =
+                "issue it with one name that has the node's id in place of the *, or correct tls.names";
+            fault(what, text, remedy)
         }
-    })
+        Some(0) => {
+            let remedy = "issue it with one URI name: spiffe://<cluster>/node/<node-id>; or set tls.names, to take the id \
+                          from a DNS name or another SPIFFE id";
+            fault(what, text, remedy)
+        }
+        Some(at) => {
+            let number = at + 1;
+            let text = format!(
+                "an authority's certificate comes first in it, and the node's own is number {number}"
+            );
+            fault(what, text, "put the node's own first, then its issuer's")
+        }
+        None => fault(what, "it is an authority's certificate", "name the one that was issued to the node"),
+    }
 }
 
 pub(crate) fn fault_in_key(path: &Path) -> Option<Error> {

@@ -99,6 +99,7 @@ impl Identity {
     /// Adds a list from a peer, which announced it with the age `promised`.
     pub(crate) fn with_list_of_peer(&self, der: &[u8], promised: &[u8]) -> ListOutcome {
         const WHAT: &str = "revocation list of a peer";
+        const REMEDY: &str = "none; the peer is not asked again for a while";
 
         let signers = self.signer_facts();
         let list = match RevocationList::read(&der.into(), &signers, WHAT) {
@@ -107,11 +108,11 @@ impl Identity {
         };
         let Some(received) = ListInForce::of(&list, &signers) else {
             let text = "none of the identity's certificate authorities signed it";
-            return ListOutcome::Bad(fault(WHAT, text, "none; the peer is not asked again for a while"));
+            return ListOutcome::Bad(fault(WHAT, text, REMEDY));
         };
         if received.age < promised {
             let text = format!("its number {} is older than promised", received.number);
-            return ListOutcome::Bad(fault(WHAT, text, "none; the peer is not asked again for a while"));
+            return ListOutcome::Bad(fault(WHAT, text, REMEDY));
         }
         if self.lists().iter().any(|known| known.part == received.part && known.age >= received.age) {
             return ListOutcome::Known;
@@ -146,7 +147,7 @@ impl Identity {
         }
         let signers = self.signer_facts();
         for list in &*current.crls {
-            // Refused: this identity has a newer one.
+            // The merge fails if this identity has a newer list, which then stays.
             if let Ok(lists) = crl::merge(&self.crls, vec![Arc::clone(list)], &signers, "revocation list") {
                 self.crls = lists.into();
             }

@@ -283,6 +283,7 @@ impl fmt::Display for Identity {
     }
 }
 
+/// The names of an identity's parts in error messages.
 struct Labels {
     ca: String,
     cert: String,

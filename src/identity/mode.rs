@@ -41,14 +41,15 @@ fn own_uid() -> Option<u32> {
 
 fn is_mounted_read_only(path: &Path) -> bool {
     // Secrets are links into a directory that is replaced as a whole.
-    let path = fs::canonicalize(path);
-    let mounts = fs::read_to_string("/proc/self/mountinfo"); // Linux only, which covers containers
-    path.is_ok_and(|path| mounts.is_ok_and(|mounts| is_read_only_in(&mounts, &path)))
+    let Ok(path) = fs::canonicalize(path) else { return false };
+    // Only Linux has this file, which covers containers.
+    fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_read_only_in(&mounts, &path))
 }
 
 /// Whether the mount that holds `path` is read-only, by the lines of `/proc/self/mountinfo` (proc(5)).
 fn is_read_only_in(mounts: &str, path: &Path) -> bool {
-    let mut holds: Option<(usize, bool)> = None;
+    let mut deepest = 0;
+    let mut is_read_only = false;
     for line in mounts.lines() {
         let fields: Vec<_> = line.split(' ').collect();
         let (Some(point), Some(options), Some(of_all)) = (fields.get(4), fields.get(5), fields.last()) else {
@@ -57,14 +58,12 @@ fn is_read_only_in(mounts: &str, path: &Path) -> bool {
         let point = unescaped(point);
         let depth = point.components().count();
         // A later mount hides an earlier one at the same point.
-        if path.starts_with(&point) && holds.is_none_or(|(deepest, _)| depth >= deepest) {
-            holds = Some((
-                depth,
-                [options, of_all].iter().any(|options| options.split(',').any(|one| one == "ro")),
-            ));
+        if path.starts_with(&point) && depth >= deepest {
+            deepest = depth;
+            is_read_only = options.split(',').chain(of_all.split(',')).any(|option| option == "ro");
         }
     }
-    holds.is_some_and(|(_, read_only)| read_only)
+    is_read_only
 }
 
 /// Decodes the octal escapes of mountinfo, such as `\040` for a space.

@@ -224,18 +224,19 @@ fn read(pem: &[u8], what: &str, wanted: &Wanted) -> Result<Vec<Item>, Error> {
         let (text, remedy) = foreign::explain(pem, wanted);
         return Err(fault(what, text, remedy));
     }
-    let is_wanted = |block: &&RawBlock| wanted.kinds.contains(&block.kind());
     let unreadable = found.iter().find(|block| wanted.unreadable.contains(&block.kind()));
     if let Some(block) = unreadable.or_else(|| instead(&found, wanted)) {
         let (text, remedy) = refusal(block, wanted);
         return Err(fault(what, text, remedy));
     }
-    let decoded = |block: &RawBlock| {
-        decode(block).map_err(|(text, remedy)| {
+    let mut items = Vec::new();
+    for block in found.iter().filter(|block| wanted.kinds.contains(&block.kind())) {
+        let item = decode(block).map_err(|(text, remedy)| {
             fault(what, format!("it cannot be read: {text} in the block of line {}", block.line), remedy)
-        })
-    };
-    found.iter().filter(is_wanted).map(decoded).collect()
+        })?;
+        items.push(item);
+    }
+    Ok(items)
 }
 
 /// The fault and remedy for a block that makes its file unusable.

@@ -44,15 +44,16 @@ impl Identity {
     pub(super) fn grants_warning(&self) -> Option<String> {
         let named = self.named_grants();
         let effective = self.grants();
+        if named == effective {
+            return None;
+        }
         let reason = match self.node_id() {
             Some(_) => "every intermediate authority above it needs the grant too; get it from one that has",
             None => "a shared certificate grants nothing; give the node its own",
         };
-        (named != effective).then(|| {
-            format!(
-                "a grant of the certificate has no effect (named: {named}; effective: {effective}): {reason}"
-            )
-        })
+        Some(format!(
+            "a grant of the certificate has no effect (named: {named}; effective: {effective}): {reason}"
+        ))
     }
 
     fn named_grants(&self) -> Grants {
@@ -77,7 +78,8 @@ impl ChainGrants {
         let found = RefCell::new(Self::default());
         let note = |path: &VerifiedPath<'_>| {
             let check = |lists| authorities.check(path, &PathRules { now: None, lists, needs_list: false });
-            let (grants, mut found) = (check(&[])?.grants, found.borrow_mut());
+            let grants = check(&[])?.grants;
+            let mut found = found.borrow_mut();
             found.all = found.all.union(&grants);
             if check(lists).is_ok() {
                 found.unrevoked = Some(found.unrevoked.take().unwrap_or_default().union(&grants));
@@ -89,7 +91,7 @@ impl ChainGrants {
                 Err(webpki::Error::UnknownIssuer)
             }
         };
-        // A path that was ever valid was so when the last of its certificates began.
+        // If a path was ever valid, it was valid at the latest start among its certificates.
         let starts = issuers.iter().filter_map(|issuer| Some(x509::facts(issuer).ok()?.not_before));
         let times: BTreeSet<_> =
             starts.filter(|start| *start > leaf.not_before).chain([leaf.not_before]).collect();

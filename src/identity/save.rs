@@ -54,30 +54,38 @@ impl Identity {
 
     /// The files in the order of writing. The key and roots of `before` stay until its certificate is replaced.
     fn drafts(&self, secret: &PrivateKeyDer<'_>, before: Option<&Self>) -> Vec<Draft<'static>> {
-        let draft = |name, bytes, secret| Draft { name, bytes, secret };
-        let is_gone = |root: &&CertificateDer<'_>| !self.roots.contains(root);
-        let gone: Vec<_> = before.iter().flat_map(|before| before.roots.iter()).filter(is_gone).collect();
-        let roots = |gone: &[&CertificateDer<'_>]| {
-            draft("ca.pem", pem::certificates_pem(self.roots.iter().chain(gone.iter().copied())), false)
-        };
-        let old = before.and_then(Self::secret).filter(|old| old.secret_der() != secret.secret_der());
-        let keys = |keys: &[&PrivateKeyDer<'_>]| {
-            let texts: Vec<_> = keys.iter().map(|key| Zeroizing::new(pem::encode_key(key))).collect();
-            let texts: Vec<_> = texts.iter().map(|text| text.as_bytes()).collect();
-            draft("key.pem", texts.concat(), true)
-        };
-        let mut drafts = vec![roots(&gone), keys(&old.into_iter().chain([secret]).collect::<Vec<_>>())];
-        drafts.push(draft("cert.pem", pem::certificates_pem(self.chain()), false));
+        let mut both_roots = self.roots.to_vec();
+        let mut old_key = None;
+        if let Some(before) = before {
+            both_roots.extend(before.roots.iter().filter(|root| !self.roots.contains(root)).cloned());
+            old_key = before.secret().filter(|old| old.secret_der() != secret.secret_der());
+        }
+        let mut drafts = vec![roots_draft(&both_roots)];
+        match old_key {
+            Some(old) => drafts.push(keys_draft(&[old, secret])),
+            None => drafts.push(keys_draft(&[secret])),
+        }
+        drafts.push(Draft { name: "cert.pem", bytes: pem::certificates_pem(self.chain()), secret: false });
         if !self.crls.is_empty() {
-            let lists = pem::lists_pem(self.crls.iter().map(|list| &list.der()[..]));
-            drafts.push(draft("crl.pem", lists, false));
+            let bytes = pem::lists_pem(self.crls.iter().map(|list| &list.der()[..]));
+            drafts.push(Draft { name: "crl.pem", bytes, secret: false });
         }
-        if !gone.is_empty() {
-            drafts.push(roots(&[]));
+        if both_roots.len() > self.roots.len() {
+            drafts.push(roots_draft(&self.roots));
         }
-        if old.is_some() {
-            drafts.push(keys(&[secret]));
+        if old_key.is_some() {
+            drafts.push(keys_draft(&[secret]));
         }
         drafts
     }
+}
+
+fn roots_draft(roots: &[CertificateDer<'static>]) -> Draft<'static> {
+    Draft { name: "ca.pem", bytes: pem::certificates_pem(roots), secret: false }
+}
+
+fn keys_draft(keys: &[&PrivateKeyDer<'_>]) -> Draft<'static> {
+    let texts: Vec<_> = keys.iter().map(|key| Zeroizing::new(pem::encode_key(key))).collect();
+    let parts: Vec<_> = texts.iter().map(|text| text.as_bytes()).collect();
+    Draft { name: "key.pem", bytes: parts.concat(), secret: true }
 }

@@ -105,8 +105,10 @@ fn checked(
     answer: SignResult,
 ) -> Result<Bytes, String> {
     let signature = encode_signature(scheme, &answer?);
-    let fits = verify_signature(leaf, message, &signature);
-    fits.then_some(signature).ok_or_else(|| UNFIT.into())
+    if !verify_signature(leaf, message, &signature) {
+        return Err(UNFIT.into());
+    }
+    Ok(signature)
 }
 
 fn encode_signature(scheme: SignatureScheme, signature: &[u8]) -> Bytes {
@@ -144,7 +146,10 @@ impl Trust {
     /// The rights of a chain that `has_issued` accepts. Only `is_revoked` depends on the revocation lists, and a missing
     /// list revokes nothing.
     pub(crate) fn judge_signer(&self, node: &NodeId, chain: &[u8]) -> Option<SignerRights> {
-        let chain = decode_chain(chain).filter(|_| self.has_issued(node, chain))?;
+        if !self.has_issued(node, chain) {
+            return None;
+        }
+        let chain = decode_chain(chain)?;
         let leaf = x509::facts(&chain[0]).ok()?;
         let grants = self.grants_of(&chain);
         let end_ms = x509::unix_time(leaf.not_after).as_secs().saturating_mul(1_000);
@@ -187,15 +192,13 @@ pub(super) fn check_signs_for(
         fault(what, format!("it does not sign ({error})"), "check the device and the session with it")
     })?;
     let remedy = "use the key that the certificate was issued for, and the scheme that it signs with";
-    checked(leaf, MESSAGE, signer.scheme(), Ok(signature)).map(drop).map_err(|text| fault(what, text, remedy))
+    checked(leaf, MESSAGE, signer.scheme(), Ok(signature)).map_err(|text| fault(what, text, remedy))?;
+    Ok(())
 }
 
 fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
-    let (Some((scheme, signature)), Ok(leaf)) =
-        (signature.split_first_chunk::<2>(), EndEntityCert::try_from(leaf))
-    else {
-        return false;
-    };
+    let Some((scheme, signature)) = signature.split_first_chunk::<2>() else { return false };
+    let Ok(leaf) = EndEntityCert::try_from(leaf) else { return false };
     let scheme = SignatureScheme::from(u16::from_be_bytes(*scheme));
     if !SCHEMES.contains(&scheme) || signature.len() + 2 > SIGNATURE_LEN_MAX {
         return false;
@@ -226,7 +229,7 @@ fn decode_chain(mut bytes: &[u8]) -> Option<Vec<CertificateDer<'_>>> {
         let (length, rest) = bytes.split_first_chunk::<2>()?;
         let (certificate, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
         if chain.len() > CHAIN_MAX {
-            return None; // some send the root as well
+            return None; // one more than `CHAIN_MAX` is allowed, because some peers send the root as well
         }
         chain.push(CertificateDer::from(certificate));
         bytes = rest;

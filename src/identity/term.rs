@@ -117,7 +117,7 @@ impl Identity {
             return issuer_cure(issuer);
         }
         let life = self.own.not_after.duration_since(self.own.not_before).unwrap_or_default();
-        // The authority shortens a lifetime by chance, and that must not add up over the years.
+        // The authority shortens each lifetime at random. Round up, or every renewal would be shorter than the last.
         let days = life.as_secs() / DAY.as_secs();
         let days = [90, 400].into_iter().find(|usual| days <= *usual).unwrap_or(days);
         format!("renew it, with phalanx's own CA by phalanx node renew {node} --days {days} --out DIR")
@@ -131,7 +131,10 @@ impl Identity {
         let issuer = self.chain().get(1)?;
         let uri = x509::only_uri(issuer).ok()?;
         let (_, name) = uri.split_once("/issuer/")?;
-        (x509::facts(issuer).ok()?.not_after <= self.own.not_after).then(|| name.escape_debug().to_string())
+        if x509::facts(issuer).ok()?.not_after > self.own.not_after {
+            return None;
+        }
+        Some(name.escape_debug().to_string())
     }
 }
 
@@ -142,7 +145,10 @@ pub(super) fn path<'a>(
     has_issued: fn(&Facts, &Facts) -> bool,
 ) -> Vec<&'a Facts> {
     let mut path: Vec<_> = chain.first().into_iter().collect();
-    while let Some(last) = path.last().filter(|last| !has_issued(last, last) && path.len() <= CHAIN_MAX) {
+    while let Some(&last) = path.last() {
+        if has_issued(last, last) || path.len() > CHAIN_MAX {
+            break;
+        }
         let issuers = chain[1..].iter().chain(known).filter(|issuer| has_issued(issuer, last));
         // If an issuer was renewed with the same name and key, its latest expiry counts.
         let Some(issuer) = issuers.max_by_key(|issuer| issuer.not_after) else { break };

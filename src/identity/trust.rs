@@ -173,7 +173,10 @@ impl Trust {
         role: Role,
         now: UnixTime,
     ) -> Result<Peer, Rejection> {
-        let name = chain.first().map_or_else(|| Err(String::new()), |leaf| self.name_in(leaf));
+        let name = match chain.first() {
+            Some(leaf) => self.name_in(leaf),
+            None => Err(String::new()), // `validate` refuses an empty chain first
+        };
         let ValidPath { leaf, end: not_after, .. } = self.validate(chain, role, now, name.as_ref().ok())?;
         let SpiffeName { cluster, zone, node } =
             self.check_name(&name).map_err(|refusal| refusal.of(name.as_ref().ok()))?;
@@ -211,7 +214,7 @@ impl Trust {
         now: UnixTime,
         name: Option<&SpiffeName>,
     ) -> Result<ValidPath, Refusal> {
-        // Some send the root as well.
+        // The leaf is not counted, which leaves room for peers that send the root as well.
         if issuers.len() > CHAIN_MAX {
             let reason = format!("its chain has more than {CHAIN_MAX} certificates without the root");
             return Err(Refusal::new(RejectionKind::Malformed, CertificateError::UnknownIssuer, reason));
@@ -262,7 +265,11 @@ impl Trust {
             }
             let found = self.authorities.check(path, rules)?;
             let is_longest = found.is_longest;
-            longest.set(longest.take().into_iter().chain([found]).max_by_key(|path| path.end));
+            let best = match longest.take() {
+                Some(earlier) if earlier.end > found.end => earlier,
+                _ => found,
+            };
+            longest.set(Some(best));
             // An error makes webpki try further paths: one to a renewed root may last longer.
             if is_longest { Ok(()) } else { Err(webpki::Error::UnknownIssuer) }
         };
@@ -275,8 +282,8 @@ impl Trust {
     /// because other nodes may still lack the list.
     fn note_authorities(&self, path: &VerifiedPath<'_>) {
         for issuer in path.intermediate_certificates().map(webpki::Cert::der) {
-            let is_known = |facts: Facts| self.issuers.contains(&crl::issuer_id(&facts));
-            if x509::facts(&issuer).is_ok_and(|facts| !is_known(facts)) {
+            let Ok(facts) = x509::facts(&issuer) else { continue };
+            if !self.issuers.contains(&crl::issuer_id(&facts)) {
                 self.shown.add(issuer);
             }
         }
@@ -335,7 +342,7 @@ impl fmt::Debug for Trust {
     }
 }
 
-/// webpki lets a leaf without any purpose pass in every role.
+/// Checks the leaf's key usages. webpki lets a leaf without any purpose pass in every role.
 fn check_purpose(facts: &Facts, role: Role) -> Result<(), Refusal> {
     let required = match role {
         Role::Dialled | Role::Signer | Role::Writer => ExtendedKeyPurpose::ServerAuth,
@@ -369,8 +376,7 @@ impl Refusal {
     fn of(self, name: Option<&SpiffeName>) -> Rejection {
         let whose = name.map_or_else(|| "without a node's name".into(), |name| format!("of {name}"));
         let error = rustls::Error::InvalidCertificate(self.error);
-        let reason = self.reason;
-        Rejection { kind: self.kind, error, reason: format!("certificate {whose}: {reason}") }
+        Rejection { kind: self.kind, error, reason: format!("certificate {whose}: {}", self.reason) }
     }
 
     /// Maps webpki's error as rustls does, so that the TLS alerts match those of its own verifiers.

@@ -24,9 +24,13 @@ fn text_of(unit: &AttributeTypeAndValue<'_>) -> Option<String> {
         Tag::UniversalString => 4,
         _ => return unit.as_str().ok().map(Into::into),
     };
-    let decode = |bytes: &[u8]| {
+    let mut text = String::new();
+    for bytes in unit.as_slice().chunks(width) {
+        if bytes.len() != width {
+            return None;
+        }
         let code = bytes.iter().fold(0, |code, byte| code << 8 | u32::from(*byte));
-        char::from_u32(code).filter(|_| bytes.len() == width)
-    };
-    unit.as_slice().chunks(width).map(decode).collect()
+        text.push(char::from_u32(code)?);
+    }
+    Some(text)
 }

@@ -295,8 +295,10 @@ impl Scope {
         while !rest.is_empty() {
             let (after, field) = Any::from_der(rest).map_err(|_| unreadable())?;
             let tag = field.tag().0;
-            let is_in_order = last.is_none_or(|last| last < tag);
-            let is = match (field.class(), tag, field.header.is_constructed(), field.data) {
+            if last.is_some_and(|last| last >= tag) {
+                return Err(unreadable());
+            }
+            let value = match (field.class(), tag, field.header.is_constructed(), field.data) {
                 (Class::ContextSpecific, 1 | 2 | 4 | 5, false, [flag @ (0 | 0xff)]) => *flag != 0,
                 // A bit string has the count of unused bits, then at least one byte of reasons.
                 (Class::ContextSpecific, 0, true, _) | (Class::ContextSpecific, 3, false, [0..=7, _, ..]) => {
@@ -304,10 +306,7 @@ impl Scope {
                 }
                 _ => return Err(unreadable()),
             };
-            if !is_in_order {
-                return Err(unreadable());
-            }
-            is_set[tag as usize] = is;
+            is_set[tag as usize] = value;
             rest = after;
             last = Some(tag);
         }
@@ -322,6 +321,21 @@ impl Scope {
     }
 }
 
+/// Encodes one DER element: the tag, the length and the content.
+pub(super) fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
+    let mut der = vec![tag];
+    if let Ok(length @ ..0x80) = u8::try_from(content.len()) {
+        der.push(length);
+    } else {
+        let length = content.len().to_be_bytes();
+        let length: Vec<_> = length.into_iter().skip_while(|byte| *byte == 0).collect();
+        der.push(0x80 | u8::try_from(length.len()).unwrap_or(0)); // eight at most
+        der.extend(length);
+    }
+    der.extend(content);
+    der
+}
+
 /// Formats a DER name.
 pub(super) fn name(der: &[u8]) -> String {
     X509Name::from_der(der).map_or_else(|_| hex(der), |(_, name)| name.to_string())
@@ -333,10 +347,11 @@ pub(super) fn is_same_name(one: &[u8], other: &[u8]) -> bool {
 }
 
 pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
         let _ = write!(text, "{byte:02x}"); // writing to a `String` cannot fail
-        text
-    })
+    }
+    text
 }
 
 /// Formats a time in UTC.

@@ -65,33 +65,44 @@ impl Authority {
     /// See [`Authority::issue_granted`].
     #[must_use]
     pub fn operators(&self) -> BTreeSet<NodeId> {
-        let mut issued = self.issued();
-        let mut tokens = self.tokens();
+        let mut operators = BTreeSet::new();
+        for leaf in self.issued() {
+            if leaf.grants.is_operator()
+                && leaf.standing == Standing::Valid
+                && let Some(node) = leaf.node_id
+            {
+                operators.insert(node);
+            }
+        }
         let issuers = self.issuers();
-        issued.retain(|leaf| leaf.grants.is_operator() && leaf.standing == Standing::Valid);
-        tokens.retain(|token| {
+        for token in self.tokens() {
             let node = (!token.is_group).then_some(&token.name);
-            token.grants.is_operator()
-                && !self.has_revoked_enrolled(token, node)
-                && has_issuer(token, &issuers)
-        });
-        issued
-            .into_iter()
-            .filter_map(|leaf| leaf.node_id)
-            .chain(tokens.into_iter().map(|it| it.name))
-            .collect()
+            if token.grants.is_operator()
+                && !self.has_revoked_enrolled(&token, node)
+                && has_issuer(&token, &issuers)
+            {
+                operators.insert(token.name);
+            }
+        }
+        operators
     }
 
     /// The grants of a node's next certificate: those that were set for it, or else those of the one that it renews.
     pub(super) fn next_grants(&self, node: Option<&NodeId>, renewed: Option<&Leaf>) -> Grants {
-        let set = node.and_then(|node| self.ledger().next_grants(node));
+        if let Some(node) = node
+            && let Some(grants) = self.ledger().next_grants(node)
+        {
+            return grants;
+        }
         // The list of a dropped root is gone, so its certificates may have been revoked.
-        let kept = renewed.filter(|leaf| self.has_grants_in_force(leaf));
-        set.or_else(|| kept.map(|leaf| leaf.grants.clone())).unwrap_or_default()
+        match renewed {
+            Some(leaf) if self.has_grants_in_force(leaf) => leaf.grants.clone(),
+            _ => Grants::default(),
+        }
     }
 
     pub(super) fn has_grants_in_force(&self, leaf: &Leaf) -> bool {
-        !leaf.grants.is_empty() && matches!(self.standing(leaf).0, Standing::Valid | Standing::Expired)
+        !leaf.grants.is_empty() && matches!(self.standing(leaf), Standing::Valid | Standing::Expired)
     }
 
     /// Refuses grants that lack one which the node has by an unrevoked certificate or token.

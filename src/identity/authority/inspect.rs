@@ -186,16 +186,13 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
     let fault = match &name {
         _ if facts.is_ca => None,
         Err(text) => Some(format!("{text} (without tls.names)")),
-        Ok(_) if facts.weakness.is_some() => {
-            facts.weakness.as_ref().map(|weakness| format!("its key is {weakness}"))
-        }
-        Ok(_) if !facts.has_purposes => Some("it has no extended key usage".into()),
-        Ok(_) if !facts.may_sign => Some("its key usage lacks digitalSignature".into()),
-        Ok(_) => None,
+        Ok(_) => fault_of_leaf(&facts),
     };
-    // An authority names its cluster, without a node.
-    let cluster = || x509::uris(der).ok()?.0.into_iter().next();
-    let name = name.map_or_else(|_| cluster(), |name| Some(name.to_string()));
+    let name = match name {
+        Ok(name) => Some(name.to_string()),
+        // An authority names its cluster, without a node.
+        Err(_) => x509::uris(der).ok().and_then(|(uris, _)| uris.into_iter().next()),
+    };
     Ok(InspectedCertificate {
         name: name.map(|name| plain(&name)),
         subject: plain(&certificate.subject().to_string()),
@@ -210,6 +207,20 @@ fn certificate(der: &CertificateDer<'_>) -> Result<InspectedCertificate, String>
         fault,
         grants: facts.grants,
     })
+}
+
+/// A defect in the key or the key usages of a node's certificate.
+fn fault_of_leaf(facts: &x509::Facts) -> Option<String> {
+    if let Some(weakness) = &facts.weakness {
+        return Some(format!("its key is {weakness}"));
+    }
+    if !facts.has_purposes {
+        return Some("it has no extended key usage".into());
+    }
+    if !facts.may_sign {
+        return Some("its key usage lacks digitalSignature".into());
+    }
+    None
 }
 
 fn list(der: &rustls::pki_types::CertificateRevocationListDer<'_>) -> Result<InspectedList, String> {

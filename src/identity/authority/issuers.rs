@@ -8,7 +8,7 @@ use super::{
     Authority,
     ledger::{self, ISSUERS, OtherRecord, Standing, TOKENS},
     make::{BACKDATED, Validity, common_name, new_key, of_leaf, parameters, seconds, serial_of, uri},
-    root::{Revocations, Root},
+    root::Revocations,
 };
 use crate::{
     Error, Grants, NodeId,
@@ -46,7 +46,8 @@ impl Authority {
             return Ok(false);
         }
         let certificate = self.current.with_room_for_issuers(&self.cluster)?;
-        self.dropped.push(std::mem::replace(&mut self.current.certificate, certificate));
+        let old = std::mem::replace(&mut self.current.certificate, certificate);
+        self.dropped.push(old);
         Ok(true)
     }
 
@@ -134,12 +135,8 @@ impl Authority {
 
     fn describe_issuer(&self, record: &OtherRecord) -> Option<IssuerInfo> {
         let (info, facts) = IssuerInfo::read(&record.der).ok()?;
-        let under_old_root = self.is_under_old_root(&facts);
+        let under_old_root = self.is_old_root(&facts.issuer);
         Some(IssuerInfo { standing: self.standing_of(&facts), under_old_root, ..info })
-    }
-
-    fn is_under_old_root(&self, certificate: &Facts) -> bool {
-        self.previous.as_ref().is_some_and(|old| old.is_named(&certificate.issuer))
     }
 
     /// Revokes an issuer by its serial number, and with it every certificate that it made. To retire an issuer without
@@ -158,7 +155,8 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_issuer(&self, serial: &str) -> Result<(), Error> {
-        self.revoke_other(ISSUERS, serial, "see phalanx issuer list").map(drop)
+        self.revoke_other(ISSUERS, serial, "see phalanx issuer list")?;
+        Ok(())
     }
 
     /// Like [`Authority::write_crl`], and adds the empty list of each valid issuer. Nodes with `tls.crl-required` need
@@ -253,15 +251,16 @@ impl Authority {
     /// See [`Token`].
     #[must_use]
     pub fn tokens(&self) -> Vec<TokenInfo> {
-        let describe = |record: &OtherRecord| {
-            let (info, facts) = TokenInfo::read(&record.der).ok()?;
-            let under_old_root = self.is_under_old_root(&facts);
-            Some(TokenInfo { standing: self.standing_of(&facts), under_old_root, ..info })
-        };
         let records = self.ledger().others(TOKENS);
-        let mut tokens: Vec<_> = records.iter().filter_map(describe).collect();
+        let mut tokens: Vec<_> = records.iter().filter_map(|record| self.describe_token(record)).collect();
         tokens.sort_by_key(|token| token.since);
         tokens
+    }
+
+    fn describe_token(&self, record: &OtherRecord) -> Option<TokenInfo> {
+        let (info, facts) = TokenInfo::read(&record.der).ok()?;
+        let under_old_root = self.is_old_root(&facts.issuer);
+        Some(TokenInfo { standing: self.standing_of(&facts), under_old_root, ..info })
     }
 
     /// Revokes a token by its serial number, so that it enrols nobody. The nodes that it has enrolled stay.
@@ -272,7 +271,8 @@ impl Authority {
     /// # Examples
     /// See [`Token`].
     pub fn revoke_token(&self, serial: &str) -> Result<(), Error> {
-        self.revoke_other(TOKENS, serial, "see phalanx token list").map(drop)
+        self.revoke_other(TOKENS, serial, "see phalanx token list")?;
+        Ok(())
     }
 
     /// Like [`Authority::revoke_token`], and also revokes every node that the token has enrolled.
@@ -286,9 +286,13 @@ impl Authority {
     /// # Ok::<(), phalanx::Error>(())
     /// ```
     pub fn revoke_token_with_nodes(&self, serial: &str) -> Result<(), Error> {
-        let entry = entry_of_nodes_of(&self.revoke_other(TOKENS, serial, "see phalanx token list")?);
+        let serial = self.revoke_other(TOKENS, serial, "see phalanx token list")?;
+        let entries = [entry_of_nodes_of(&serial)];
         // Its nodes may have renewed under the other root since.
-        self.roots().try_for_each(|root| root.revoke(std::slice::from_ref(&entry)).map(drop))
+        for root in self.roots() {
+            root.revoke(&entries)?;
+        }
+        Ok(())
     }
 
     /// Revokes every certificate that issuers have made or will make for an id, from the tokens that exist now. A new
@@ -306,7 +310,10 @@ impl Authority {
         // A token's date is ahead if it followed a revocation at once, or if the clock was set back.
         let dates = self.tokens().into_iter().filter(|token| token.may_enrol(node)).map(|token| token.since);
         let at = seconds(dates.fold(clock::wall_now(), SystemTime::max));
-        self.roots().try_for_each(|root| root.revoke_as_of(&entry_of_node(node.as_str()), at))
+        for root in self.roots() {
+            root.revoke_as_of(&entry_of_node(node.as_str()), at)?;
+        }
+        Ok(())
     }
 
     /// Revokes an issuer or a token, and returns its serial number in normal form.
@@ -325,16 +332,7 @@ impl Authority {
     }
 
     fn standing_of(&self, certificate: &Facts) -> Standing {
-        match self.root_named(&certificate.issuer) {
-            None => Standing::Dropped,
-            Some(root) if root.is_revoked(&certificate.serial_number) => Standing::Revoked,
-            Some(_) if certificate.not_after < clock::wall_now() => Standing::Expired,
-            Some(_) => Standing::Valid,
-        }
-    }
-
-    fn root_named(&self, name: &[u8]) -> Option<&Root> {
-        self.roots().find(|root| root.is_named(name))
+        self.standing_under(&certificate.issuer, &certificate.serial_number, certificate.not_after)
     }
 }
 

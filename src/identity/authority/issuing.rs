@@ -205,23 +205,24 @@ impl Authority {
         if validity.not_after <= end {
             return Ok(validity);
         }
-        let (text, remedy) = if now > end {
-            (format!("it expired at {}", x509::written(end)), "make a new authority")
-        } else if validity.not_before > end {
+        let what = "the authority's certificate";
+        if now > end {
+            return Err(fault(what, format!("it expired at {}", x509::written(end)), "make a new authority"));
+        }
+        if validity.not_before > end {
             let begin = x509::written(validity.not_before);
             let text = format!("it ends at {}, and what is asked for begins at {begin}", x509::written(end));
-            (text, "choose an earlier time, or first move to another root: phalanx ca rotate begin")
-        } else {
-            return Ok(Validity { not_after: end, ..validity });
-        };
-        Err(fault("the authority's certificate", text, remedy))
+            let remedy = "choose an earlier time, or first move to another root: phalanx ca rotate begin";
+            return Err(fault(what, text, remedy));
+        }
+        Ok(Validity { not_after: end, ..validity })
     }
 
     /// Extends `validity` past the expiry of `leaf`, so that a renewal never shortens a node's validity and is visible
     /// to peers.
     pub(super) fn after(&self, leaf: &Leaf, validity: Validity) -> Validity {
         const SECOND: Duration = Duration::from_secs(1); // the resolution of certificates
-        if self.standing(leaf).0 != Standing::Valid {
+        if self.standing(leaf) != Standing::Valid {
             return validity;
         }
         Validity { not_after: validity.not_after.max(leaf.not_after + SECOND), ..validity }

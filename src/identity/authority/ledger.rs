@@ -162,13 +162,15 @@ impl IssueLedger {
         let what = named("issued certificate", path);
         let pem = file::read(path, "issued certificate", PEM_LEN_MAX)?;
         let der = pem::certificates(&pem, &what)?.swap_remove(0);
-        let added = match kind {
-            DIR => Leaf::read(der).map(|leaf| self.add(leaf)),
-            _ => x509::facts(&der).map(|facts| self.add_other(kind, facts.serial, OtherRecord { der, pem })),
-        };
-        added.map_err(|text| {
-            fault(what, text, "restore it from a backup, or move it away: it then counts as never issued")
-        })
+        let remedy = "restore it from a backup, or move it away: it then counts as never issued";
+        if kind == DIR {
+            let leaf = Leaf::read(der).map_err(|text| fault(what, text, remedy))?;
+            self.add(leaf);
+        } else {
+            let facts = x509::facts(&der).map_err(|text| fault(what, text, remedy))?;
+            self.add_other(kind, facts.serial, OtherRecord { der, pem });
+        }
+        Ok(())
     }
 
     pub(super) fn add_other(&mut self, kind: &'static str, serial: String, record: OtherRecord) {
@@ -246,23 +248,32 @@ impl IssueLedger {
                 missing.entry(kind).or_default().push((name, bytes));
             }
         }
-        missing.iter().try_for_each(|(kind, files)| {
-            let drafts =
-                files.iter().map(|(name, bytes)| Draft { name, bytes: bytes.clone(), secret: false });
-            file::write_all(&dir.join(kind), &drafts.collect::<Vec<_>>()).map(drop)
-        })
+        for (kind, files) in &missing {
+            let drafts: Vec<_> = files
+                .iter()
+                .map(|(name, bytes)| Draft { name, bytes: bytes.clone(), secret: false })
+                .collect();
+            file::write_all(&dir.join(kind), &drafts)?;
+        }
+        Ok(())
     }
 }
 
 /// Whether a file is a ledger record: named by its serial number, in a directory called `issued`.
 pub(super) fn is_record(path: &Path) -> bool {
-    let is_in_ledger = |path: &Path| path.parent()?.file_name().map(|name| name == DIR);
-    let serial = || {
-        let certificates = pem::certificates(&file::read(path, "certificate", PEM_LEN_MAX).ok()?, "").ok()?;
-        x509::facts(certificates.first()?).ok().map(|facts| facts.serial)
-    };
-    fs::canonicalize(path).is_ok_and(|path| is_in_ledger(&path) == Some(true))
-        && path.file_stem().is_some_and(|name| serial().is_some_and(|serial| *name == *serial))
+    let Ok(real) = fs::canonicalize(path) else { return false };
+    if real.parent().and_then(Path::file_name).is_none_or(|name| name != DIR) {
+        return false;
+    }
+    let Some(name) = path.file_stem() else { return false };
+    serial_in(path).is_some_and(|serial| *name == *serial)
+}
+
+/// The serial number of the first certificate in a file.
+fn serial_in(path: &Path) -> Option<String> {
+    let text = file::read(path, "certificate", PEM_LEN_MAX).ok()?;
+    let certificates = pem::certificates(&text, "").ok()?;
+    Some(x509::facts(certificates.first()?).ok()?.serial)
 }
 
 /// Normalises a serial number: `4F:0A` and `0x4f0a` become `4f0a`.

@@ -1,6 +1,9 @@
 //! Building blocks of an authority's certificates and lists: validity, serial numbers, names and keys.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    path::Path,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, SanType,
@@ -11,7 +14,13 @@ use time::OffsetDateTime;
 
 use crate::{
     Error,
-    identity::{crypto::provider, file::fault, spiffe::SpiffeName, x509},
+    identity::{
+        crypto::provider,
+        file::{self, PEM_LEN_MAX, fault, named},
+        pem,
+        spiffe::SpiffeName,
+        x509,
+    },
     util::clock,
 };
 
@@ -139,6 +148,13 @@ pub(in crate::identity) fn common_name(text: String) -> DistinguishedName {
 
 pub(in crate::identity) fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(refused("make a key"))
+}
+
+/// Reads the only key of a file that only its owner may read. `kind` labels the file in errors.
+pub(in crate::identity) fn read_key_pair(path: &Path, kind: &str) -> Result<KeyPair, Error> {
+    let what = named(kind, path);
+    let secret = pem::private_key(&file::read_secret(path, kind, PEM_LEN_MAX)?, &what)?;
+    key_pair(&secret, &what)
 }
 
 pub(in crate::identity) fn key_pair(secret: &PrivateKeyDer<'_>, what: &str) -> Result<KeyPair, Error> {

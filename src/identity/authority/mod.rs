@@ -21,7 +21,7 @@ mod store;
 
 use std::{
     fmt,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::SystemTime,
 };
 
@@ -40,7 +40,10 @@ use self::{
     root::Root,
 };
 use super::{pem::certificates_pem, spiffe::check_cluster_name, x509};
-use crate::{Error, util::clock};
+use crate::{
+    Error,
+    util::{clock, sync::lock},
+};
 
 const NO_RECORD: &str = "this authority has no record of a certificate for it";
 
@@ -136,14 +139,13 @@ impl Authority {
         self.current.not_after
     }
 
-    /// The issuing root first.
+    /// The roots in use, the issuing one first.
     fn roots(&self) -> impl Iterator<Item = &Root> {
         std::iter::once(&self.current).chain(&self.previous)
     }
 
     fn ledger(&self) -> MutexGuard<'_, IssueLedger> {
-        // One insertion at a time, so a panic elsewhere cannot have left it half done.
-        self.issued.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.issued)
     }
 }
 
@@ -171,34 +173,39 @@ impl Authority {
     }
 
     fn describe(&self, leaf: &Leaf) -> Issued {
-        let (standing, under_old_root) = self.standing(leaf);
         Issued {
             serial: leaf.serial.clone(),
             node_id: leaf.name.node.clone(),
             zone: leaf.name.zone.clone(),
             not_before: leaf.not_before,
             not_after: leaf.not_after,
-            standing,
-            under_old_root,
+            standing: self.standing(leaf),
+            under_old_root: self.is_old_root(&leaf.issuer),
             grants: leaf.grants.clone(),
         }
     }
 
-    /// Whether a certificate is in force, and whether the old root signed it.
-    fn standing(&self, leaf: &Leaf) -> (Standing, bool) {
-        let Some(root) = self.root_of(leaf) else { return (Standing::Dropped, false) };
-        let standing = if root.is_revoked(&leaf.raw_serial) {
-            Standing::Revoked
-        } else if leaf.not_after < clock::wall_now() {
-            Standing::Expired
-        } else {
-            Standing::Valid
-        };
-        (standing, self.previous.as_ref().is_some_and(|old| old.is_named(&leaf.issuer)))
+    fn standing(&self, leaf: &Leaf) -> Standing {
+        self.standing_under(&leaf.issuer, &leaf.raw_serial, leaf.not_after)
     }
 
-    fn root_of(&self, leaf: &Leaf) -> Option<&Root> {
-        self.roots().find(|root| root.is_named(&leaf.issuer))
+    /// The status of any certificate, given its issuer's name in DER, its serial number and its expiry.
+    fn standing_under(&self, issuer: &[u8], serial: &[u8], not_after: SystemTime) -> Standing {
+        match self.root_named(issuer) {
+            None => Standing::Dropped,
+            Some(root) if root.is_revoked(serial) => Standing::Revoked,
+            Some(_) if not_after < clock::wall_now() => Standing::Expired,
+            Some(_) => Standing::Valid,
+        }
+    }
+
+    fn root_named(&self, name: &[u8]) -> Option<&Root> {
+        self.roots().find(|root| root.is_named(name))
+    }
+
+    /// Whether the root of that name is the one that a rotation is about to drop.
+    fn is_old_root(&self, name: &[u8]) -> bool {
+        self.previous.as_ref().is_some_and(|old| old.is_named(name))
     }
 }
 

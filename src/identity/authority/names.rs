@@ -8,7 +8,7 @@ use x509_parser::{asn1_rs::Any, prelude::FromDer as _};
 use super::make::refused;
 use crate::{
     Error, Grants,
-    identity::{file::fault, units::PREFIX},
+    identity::{file::fault, units::PREFIX, x509},
 };
 
 /// An enrolled node's chain has its grants up to three times, in 90 bytes each, and must stay under 16 KiB.
@@ -66,13 +66,15 @@ impl NamedSigner<'_> {
         der: &[u8],
         edit: impl FnOnce(&mut [Vec<u8>]) -> Option<()>,
     ) -> Result<Vec<u8>, rcgen::Error> {
-        let parts = elements(der).and_then(|parts| {
-            let [old, algorithm, _signature] = <[_; 3]>::try_from(parts).ok()?;
-            let mut fields = elements(&old)?;
-            edit(&mut fields)?;
-            Some((old, encode(SEQUENCE, &fields), algorithm))
-        });
-        let (old, new, algorithm) = parts.ok_or(rcgen::Error::CouldNotParseCertificate)?;
+        use rcgen::Error::CouldNotParseCertificate;
+
+        let parts = elements(der).ok_or(CouldNotParseCertificate)?;
+        let Ok([old, algorithm, _signature]) = <[_; 3]>::try_from(parts) else {
+            return Err(CouldNotParseCertificate);
+        };
+        let mut fields = elements(&old).ok_or(CouldNotParseCertificate)?;
+        edit(&mut fields).ok_or(CouldNotParseCertificate)?;
+        let new = encode(SEQUENCE, &fields);
         if new == old {
             return Ok(der.into());
         }
@@ -100,12 +102,5 @@ fn elements(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
 }
 
 fn encode(tag: u8, contents: &[Vec<u8>]) -> Vec<u8> {
-    let contents = contents.concat();
-    let digits: Vec<_> = contents.len().to_be_bytes().into_iter().skip_while(|byte| *byte == 0).collect();
-    #[expect(clippy::cast_possible_truncation, reason = "both numbers are under 128")]
-    let header = match contents.len() {
-        short @ ..0x80 => vec![tag, short as u8],
-        _ => [vec![tag, 0x80 | digits.len() as u8], digits].concat(),
-    };
-    [header, contents].concat()
+    x509::wrapped(tag, &contents.concat())
 }

@@ -79,7 +79,7 @@ impl Authority {
         let what = || format!("node {node}");
         let newest = self.ledger().newest(&name).cloned();
         let newest = newest.ok_or_else(|| fault(what(), NO_RECORD, "issue one: phalanx node issue"))?;
-        if self.standing(&newest).0 == Standing::Revoked {
+        if self.standing(&newest) == Standing::Revoked {
             let text = format!("its certificate {} was revoked", newest.serial);
             return Err(fault(what(), text, "to readmit the node, issue a new one: phalanx node issue"));
         }

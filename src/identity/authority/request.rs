@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rcgen::{CertificateParams, KeyPair, SubjectPublicKeyInfo};
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
 
-use super::make::{common_name, key_pair, new_key, refused};
+use super::make::{common_name, new_key, read_key_pair, refused};
 use crate::{
     Error, NodeId,
     identity::{
@@ -88,10 +88,7 @@ impl SigningRequest {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn with_key_file(node: &NodeId, key: impl AsRef<Path>) -> Result<Self, Error> {
-        let key = key.as_ref();
-        let what = named("private key", key);
-        let secret = pem::private_key(&file::read_secret(key, "private key", PEM_LEN_MAX)?, &what)?;
-        Self::of(node, key_pair(&secret, &what)?, false)
+        Self::of(node, read_key_pair(key.as_ref(), "private key")?, false)
     }
 
     fn of(node: &NodeId, key: KeyPair, is_new: bool) -> Result<Self, Error> {

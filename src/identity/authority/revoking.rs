@@ -33,7 +33,8 @@ impl Authority {
     /// See [`Identity::with_crl_pem`].
     pub fn revoke(&self, identity: &Identity) -> Result<(), Error> {
         let what = format!("certificate of {}", identity.own.name);
-        self.revoke_leaf(&identity.chain()[0], &what).map(|_| ())
+        self.revoke_leaf(&identity.chain()[0], &what)?;
+        Ok(())
     }
 
     /// Revokes the first certificate of a PEM text. It must be signed by this authority, but need not be on record.
@@ -83,14 +84,19 @@ impl Authority {
 
     fn revoke_leaf(&self, der: &CertificateDer<'static>, what: &str) -> Result<Leaf, Error> {
         let leaf = Leaf::read(der.clone()).map_err(|text| fault(what, text, "name a node's certificate"))?;
-        if let Some(enrolled) = x509::facts(der).ok().as_ref().and_then(|facts| facts.marks.enrolled()) {
+        if let Ok(facts) = x509::facts(der)
+            && let Some(enrolled) = facts.marks.enrolled()
+        {
             let remedy = format!("revoke its id: phalanx node revoke {}", shown::bare(enrolled.node));
             return Err(fault(what, "an issuer made it, and would renew it", remedy));
         }
         let mut reason = String::new();
         for root in self.roots() {
             match root.check_issued(der) {
-                Ok(()) => return root.revoke(std::slice::from_ref(&leaf.raw_serial)).map(|_| leaf),
+                Ok(()) => {
+                    root.revoke(std::slice::from_ref(&leaf.raw_serial))?;
+                    return Ok(leaf);
+                }
                 Err(error) => reason = error.to_string(),
             }
         }
@@ -110,7 +116,7 @@ impl Authority {
     /// See [`Authority`].
     pub fn revoke_node(&self, node: &NodeId) -> Result<Vec<Issued>, Error> {
         let name = self.name(Some(node.clone()));
-        let known: Vec<Leaf> =
+        let mut known: Vec<Leaf> =
             self.ledger().iter().filter(|leaf| leaf.name.is_same_node(&name)).cloned().collect();
         if self.tokens().iter().any(|token| token.may_enrol(node)) {
             self.revoke_id(node)?;
@@ -119,8 +125,8 @@ impl Authority {
             return Err(fault(format!("node {node}"), NO_RECORD, remedy));
         }
         let is_usable =
-            |leaf: &Leaf| self.standing(leaf).0 == Standing::Valid || self.has_grants_in_force(leaf);
-        let known: Vec<_> = known.into_iter().filter(is_usable).collect();
+            |leaf: &Leaf| self.standing(leaf) == Standing::Valid || self.has_grants_in_force(leaf);
+        known.retain(is_usable);
         for root in self.roots() {
             let own = known.iter().filter(|leaf| root.is_named(&leaf.issuer));
             root.revoke(&own.map(|leaf| leaf.raw_serial.clone()).collect::<Vec<_>>())?;
@@ -153,17 +159,16 @@ impl Authority {
                 "use the hexadecimal digits that phalanx node list shows",
             ));
         };
-        let leaf = self.ledger().get(&number).cloned();
-        let Some((leaf, root)) = leaf.as_ref().and_then(|leaf| Some((leaf, self.root_of(leaf)?))) else {
-            let text = match leaf {
-                Some(_) => "its root was dropped, nobody trusts it any more",
-                None => "this authority has no record of it",
-            };
-            let remedy = "check it with phalanx node list, or revoke by the certificate: phalanx node revoke --cert FILE";
-            return Err(fault(what(), text, remedy));
+        let remedy =
+            "check it with phalanx node list, or revoke by the certificate: phalanx node revoke --cert FILE";
+        let Some(leaf) = self.ledger().get(&number).cloned() else {
+            return Err(fault(what(), "this authority has no record of it", remedy));
+        };
+        let Some(root) = self.root_named(&leaf.issuer) else {
+            return Err(fault(what(), "its root was dropped, nobody trusts it any more", remedy));
         };
         root.revoke(std::slice::from_ref(&leaf.raw_serial))?;
-        Ok(self.describe(leaf))
+        Ok(self.describe(&leaf))
     }
 
     /// Signs the revocation lists again with greater numbers and returns them in PEM, for systems that require fresh

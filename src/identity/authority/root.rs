@@ -1,7 +1,7 @@
 //! One root of an authority: its certificate, key and revocation list.
 
 use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -26,7 +26,7 @@ use crate::{
         spiffe::check_cluster_name,
         x509::{self, unix_time},
     },
-    util::clock,
+    util::{clock, sync::lock},
 };
 
 pub(super) struct Root {
@@ -81,9 +81,7 @@ impl Root {
             .map_err(|text| fault("the authority's certificate", text, "make a new authority"))?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(refused("use the authority"))?;
         let revocations = Mutex::new(revocations(&NamedSigner { issuer: &issuer, name: &facts.subject })?);
-        let not_after = facts.not_after;
-        let subject = facts.subject;
-        Ok(Self { certificate, not_after, subject, issuer, revocations })
+        Ok(Self { certificate, not_after: facts.not_after, subject: facts.subject, issuer, revocations })
     }
 
     pub(super) fn certify(
@@ -154,16 +152,15 @@ impl Root {
     }
 
     pub(super) fn revocations(&self) -> MutexGuard<'_, Revocations> {
-        // Assigned whole, so a panic elsewhere cannot have left it half done.
-        self.revocations.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.revocations)
     }
 
     pub(super) fn is_revoked(&self, serial: &[u8]) -> bool {
         self.revoked_at(serial).is_some()
     }
 
-    /// Adds serial numbers to the list. Returns whether any was new.
-    pub(super) fn revoke(&self, serials: &[Vec<u8>]) -> Result<bool, Error> {
+    /// Adds serial numbers to the list, and signs it again if any was new.
+    pub(super) fn revoke(&self, serials: &[Vec<u8>]) -> Result<(), Error> {
         let mut revocations = self.revocations();
         let mut revoked = revocations.revoked.clone();
         let now = seconds(clock::wall_now());
@@ -172,11 +169,10 @@ impl Root {
                 revoked.push((serial.clone(), now));
             }
         }
-        let grown = revoked.len() > revocations.revoked.len();
-        if grown {
+        if revoked.len() > revocations.revoked.len() {
             *revocations = Revocations::sign(&self.signer(), revocations.number, revoked)?;
         }
-        Ok(grown)
+        Ok(())
     }
 
     /// The time of an entry, in seconds since 1970.
@@ -272,17 +268,16 @@ pub(super) fn lists_of(
     lists: &[CertificateRevocationListDer<'static>],
     what: &str,
 ) -> Result<Vec<Option<CertificateRevocationListDer<'static>>>, Error> {
-    roots
-        .iter()
-        .map(|root| {
-            let signer = x509::facts(root).map_err(|text| fault("CA file", text, "restore it"))?;
-            let signers = std::slice::from_ref(&signer);
-            let own = lists.iter().filter_map(|der| RevocationList::read(der, signers, what).ok());
-            let own = own.filter(|list| list.is_by(&signer)).collect();
-            let newest = crl::merge(&[], own, signers, what)?.into_iter().next();
-            Ok(newest.map(|list| list.der().to_vec().into()))
-        })
-        .collect()
+    let mut found = Vec::with_capacity(roots.len());
+    for root in roots {
+        let signer = x509::facts(root).map_err(|text| fault("CA file", text, "restore it"))?;
+        let signers = std::slice::from_ref(&signer);
+        let readable = lists.iter().filter_map(|der| RevocationList::read(der, signers, what).ok());
+        let own = readable.filter(|list| list.is_by(&signer)).collect();
+        let newest = crl::merge(&[], own, signers, what)?.into_iter().next();
+        found.push(newest.map(|list| CertificateRevocationListDer::from(list.der().to_vec())));
+    }
+    Ok(found)
 }
 
 /// The one cluster that all certificates of a CA file name.

@@ -5,14 +5,13 @@ use std::{fs, path::Path, time::SystemTime};
 use rustls::pki_types::CertificateDer;
 
 use super::{
-    Authority, Issued,
-    ledger::{self, Leaf, Standing},
+    Authority,
+    ledger::{self, IssueLedger, Leaf, Standing},
     root::Root,
 };
 use crate::{
     Error, NodeId,
     identity::{
-        enrolment::issuer::IssuerInfo,
         file::{self, PEM_LEN_MAX, fault, named},
         pem, x509,
     },
@@ -98,7 +97,10 @@ impl Shown {
     }
 
     fn add(&mut self, pem: &[u8], what: &str) -> Result<(), Error> {
-        pem::certificates(pem, what)?.into_iter().try_for_each(|certificate| self.add_one(certificate, what))
+        for certificate in pem::certificates(pem, what)? {
+            self.add_one(certificate, what)?;
+        }
+        Ok(())
     }
 
     fn add_one(&mut self, certificate: CertificateDer<'static>, what: &str) -> Result<(), Error> {
@@ -212,7 +214,8 @@ impl Authority {
             return Err(fault("rotation", "one is under way already", remedy));
         }
         let next = Root::generate(&self.cluster)?;
-        self.previous = Some(std::mem::replace(&mut self.current, next));
+        let old = std::mem::replace(&mut self.current, next);
+        self.previous = Some(old);
         Ok(())
     }
 
@@ -239,19 +242,11 @@ impl Authority {
             }
         }
         let ledger = self.ledger();
-        let renewed_as = |leaf: &Leaf| {
-            let newer = ledger.iter().filter(|other| {
-                other.name.is_same_node(&leaf.name)
-                    && self.current.is_named(&other.issuer)
-                    && other.not_after > now
-            });
-            newer.max_by_key(|other| other.not_before).map(|other| other.serial.clone())
-        };
         let mut waiting = Vec::new();
         for leaf in ledger.iter().chain(&seen_old) {
-            let counts =
+            let is_valid =
                 old.is_named(&leaf.issuer) && leaf.not_after > now && !old.is_revoked(&leaf.raw_serial);
-            if !counts || waiting.iter().any(|other: &Waiting| other.serial == leaf.serial) {
+            if !is_valid || waiting.iter().any(|other: &Waiting| other.serial == leaf.serial) {
                 continue;
             }
             let has = |seen: &[Leaf]| seen.iter().any(|other| other.name.is_same_node(&leaf.name));
@@ -262,25 +257,30 @@ impl Authority {
                 serial: leaf.serial.clone(),
                 node_id: leaf.name.node.clone(),
                 not_after: leaf.not_after,
-                renewed_as: renewed_as(leaf),
+                renewed_as: renewal_of(leaf, &ledger, &self.current, now),
                 seen: seen_old.iter().any(|other| other.serial == leaf.serial),
                 issuer: None,
             });
         }
         waiting.sort_by(|a, b| (&a.node_id, a.not_after).cmp(&(&b.node_id, b.not_after)));
         drop(ledger);
-        let issuers =
-            self.issuers().into_iter().filter(|it| it.under_old_root && it.standing == Standing::Valid);
-        waiting.extend(issuers.map(|IssuerInfo { name, serial, not_after, .. }| Waiting {
-            serial,
-            node_id: None,
-            not_after,
-            renewed_as: None,
-            seen: false,
-            issuer: Some(name),
-        }));
-        let is_moved = |leaf: &Issued| leaf.standing == Standing::Valid && !leaf.under_old_root;
-        let moved = self.issued().iter().filter(|leaf| is_moved(leaf)).count();
+        for issuer in self.issuers() {
+            if issuer.under_old_root && issuer.standing == Standing::Valid {
+                waiting.push(Waiting {
+                    serial: issuer.serial,
+                    node_id: None,
+                    not_after: issuer.not_after,
+                    renewed_as: None,
+                    seen: false,
+                    issuer: Some(issuer.name),
+                });
+            }
+        }
+        let moved = self
+            .issued()
+            .iter()
+            .filter(|leaf| leaf.standing == Standing::Valid && !leaf.under_old_root)
+            .count();
         Some(Rotation { waiting, moved, old_root_not_after: old.not_after })
     }
 
@@ -308,9 +308,19 @@ impl Authority {
             let remedy = "renew these nodes, then show what they use, or revoke what is not in use any more";
             return Err(fault("rotation", text, remedy));
         }
-        self.dropped.extend(self.previous.take().map(|old| old.certificate));
+        if let Some(old) = self.previous.take() {
+            self.dropped.push(old.certificate);
+        }
         Ok(())
     }
+}
+
+/// The serial number of the newest unexpired certificate that `root` has issued to the node of `leaf`.
+fn renewal_of(leaf: &Leaf, ledger: &IssueLedger, root: &Root, now: SystemTime) -> Option<String> {
+    let renewals = ledger.iter().filter(|other| {
+        other.name.is_same_node(&leaf.name) && root.is_named(&other.issuer) && other.not_after > now
+    });
+    renewals.max_by_key(|other| other.not_before).map(|other| other.serial.clone())
 }
 
 impl std::fmt::Display for Waiting {

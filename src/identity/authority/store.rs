@@ -17,7 +17,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use super::{
     Authority, format,
     ledger::IssueLedger,
-    make::key_pair,
+    make::{key_pair, read_key_pair},
     root::{Root, cluster_of, lists_of},
 };
 use crate::{
@@ -105,13 +105,11 @@ impl Authority {
         format::mark(dir)?;
         // A certificate is on record before anybody can have it.
         ledger.write_to(dir)?;
-        let ca = self.ca_pem();
-        let lists = self.crl_pem();
+        let draft = |name, bytes, secret| Draft { name, bytes, secret };
+        let ca = draft(CA, self.ca_pem(), false);
+        let lists = draft(LISTS, self.crl_pem(), false);
         let issuing = self.current.key_pem();
         let old = self.previous.as_ref().map(Root::key_pem);
-        let draft = |name, bytes, secret| Draft { name, bytes, secret };
-        let ca = draft(CA, ca, false);
-        let lists = draft(LISTS, lists, false);
         let drafts = match old {
             // Adding a root: its key and list go first, since a root without its key cannot be loaded.
             Some(old) => vec![draft(NEXT_KEY, issuing, true), draft(KEY, old, true), lists, ca],
@@ -178,12 +176,12 @@ impl Authority {
         if was_finished {
             return refuse("the rotation of this authority was finished in it", "load it from there");
         }
-        let behind = stored.lists.iter().filter_map(|list| x509::list_facts(list).ok()).any(|list| {
-            self.roots().any(|root| root.is_named(&list.issuer) && root.revocations().is_behind(&list))
-        });
-        if behind {
-            let text = "it holds a newer revocation list of this authority";
-            return refuse(text, "load the authority from there and revoke again");
+        for list in &stored.lists {
+            let Ok(list) = x509::list_facts(list) else { continue };
+            if self.roots().any(|root| root.is_named(&list.issuer) && root.revocations().is_behind(&list)) {
+                let text = "it holds a newer revocation list of this authority";
+                return refuse(text, "load the authority from there and revoke again");
+            }
         }
         Ok(())
     }
@@ -207,6 +205,7 @@ impl Stored {
     }
 }
 
+/// The keys in an authority's directory, each with its label for errors.
 struct Keys(Vec<(String, KeyPair)>);
 
 impl Keys {
@@ -217,10 +216,8 @@ impl Keys {
             if file == NEXT_KEY && !path.exists() {
                 continue;
             }
-            let name = named("CA key", &path);
-            let secret = pem::private_key(&file::read_secret(&path, "CA key", PEM_LEN_MAX)?, &name)?;
-            let pair = key_pair(&secret, &name)?;
-            keys.push((name, pair));
+            let pair = read_key_pair(&path, "CA key")?;
+            keys.push((named("CA key", &path), pair));
         }
         Ok(Self(keys))
     }

@@ -37,7 +37,7 @@ impl Contacts {
         Self { issuers: first_distinct(issuers), seeds: first_distinct(seeds), roles: None }
     }
 
-    /// Reads those beside a certificate file. Without them, a node still knows the issuer of its certificate.
+    /// Reads the contacts beside a certificate file. Without them, a node still knows the issuer of its certificate.
     pub(crate) fn beside(cert: &Path) -> Self {
         let bytes = file::read(&path_beside(cert), "contacts", PEM_LEN_MAX).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes);

@@ -14,6 +14,7 @@ use super::{
 use crate::{
     Error, Grants, NodeId,
     identity::{
+        authorities::ValidPath,
         authority::{
             make::{BACKDATED, new_key, seconds},
             request::key_of,
@@ -64,10 +65,9 @@ pub(crate) fn check_client(
 
 /// The name under which a client's requests are counted: a token's serial number, or an enrolled node's id.
 pub(crate) fn client_name(chain: &[CertificateDer<'_>]) -> String {
-    let facts = chain.first().and_then(|leaf| x509::facts(leaf).ok());
-    facts
-        .map(|facts| facts.marks.enrolled().map_or(facts.serial.as_str(), |it| it.node).into())
-        .unwrap_or_default()
+    let Some(leaf) = chain.first() else { return String::new() };
+    let Ok(facts) = x509::facts(leaf) else { return String::new() };
+    facts.marks.enrolled().map_or(facts.serial.as_str(), |enrolled| enrolled.node).into()
 }
 
 impl Issuer {
@@ -84,9 +84,10 @@ impl Issuer {
         let chain = self
             .certify(&key, &name, enrolled, &Grants::default(), now)
             .map_err(|error| error.to_string())?;
-        let refused =
-            |rejection: Rejection| format!("peers would refuse its certificates: {}", rejection.reason);
-        trust.judge(&chain, Role::Dialler, unix_time(now)).map(drop).map_err(refused)
+        match trust.judge(&chain, Role::Dialler, unix_time(now)) {
+            Ok(_) => Ok(()),
+            Err(rejection) => Err(format!("peers would refuse its certificates: {}", rejection.reason)),
+        }
     }
 
     /// Decides the request of a client that has proved to have the key of `chain`. Blocks on the disk.
@@ -112,7 +113,7 @@ impl Issuer {
         // The leaf's own grants would let an issuer without them make an operator, by a renewal here.
         let grants = trust.grants_of(chain).unrevoked.unwrap_or_default();
         self.check_grants(&grants)?;
-        self.renew(trust, &chain[0], (&path.leaf, path.end), &grants, now)
+        self.renew(trust, &chain[0], &path, &grants, now)
     }
 
     /// Refuses a client that would lose a grant here, so that it asks another issuer.
@@ -178,31 +179,36 @@ impl Issuer {
         }
     }
 
-    /// Certifies the key of `leaf` again. Its path ended or ends at `end`.
+    /// Certifies the key of `leaf` again. Its validated `path` may have expired.
     fn renew(
         &self,
         trust: &Trust,
         leaf: &CertificateDer<'_>,
-        (facts, end): (&Facts, SystemTime),
+        path: &ValidPath,
         grants: &Grants,
         now: SystemTime,
     ) -> Result<Granted, Denied> {
         let refuse = |text: &str| Denied::Final(text.into());
         let name = trust.name_in(leaf).map_err(Denied::Final)?;
-        let enrolled = facts.marks.enrolled().zip(name.node.clone());
-        let enrolled =
-            enrolled.filter(|(it, node)| it.node == node.as_str() && name.cluster == trust.cluster());
         // The root revokes its own certificates by serial number, which a renewal would escape.
-        let (enrolled, node) = enrolled.ok_or_else(|| refuse("it does not come from a token"))?;
+        let (enrolled, node) = match (path.leaf.marks.enrolled(), &name.node) {
+            (Some(enrolled), Some(node))
+                if enrolled.node == node.as_str() && name.cluster == trust.cluster() =>
+            {
+                (enrolled, node.clone())
+            }
+            _ => return Err(refuse("it does not come from a token")),
+        };
         // A stolen issuer could date a certificate after every future revocation.
         if enrolled.since > seconds(now + BACKDATED) {
             return Err(refuse("its token is dated in the future"));
         }
-        if let Ok(late) = now.duration_since(end) {
-            let expired = format!("it expired at {}", x509::written(end));
-            if is_of_group(enrolled.node, &facts.key) {
+        if let Ok(late) = now.duration_since(path.end) {
+            let expired = format!("it expired at {}", x509::written(path.end));
+            if is_of_group(enrolled.node, &path.leaf.key) {
                 return Err(refuse(&format!("{expired}, and the nodes of a group get no grace")));
-            } else if late > self.grace {
+            }
+            if late > self.grace {
                 return Err(refuse(&format!("{expired}, and the grace after that is over")));
             }
         }
@@ -216,7 +222,7 @@ impl Issuer {
     }
 }
 
-/// Returns a new chain if peers would accept it. This is where a revoked id is noticed that comes with a token.
+/// Returns a new chain if peers would accept it. This check refuses a valid token for a revoked id.
 fn accepted(
     trust: &Trust,
     chain: Vec<CertificateDer<'static>>,

@@ -19,7 +19,7 @@ use crate::{
     identity::{
         authorities::has_issued,
         authority::{
-            make::{BACKDATED, DAY, key_pair, new_key, of_leaf, of_node, parameters, refused},
+            make::{BACKDATED, DAY, new_key, of_leaf, of_node, parameters, read_key_pair, refused},
             names::NamedSigner,
         },
         file::{self, Draft, PEM_LEN_MAX, fault, named},
@@ -123,13 +123,15 @@ impl IssuerInfo {
 
     /// Reads an issuer's certificate, without verifying it.
     pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
+        const NO_ISSUER: &str = "it is not the certificate of an issuer";
+
         let facts = x509::facts(der)?;
+        if !facts.is_ca {
+            return Err(NO_ISSUER.into());
+        }
         let uri = x509::only_uri(der).unwrap_or_default();
-        let (Some((cluster, name)), Some(address), true) =
-            (split_name(&uri), facts.marks.get("address"), facts.is_ca)
-        else {
-            return Err("it is not the certificate of an issuer".into());
-        };
+        let (cluster, name) = split_name(&uri).ok_or(NO_ISSUER)?;
+        let address = facts.marks.get("address").ok_or(NO_ISSUER)?;
         let info = Self {
             name: name.into(),
             cluster: cluster.into(),
@@ -188,12 +190,9 @@ impl Issuer {
     /// the key.
     pub fn from_pem_files(cert: impl AsRef<Path>, key: impl AsRef<Path>) -> Result<Self, Error> {
         let cert = cert.as_ref();
-        let key = key.as_ref();
         let what = named("issuer", cert);
-        let key_name = named("issuer's key", key);
         let certificate = pem::certificates(&file::read(cert, "issuer", PEM_LEN_MAX)?, &what)?.swap_remove(0);
-        let secret = pem::private_key(&file::read_secret(key, "issuer's key", PEM_LEN_MAX)?, &key_name)?;
-        Self::new(certificate, key_pair(&secret, &key_name)?, &what)
+        Self::new(certificate, read_key_pair(key.as_ref(), "issuer's key")?, &what)
     }
 
     /// Writes `issuer.pem`, and `issuer.key`, which only the owner may read, into `dir`.

@@ -22,7 +22,7 @@ use crate::{
     identity::{
         Labels,
         authorities::roots,
-        authority::make::{key_pair, new_key, refused},
+        authority::make::{new_key, read_key_pair, refused},
         bundle::{FilePaths, Files},
         file::{self, PEM_LEN_MAX, fault, named},
         key::Key,
@@ -70,24 +70,28 @@ impl Made {
     /// Removes them. Only for a key that no issuer can have recorded.
     pub(crate) fn undo(self) {
         for path in self.0 {
-            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path)); // the caller reports the first error
+            if fs::remove_file(&path).is_err() {
+                let _ = fs::remove_dir(&path); // the caller reports the error that led here
+            }
         }
     }
 }
 
 /// Whether a node needs its token at the start: it has no certificate, or one of a group that has expired.
 pub(crate) fn needs_token(cert: &Path, now: SystemTime) -> bool {
-    let is_spent = |facts: &Facts| {
-        facts.not_after < now && facts.marks.enrolled().is_some_and(|it| is_of_group(it.node, &facts.key))
-    };
-    held(cert).is_ok_and(|held| held.is_none_or(|(_, facts)| is_spent(&facts)))
+    let Ok(held) = held(cert) else { return false };
+    let Some((_, facts)) = held else { return true };
+    facts.not_after < now && facts.marks.enrolled().is_some_and(|it| is_of_group(it.node, &facts.key))
 }
 
 /// The node's identity, if that token has enrolled it already and the certificate is still valid.
 pub(crate) fn enrolled_by(token: &Token, files: &FilePaths, now: SystemTime) -> Option<Identity> {
     let (_, facts) = held(&files.cert).ok()??;
     let is_done = facts.marks.enrolled()?.token == token.info().serial && now < facts.not_after;
-    is_done.then(|| Files::read(files).ok()?.load(None).ok())?
+    if !is_done {
+        return None;
+    }
+    Files::read(files).ok()?.load(None).ok()
 }
 
 /// The certificate in a file, if there is such a file.
@@ -142,7 +146,11 @@ impl Newcomer {
                 pending => pending,
             },
         };
-        Ok(Self { key: key.map_or_else(new_key, Ok)?, token, files })
+        let key = match key {
+            Some(key) => key,
+            None => new_key()?,
+        };
+        Ok(Self { token, files, key })
     }
 
     pub(crate) fn node_id(&self) -> NodeId {
@@ -202,7 +210,9 @@ impl Newcomer {
         if existing.is_none() {
             file::write(ca, "CA file", pem::certificates_pem(identity.roots()), false)?;
         }
-        if let Some(crl) = crl.as_ref().filter(|crl| !crl.exists()) {
+        if let Some(crl) = crl
+            && !crl.exists()
+        {
             // Only lists that were verified: any other would fail the next start.
             let lists = with_lists.lists();
             if lists.is_empty() {
@@ -323,7 +333,5 @@ fn read_key(path: &Path) -> Result<Option<KeyPair>, Error> {
     if !path.exists() {
         return Ok(None);
     }
-    let what = named("private key", path);
-    let secret = pem::private_key(&file::read_secret(path, "private key", PEM_LEN_MAX)?, &what)?;
-    key_pair(&secret, &what).map(Some)
+    read_key_pair(path, "private key").map(Some)
 }

@@ -55,8 +55,8 @@ impl Identity {
         let labels = Labels { cert: "the issuer's answer".into(), ..Labels::of_texts() };
         let wrong = |text| fault(&labels.cert, text, "check the issuer's log and version");
         let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
-        let [old, new] = [self.chain(), &chain].map(|chain| x509::facts(chain.first()?).ok());
-        let (old, new) = old.zip(new).ok_or_else(|| wrong("it has no certificate"))?;
+        let old = leaf_facts(self.chain()).ok_or_else(|| wrong("it has no certificate"))?;
+        let new = leaf_facts(&chain).ok_or_else(|| wrong("it has no certificate"))?;
         let own = Own::new(chain, self.own.key.clone(), &self.roots, None, &labels)?;
         if own.name != self.own.name || new.marks.enrolled() != old.marks.enrolled() {
             return Err(wrong("it certifies another node"));
@@ -76,4 +76,8 @@ impl Identity {
         }
         file::write(cert, "certificate", pem::certificates_pem(self.chain()), false)
     }
+}
+
+fn leaf_facts(chain: &[CertificateDer<'_>]) -> Option<x509::Facts> {
+    x509::facts(chain.first()?).ok()
 }

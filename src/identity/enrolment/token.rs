@@ -221,7 +221,9 @@ impl TokenTerms {
             }
             Some(uses) => vec![("group", self.name.to_string()), ("uses", uses.to_string())],
         };
-        marks.extend(self.zone.clone().map(|zone| ("zone", zone)));
+        if let Some(zone) = &self.zone {
+            marks.push(("zone", zone.clone()));
+        }
         Ok(marks)
     }
 }
@@ -253,43 +255,51 @@ impl TokenInfo {
 
     /// The id that the token yields for a public key.
     pub(super) fn node_for(&self, key: &[u8]) -> NodeId {
-        let in_group = self.is_group.then(|| id_in_group(self.name.as_str(), key));
-        in_group.flatten().unwrap_or_else(|| self.name.clone()) // `read` has checked that there is room
+        if !self.is_group {
+            return self.name.clone();
+        }
+        // `read` has checked that the group's name leaves room for the hash.
+        id_in_group(self.name.as_str(), key).unwrap_or_else(|| self.name.clone())
     }
 
     /// Reads the terms of a certificate, without verifying it.
     pub(in crate::identity) fn read(der: &CertificateDer<'_>) -> Result<(Self, Facts), String> {
         let facts = x509::facts(der)?;
         let uri = x509::only_uri(der)?;
-        let read = || {
-            let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
-            let mark = |name| facts.marks.get(name);
-            let (name, uses, issuer) = match mark("group") {
-                Some(group) => (id_in_group(group, b"").and(Some(group))?, mark("uses")?.parse().ok()?, None),
-                None => (mark("node")?, 1, Some(mark("issuer")?.into())),
-            };
-            let is_valid = serial == facts.serial
-                && cluster_fault(cluster).is_none()
-                && mark("zone").and_then(zone_fault).is_none();
-            is_valid.then_some(Self {
-                serial: serial.into(),
-                cluster: cluster.into(),
-                name: NodeId::new(name).ok()?,
-                is_group: issuer.is_none(),
-                zone: mark("zone").map(Into::into),
-                uses,
-                since: UNIX_EPOCH.checked_add(Duration::from_secs(mark("since")?.parse().ok()?))?,
-                not_after: facts.not_after,
-                standing: Standing::Valid,
-                grants: facts.grants.clone(),
-                issuer,
-                under_old_root: false,
-            })
-        };
-        Ok((read().ok_or("its certificate is not that of a token")?, facts))
+        let info = Self::of_certificate(&uri, &facts).ok_or("its certificate is not that of a token")?;
+        Ok((info, facts))
     }
 
-    /// The refusal of an expired token.
+    fn of_certificate(uri: &str, facts: &Facts) -> Option<Self> {
+        let marks = &facts.marks;
+        let (cluster, serial) = uri.strip_prefix("spiffe://")?.split_once("/token/")?;
+        let zone = marks.get("zone");
+        if serial != facts.serial || cluster_fault(cluster).is_some() || zone.and_then(zone_fault).is_some() {
+            return None;
+        }
+        let (name, uses, issuer) = match marks.get("group") {
+            Some(group) if id_in_group(group, b"").is_none() => return None, // no room in its nodes' ids
+            Some(group) => (group, marks.get("uses")?.parse::<u32>().ok()?, None),
+            None => (marks.get("node")?, 1, Some(marks.get("issuer")?.to_owned())),
+        };
+        let since = Duration::from_secs(marks.get("since")?.parse().ok()?);
+        Some(Self {
+            serial: serial.into(),
+            cluster: cluster.into(),
+            name: NodeId::new(name).ok()?,
+            is_group: issuer.is_none(),
+            zone: zone.map(Into::into),
+            uses,
+            since: UNIX_EPOCH.checked_add(since)?,
+            not_after: facts.not_after,
+            standing: Standing::Valid,
+            grants: facts.grants.clone(),
+            issuer,
+            under_old_root: false,
+        })
+    }
+
+    /// Refuses an expired token.
     pub(super) fn check_unexpired(&self, now: SystemTime) -> Result<(), String> {
         if now <= self.not_after {
             return Ok(());
@@ -357,7 +367,7 @@ impl Token {
 
     pub(crate) fn parse(bytes: &[u8], what: &str) -> Result<Self, Error> {
         let payload = payload_of(bytes).map_err(|(text, remedy)| fault(what, text, remedy))?;
-        // Only a checksum that was forged lets through what is no base64.
+        // Invalid base64 passes only with a forged checksum. `decode` then refuses the empty payload.
         Self::decode(&Zeroizing::new(URL_SAFE_NO_PAD.decode(payload).unwrap_or_default()), what)
     }
 

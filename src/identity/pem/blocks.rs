@@ -64,7 +64,8 @@ pub(super) fn find(text: &[u8], is_known: fn(&str) -> bool) -> Result<Vec<RawBlo
         // A comment without a final newline, joined to the next file, covers only the BEGIN line.
         if is_left_out && !is_commented(text, end.start) {
             return Err(Damage { line, fault: "a comment hides the BEGIN line, but not the END line" });
-        } else if is_left_out {
+        }
+        if is_left_out {
             continue;
         }
         let (base64, is_encrypted) = contents(&text[begin.end..end.start]).map_err(|at| Damage {
@@ -132,8 +133,8 @@ fn boundaries(text: &[u8], is_known: fn(&str) -> bool) -> Vec<Boundary> {
         if count != 5 || len != 5 {
             boundary.form = Form::Loose;
         }
-        if boundary.form == Form::Exact || len > 1 && is_known(&boundary.label) || boundary.form == Form::Cut
-        {
+        // A loose boundary may be a heading or a list item, unless it has a known label and more than a hyphen.
+        if boundary.form != Form::Loose || len > 1 && is_known(&boundary.label) {
             at = boundary.end;
             found.push(boundary);
         }
