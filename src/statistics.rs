@@ -85,12 +85,12 @@ impl ZoneStats {
         for node in nodes {
             let zone = zones.entry(node.zone.clone().unwrap_or_default()).or_default();
             zone.unreachable = lost.contains(&node.zone);
-            *match node.status {
-                NodeStatus::Alive => &mut zone.alive_count,
-                NodeStatus::Suspect => &mut zone.suspected_count,
-                NodeStatus::Dead => &mut zone.dead_count,
-                NodeStatus::Left => &mut zone.left_count,
-            } += 1;
+            match node.status {
+                NodeStatus::Alive => zone.alive_count += 1,
+                NodeStatus::Suspect => zone.suspected_count += 1,
+                NodeStatus::Dead => zone.dead_count += 1,
+                NodeStatus::Left => zone.left_count += 1,
+            }
         }
         zones
     }

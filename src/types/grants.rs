@@ -111,8 +111,10 @@ impl Grants {
     }
 
     pub(crate) fn words(&self) -> Vec<String> {
-        let types = self.types.iter().map(|name| format!("{WRITES}{name}"));
-        self.is_operator.then(|| OPERATOR.into()).into_iter().chain(types).collect()
+        if self.is_operator {
+            return vec![OPERATOR.into()];
+        }
+        self.types.iter().map(|name| format!("{WRITES}{name}")).collect()
     }
 
     /// Reads one grant from each word. An unknown word grants nothing.

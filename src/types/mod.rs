@@ -1,4 +1,4 @@
-//! The data that the API and every room share: nodes, records, events, providers and errors.
+//! The data that the API and all modules share: nodes, records, events, providers and errors.
 
 pub(crate) mod error;
 pub(crate) mod event;

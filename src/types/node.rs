@@ -94,8 +94,9 @@ fn fault_in(id: &str) -> Option<String> {
 impl Ord for NodeId {
     fn cmp(&self, other: &Self) -> Ordering {
         self.head.cmp(&other.head).then_with(|| {
-            let whole = self.text.len().max(other.text.len()) <= HEAD_LEN; // no name holds a NUL
-            if whole { Ordering::Equal } else { self.text.cmp(&other.text) }
+            // No id contains a NUL, so short ids with equal heads are equal.
+            let are_short = self.text.len().max(other.text.len()) <= HEAD_LEN;
+            if are_short { Ordering::Equal } else { self.text.cmp(&other.text) }
         })
     }
 }

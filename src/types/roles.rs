@@ -104,7 +104,7 @@ pub struct ReviewedOrder {
 impl RolesStatus {
     /// Finds the obstacles in the members' roles, as the node `me` sees them.
     pub(crate) fn find_obstacles(&mut self, me: &NodeId, is_synced: bool) {
-        let guarded = self.members.get(me).map(|own| &own.guard_types);
+        let own_types = self.members.get(me).map(|own| &own.guard_types);
         let is_on = |member: &MemberRole| member.roles > Some(Roles::Off);
         let mut found = Vec::new();
         if !is_synced {
@@ -113,27 +113,35 @@ impl RolesStatus {
         if !self.members.values().any(|member| member.is_live && member.grants.is_operator()) {
             found.push("no operator is alive; start an agent whose certificate has that grant".into());
         }
-        let mut add = |applies: &dyn Fn(&MemberRole) -> bool, what: &str| {
-            let nodes = self.members.iter().filter(|(_, member)| applies(member));
-            let nodes: Vec<_> = nodes.map(|(id, _)| id.as_str()).collect();
-            found.extend((!nodes.is_empty()).then(|| format!("{}: {what}", nodes.join(", "))));
-        };
-        add(
-            &|member| member.is_live && !is_on(member),
-            "roles are off, or the version is older; upgrade, and restart with roles = \"report\"",
-        );
-        add(
-            &|member| !member.is_live && !is_on(member),
-            "dead, and may return with roles off; restart with roles = \"report\", or forget the node",
-        );
-        add(
-            &|member| is_on(member) && Some(&member.guard_types) != guarded,
-            "guard-types differs from this node's; use the same list on all nodes",
-        );
-        add(
-            &|member| member.is_live && member.orphans > 0,
-            "some orders lack an operator's valid signature; wait until an operator has adopted them",
-        );
+        let by_member = [
+            (
+                self.ids_where(|member| member.is_live && !is_on(member)),
+                "roles are off, or the version is older; upgrade, and restart with roles = \"report\"",
+            ),
+            (
+                self.ids_where(|member| !member.is_live && !is_on(member)),
+                "dead, and may return with roles off; restart with roles = \"report\", or forget the node",
+            ),
+            (
+                self.ids_where(|member| is_on(member) && Some(&member.guard_types) != own_types),
+                "guard-types differs from this node's; use the same list on all nodes",
+            ),
+            (
+                self.ids_where(|member| member.is_live && member.orphans > 0),
+                "some orders lack an operator's valid signature; wait until an operator has adopted them",
+            ),
+        ];
+        for (ids, obstacle) in by_member {
+            if !ids.is_empty() {
+                found.push(format!("{ids}: {obstacle}"));
+            }
+        }
         self.obstacles = found;
+    }
+
+    /// The ids of the members that meet a condition, separated by commas.
+    fn ids_where(&self, condition: impl Fn(&MemberRole) -> bool) -> String {
+        let members = self.members.iter().filter(|(_, member)| condition(member));
+        members.map(|(id, _)| id.as_str()).collect::<Vec<_>>().join(", ")
     }
 }
