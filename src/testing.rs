@@ -129,10 +129,13 @@ impl TestCluster {
 
     /// Partitions the network by node index. Nodes that are not listed form one more partition.
     pub fn partition(&self, parts: &[&[usize]]) {
-        let numbered = (1..).zip(parts);
-        self.divide(
-            numbered.flat_map(|(part, nodes)| nodes.iter().map(move |number| (*number, part))).collect(),
-        );
+        let mut part_of = BTreeMap::new();
+        for (part, nodes) in (1_u8..).zip(parts) {
+            for number in *nodes {
+                part_of.insert(*number, part);
+            }
+        }
+        self.divide(part_of);
     }
 
     /// Removes all partitions.
@@ -185,7 +188,8 @@ impl TestCluster {
             config.seeds = others.take(2).map(|other| address(other).to_string()).collect();
             node.update_config(config)?;
         }
-        node.start().await.map(drop)
+        node.start().await?;
+        Ok(())
     }
 
     /// Waits for a condition and returns the virtual time that took.

@@ -14,16 +14,19 @@ const FAULTS_MAX: usize = 64;
 /// The back-off of one fault.
 #[derive(Debug, Default)]
 pub(crate) struct Repeats {
+    /// The number of lines logged so far.
     lines: usize,
     /// When another line is due.
     next: Option<Instant>,
-    came: Option<Instant>,
+    /// The time of the latest occurrence.
+    last: Option<Instant>,
+    /// The occurrences since the latest line.
     since_line: u64,
 }
 
 impl Repeats {
     const fn new() -> Self {
-        Self { lines: 0, next: None, came: None, since_line: 0 }
+        Self { lines: 0, next: None, last: None, since_line: 0 }
     }
 
     /// Records an occurrence. If a line is due, returns the count since the last one.
@@ -31,7 +34,7 @@ impl Repeats {
         if self.is_over(now) {
             *self = Self::default();
         }
-        self.came = Some(now);
+        self.last = Some(now);
         self.since_line += 1;
         if self.next.is_some_and(|next| now < next) {
             return None;
@@ -42,7 +45,7 @@ impl Repeats {
     }
 
     fn is_over(&self, now: Instant) -> bool {
-        self.came.is_none_or(|came| now.saturating_duration_since(came) >= FORGOTTEN)
+        self.last.is_none_or(|last| now.saturating_duration_since(last) >= FORGOTTEN)
     }
 }
 

@@ -45,8 +45,10 @@ pub fn bare(text: &str) -> String {
 }
 
 fn brief(text: &str, max: usize, write: impl Fn(&str) -> String) -> String {
+    if may_be_key(text) {
+        return HIDDEN.into();
+    }
     match text.char_indices().nth(max) {
-        _ if may_be_key(text) => HIDDEN.into(),
         Some((at, _)) => format!("{}…", write(&text[..at])),
         None => write(text),
     }
@@ -199,21 +201,22 @@ fn contents(der: &[u8]) -> Option<&[u8]> {
 /// Decodes the start of a run of base64.
 fn decoded(run: &[u8]) -> Vec<u8> {
     const HEAD: usize = 64;
-    let value = |byte: u8| match byte {
-        b'A'..=b'Z' => byte - b'A',
-        b'a'..=b'z' => byte - b'a' + 26,
-        b'0'..=b'9' => byte - b'0' + 52,
+    let mut bytes = Vec::new();
+    for group in run[..run.len().min(HEAD)].chunks_exact(4) {
+        let bits = group.iter().fold(0_u32, |bits, digit| bits << 6 | u32::from(base64_value(*digit)));
+        bytes.extend_from_slice(&bits.to_be_bytes()[1..]);
+    }
+    bytes
+}
+
+fn base64_value(digit: u8) -> u8 {
+    match digit {
+        b'A'..=b'Z' => digit - b'A',
+        b'a'..=b'z' => digit - b'a' + 26,
+        b'0'..=b'9' => digit - b'0' + 52,
         b'+' => 62,
         _ => 63,
-    };
-    let groups = run[..run.len().min(HEAD)].chunks_exact(4);
-    groups
-        .flat_map(|group| {
-            let bits = group.iter().fold(0, |bits, byte| bits << 6 | u32::from(value(*byte)));
-            let [_, bytes @ ..] = bits.to_be_bytes();
-            bytes
-        })
-        .collect()
+    }
 }
 
 /// The first five names, and the number of the others.

@@ -65,6 +65,8 @@ impl<'a> DeferredLogs<'a> {
 
 impl Drop for DeferredLogs<'_> {
     fn drop(&mut self) {
-        self.0.drain(..).for_each(|line| line());
+        for line in self.0.drain(..) {
+            line();
+        }
     }
 }

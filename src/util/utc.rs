@@ -12,13 +12,8 @@ pub fn utc(time: SystemTime) -> String {
     let Ok(time) = time::OffsetDateTime::from_unix_timestamp(seconds) else {
         return format!("{seconds} s after 1970");
     };
-    let date = time.date();
-    let clock = time.time();
-    let year = date.year();
-    let month = u8::from(date.month());
-    let day = date.day();
-    let hour = clock.hour();
-    let minute = clock.minute();
-    let second = clock.second();
+    let (year, month, day) = time.to_calendar_date();
+    let month = u8::from(month);
+    let (hour, minute, second) = time.to_hms();
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
 }
