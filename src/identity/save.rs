@@ -6,7 +6,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
 use super::{
-    Identity,
+    FilePaths, Files, Identity,
     file::{self, Draft, fault},
     pem,
 };
@@ -47,9 +47,16 @@ impl Identity {
         };
         let dir = dir.as_ref();
         let [ca, cert, key, crl] = ["ca.pem", "cert.pem", "key.pem", "crl.pem"].map(|name| dir.join(name));
-        let before = Self::from_pem_files(&ca, &cert, &key).ok();
+        let before = self.predecessor_in(&ca, &cert, &key);
         file::write_all(dir, &self.drafts(secret, before.as_ref()))?;
         Ok(Paths { ca, cert, key, crl: (!self.crls.is_empty()).then_some(crl) })
+    }
+
+    /// The identity that these files have now, whether it is named by this one's `tls.names` or by phalanx's own URI.
+    pub(super) fn predecessor_in(&self, ca: &Path, cert: &Path, key: &Path) -> Option<Self> {
+        let paths = FilePaths { ca: ca.into(), cert: cert.into(), key: key.into(), crl: None };
+        let files = Files::read(&paths).ok()?;
+        files.load(self.name_rule()).or_else(|_| files.load(None)).ok()
     }
 
     /// The files in the order of writing. The key and roots of `before` stay until its certificate is replaced.

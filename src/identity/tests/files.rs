@@ -20,6 +20,25 @@ fn an_identity_written_is_the_identity_read() {
 }
 
 #[test]
+fn a_write_finds_the_old_key_of_an_identity_that_is_named_by_a_rule() {
+    let ca = Anything::new("one");
+    let root = pem::encode("CERTIFICATE", ca.0.der());
+    let issue = || {
+        let name = SanType::DnsName("a.lb.example.com".try_into().unwrap());
+        let (leaf, key) = ca.leaf_and_key(|params| params.subject_alt_names = vec![name]);
+        let cert = pem::encode("CERTIFICATE", &leaf);
+        let key = key.serialize_pem();
+        Identity::from_pem_named(root.as_bytes(), cert.as_bytes(), key.as_bytes(), "*.lb.example.com")
+            .unwrap()
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let old = issue();
+    let paths = old.write_to(dir.path()).unwrap();
+    let found = issue().predecessor_in(&paths.ca, &paths.cert, &paths.key).unwrap();
+    assert_eq!(found.key().secret_der(), old.key().secret_der());
+}
+
+#[test]
 fn parts_that_do_not_belong_together_are_refused() {
     let authority = authority();
     let parts = |identity: &Identity| {
