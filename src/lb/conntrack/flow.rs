@@ -59,7 +59,8 @@ pub struct FlowKey {
 impl Hash for FlowKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let (SocketAddr::V4(src), SocketAddr::V4(dst)) = (self.src, self.dst) else {
-            return (self.src, self.dst, self.protocol).hash(state);
+            (self.src, self.dst, self.protocol).hash(state);
+            return;
         };
         let [src, dst] = [src, dst].map(|at| u128::from(at.ip().to_bits()) << 16 | u128::from(at.port()));
         state.write_u128(src << 56 | dst << 8 | u128::from(self.protocol.0));
@@ -102,7 +103,7 @@ impl FlowKey {
         put_address(&mut bytes, self.src);
         put_address(&mut bytes, self.dst);
         if bytes.len() == MIXED_LEN {
-            bytes.push(u8::from(self.src.is_ipv6())); // which of the two is the long one
+            bytes.push(u8::from(self.src.is_ipv6())); // tells which of the two addresses is IPv6
         }
         bytes
     }
@@ -111,7 +112,7 @@ impl FlowKey {
     pub(crate) fn from_key(key: &str) -> Option<Self> {
         let bytes = from_base64url(key)?;
         let (protocol, rest) = bytes.split_first()?;
-        let (first, last) = match bytes.len() {
+        let (src_len, dst_len) = match bytes.len() {
             13 => (6, 6),
             37 => (18, 18),
             len if len == MIXED_LEN + 1 => match rest.last()? {
@@ -121,8 +122,8 @@ impl FlowKey {
             },
             _ => return None,
         };
-        let src = address(rest.get(..first)?)?;
-        let dst = address(rest.get(first..first + last)?)?;
+        let src = address(rest.get(..src_len)?)?;
+        let dst = address(rest.get(src_len..src_len + dst_len)?)?;
         Some(Self { src, dst, protocol: FlowProtocol(*protocol) })
     }
 }
@@ -167,19 +168,12 @@ fn base64url(bytes: &[u8]) -> String {
 }
 
 fn from_base64url(text: &str) -> Option<Vec<u8>> {
-    let value = |digit: u8| match digit {
-        b'A'..=b'Z' => Some(digit - b'A'),
-        b'a'..=b'z' => Some(digit - b'a' + 26),
-        b'0'..=b'9' => Some(digit - b'0' + 52),
-        b'-' => Some(62),
-        b'_' => Some(63),
-        _ => None,
-    };
     let mut bytes = Vec::with_capacity(text.len() * 3 / 4);
     for chunk in text.as_bytes().chunks(4) {
         let mut word = 0_u32;
         for place in 0..4 {
-            word = word << 6 | u32::from(chunk.get(place).map_or(Some(0), |digit| value(*digit))?);
+            let digit = chunk.get(place).copied().unwrap_or(DIGITS[0]);
+            word = word << 6 | u32::from(digit_value(digit)?);
         }
         let whole = word.to_be_bytes();
         let count = chunk.len().checked_sub(1).filter(|count| *count > 0)?;
@@ -190,6 +184,17 @@ fn from_base64url(text: &str) -> Option<Vec<u8>> {
         bytes.extend(&whole[1..=count]);
     }
     Some(bytes)
+}
+
+fn digit_value(digit: u8) -> Option<u8> {
+    match digit {
+        b'A'..=b'Z' => Some(digit - b'A'),
+        b'a'..=b'z' => Some(digit - b'a' + 26),
+        b'0'..=b'9' => Some(digit - b'0' + 52),
+        b'-' => Some(62),
+        b'_' => Some(63),
+        _ => None,
+    }
 }
 
 /// A tracked flow.
@@ -233,6 +238,13 @@ impl Flow {
         self.keep_extra(&old);
     }
 
+    /// Counts packets that have just arrived.
+    pub(super) fn count_packets(&mut self, packets: u64, bytes: u64) {
+        self.packets = self.packets.saturating_add(packets);
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.last_seen = clock::wall_now();
+    }
+
     pub(super) fn keep_extra(&mut self, of: &Self) {
         if self.extra.is_empty() {
             self.extra.clone_from(&of.extra);
@@ -245,7 +257,7 @@ impl Flow {
 pub(crate) struct Claim {
     /// How often the flow has passed from one node to another. The highest claim counts.
     pub(crate) generation: u32,
-    /// The flow has ended: this is here only so that no earlier claim counts again.
+    /// The flow has ended. The claim stays only so that no earlier claim counts again.
     pub(crate) closed: bool,
     pub(crate) flow: Flow,
 }
@@ -298,7 +310,7 @@ impl Claim {
         let created = take_number(&mut bytes)?;
         let last_seen = created.checked_add(take_number(&mut bytes)?)?;
         let packets = take_number(&mut bytes)?;
-        let of_bytes = take_number(&mut bytes)?;
+        let byte_count = take_number(&mut bytes)?;
         let nat = match flags & (NAT_V4 | NAT_V6) {
             0 => None,
             NAT_V4 => Some(address(bytes.split_off(..6)?)?),
@@ -311,7 +323,7 @@ impl Claim {
         let time = |seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds));
         let created = time(created)?;
         let last_seen = time(last_seen)?;
-        let flow = Flow { nat, created, last_seen, packets, bytes: of_bytes, extra: bytes.to_vec() };
+        let flow = Flow { nat, created, last_seen, packets, bytes: byte_count, extra: bytes.to_vec() };
         Some(Self { generation, closed: flags & CLOSED != 0, flow })
     }
 }

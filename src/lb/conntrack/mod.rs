@@ -195,8 +195,8 @@ impl Conntrack {
     pub fn attach_with(cluster: &Cluster, rules: ConntrackRules) -> Result<Self, Error> {
         rules.check()?;
         let handovers = Arc::new(Subscribers::new(Arc::clone(cluster.driver().threads())));
-        let told = Arc::clone(&handovers);
-        let sink = Box::new(move |flows: Vec<_>| told.publish(Handovers::Flows(flows.into())));
+        let publisher = Arc::clone(&handovers);
+        let sink = Box::new(move |flows: Vec<_>| publisher.publish(Handovers::Flows(flows.into())));
         let logic = Flows::new(rules, cluster.node_id(), sink).salted(clock::entropy());
         Ok(Self(Arc::new(Inner { table: AttachedTable::attach(cluster, logic)?, handovers })))
     }
@@ -219,11 +219,7 @@ impl Conntrack {
     /// the flow is unknown or another live node carries it.
     #[expect(clippy::must_use_candidate, reason = "a flow that has passed on needs no update")]
     pub fn seen(&self, key: &FlowKey, packets: u64, bytes: u64) -> bool {
-        let count = |flow: &mut Flow| {
-            flow.packets = flow.packets.saturating_add(packets);
-            flow.bytes = flow.bytes.saturating_add(bytes);
-            flow.last_seen = clock::wall_now();
-        };
+        let count = |flow: &mut Flow| flow.count_packets(packets, bytes);
         self.0.table.act(|logic, now, changes| logic.update(&key.plain(), now, changes, count))
     }
 
@@ -280,8 +276,12 @@ impl Conntrack {
         &self,
         callback: impl Fn(&FlowKey, &Handover) + Send + Sync + 'static,
     ) -> Subscription {
-        self.0.handovers.subscribe(Box::new(move |told| match told {
-            Handovers::Flows(flows) => flows.iter().for_each(|(key, handover)| callback(key, handover)),
+        self.0.handovers.subscribe(Box::new(move |batch| match batch {
+            Handovers::Flows(flows) => {
+                for (key, handover) in flows.as_ref() {
+                    callback(key, handover);
+                }
+            }
             Handovers::Lagged(missed) => {
                 tracing::warn!(missed, "a callback for promoted flows is too slow; batches were dropped");
             }

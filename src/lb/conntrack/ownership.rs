@@ -89,8 +89,9 @@ impl Own {
 
     /// Marks the claim as queued; `false` if it already was.
     const fn queue(&mut self) -> bool {
-        let queued = Sharing::Queued { is_stored: self.is_stored() };
-        !matches!(std::mem::replace(&mut self.sharing, queued), Sharing::Queued { .. })
+        let was_queued = matches!(self.sharing, Sharing::Queued { .. });
+        self.sharing = Sharing::Queued { is_stored: self.is_stored() };
+        !was_queued
     }
 
     const fn lose_record(&mut self) {
@@ -122,6 +123,11 @@ impl Entry {
             self.claims.iter().max_by_key(|known| (known.claim.generation, rank(&known.node, &bytes)))?
         };
         Some((&known.node, &known.claim))
+    }
+
+    /// Whether this node, whose id is `me`, has the highest claim, and the flow has not ended.
+    fn is_carried_by(&self, me: &NodeId, key: &FlowKey) -> bool {
+        self.own.is_some() && self.highest(key).is_some_and(|(owner, claim)| owner == me && !claim.closed)
     }
 
     fn view(&self, key: &FlowKey, live: &Live) -> Option<FlowView> {
@@ -220,6 +226,14 @@ impl Flows {
         let view = |(key, entry): (&FlowKey, &Entry)| Some((*key, entry.view(key, &self.live)?));
         self.entries.shard(place).filter_map(view).collect()
     }
+
+    fn own_of(&self, key: &FlowKey) -> Option<Own> {
+        self.entries.get(key)?.own
+    }
+
+    fn own_of_mut(&mut self, key: &FlowKey) -> Option<&mut Own> {
+        self.entries.get_mut(key)?.own.as_mut()
+    }
 }
 
 /// Local operations.
@@ -228,19 +242,20 @@ impl Flows {
     pub(crate) fn insert(
         &mut self,
         key: FlowKey,
-        flow: Flow,
+        mut flow: Flow,
         now: Moment,
         changes: &mut Changes<FlowView>,
     ) -> bool {
-        let mut flow = Some(flow);
-        let replace = |stored: &mut Flow| _ = flow.take().map(|flow| stored.replace(flow));
-        if self.update_own(&key, now, changes, replace) {
+        let entry = self.entries.get(&key);
+        if entry.is_some_and(|entry| entry.is_carried_by(&self.live.me, &key)) {
+            self.update_own(&key, now, changes, |stored| stored.replace(flow));
             return false;
         }
-        let Some(mut flow) = flow else { return false };
-        let before = self.entries.get(&key).and_then(|entry| entry.highest(&key));
+        let before = entry.and_then(|entry| entry.highest(&key));
         let generation = before.map_or(0, |(_, claim)| claim.generation.saturating_add(1));
-        if let Some((_, claim)) = before.filter(|(_, claim)| !claim.closed) {
+        if let Some((_, claim)) = before
+            && !claim.closed
+        {
             flow.keep_extra(&claim.flow);
         }
         self.claim(key, Claim { generation, closed: false, flow }, now, changes);
@@ -279,15 +294,15 @@ impl Flows {
     ) -> bool {
         let refresh = self.rules.ttl / REFRESHES;
         let live = Arc::clone(&self.live);
-        let Some(entry) = self.entries.get_mut(key).filter(|entry| entry.own.is_some()) else { return false };
-        if entry.highest(key).is_none_or(|(owner, claim)| *owner != live.me || claim.closed) {
+        let Some(entry) = self.entries.get_mut(key) else { return false };
+        if !entry.is_carried_by(&live.me, key) {
             return false;
         }
-        let old = changes.wanted().then(|| entry.view(key, &live)).flatten();
+        let old = if changes.wanted() { entry.view(key, &live) } else { None };
         let Some(claim) = entry.claim_of_mut(&live.me) else { return false };
         change(&mut claim.flow);
         let packets = claim.flow.packets;
-        let new = changes.wanted().then(|| entry.view(key, &live)).flatten();
+        let new = if changes.wanted() { entry.view(key, &live) } else { None };
         if old != new {
             changes.push(&key.to_string(), old.map(Arc::new), new.map(Arc::new));
         }
@@ -296,18 +311,22 @@ impl Flows {
             if let Sharing::Resumed(at) = own.sharing {
                 own.sharing = Sharing::Written(at);
             }
-            if own.shared().map_or(packets >= self.rules.min_packets, |shared| now >= shared + refresh) {
+            let is_due = match own.shared() {
+                Some(shared) => now >= shared + refresh,
+                None => packets >= self.rules.min_packets,
+            };
+            if is_due {
                 self.queue_write(*key, now);
             }
         }
         true
     }
 
-    /// A flow that this node carries has ended; `false` if it does not carry it.
+    /// Ends a flow; `false` if this node does not carry it.
     pub(crate) fn remove(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) -> bool {
         let me = self.live.me.clone();
         let Some(entry) = self.entries.get(key) else { return false };
-        if entry.highest(key).is_none_or(|(owner, claim)| *owner != me || claim.closed) {
+        if !entry.is_carried_by(&me, key) {
             return false;
         }
         if entry.claims.len() == 1 && entry.claim_of(&me).is_some_and(|claim| claim.generation == 0) {
@@ -352,7 +371,8 @@ impl Flows {
     }
 
     fn withdraw(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
-        if self.lapse(key, changes) {
+        let is_stored = self.lapse(key, changes);
+        if is_stored {
             self.work.push(FlowTask::Batch, now, *key);
         }
     }
@@ -360,7 +380,7 @@ impl Flows {
     /// Forgets this node's claim. Returns whether the store has a record of it, which expires unless it is removed.
     fn lapse(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>) -> bool {
         let me = self.live.me.clone();
-        let Some(own) = self.entries.get(key).and_then(|entry| entry.own) else { return false };
+        let Some(own) = self.own_of(key) else { return false };
         self.change(key, changes, |entry| {
             entry.forget(&me);
             entry.own = None;
@@ -374,8 +394,9 @@ impl Flows {
     }
 
     fn queue_write(&mut self, key: FlowKey, now: Moment) {
-        let own = self.entries.get_mut(&key).and_then(|entry| entry.own.as_mut());
-        if own.is_some_and(Own::queue) {
+        let Some(own) = self.own_of_mut(&key) else { return };
+        let is_new = own.queue();
+        if is_new {
             self.work.push(FlowTask::Batch, now, key);
         }
     }
@@ -396,7 +417,7 @@ impl Flows {
     /// Changes a flow's claims and records the change of view. Removes an entry without claims.
     fn change(&mut self, key: &FlowKey, changes: &mut Changes<FlowView>, change: impl FnOnce(&mut Entry)) {
         let live = &self.live;
-        let look = |entry: &Entry| changes.wanted().then(|| entry.view(key, live)).flatten();
+        let look = |entry: &Entry| if changes.wanted() { entry.view(key, live) } else { None };
         let (old, mut slot) = match self.entries.entry(*key) {
             Slot::Occupied(slot) => (look(slot.get()), slot),
             Slot::Vacant(slot) => (None, slot.insert_entry(Entry::default())),
@@ -413,28 +434,44 @@ impl Flows {
 
     fn apply_put(&mut self, record: &SyncableState, now: Moment, changes: &mut Changes<FlowView>) {
         let node = &record.source_node;
-        let key = FlowKey::from_key(&record.key);
-        let no_key = || Error::Decode { source: "its key is not a flow key".into() };
-        let claim = key.ok_or_else(no_key).and_then(|key| Ok((key, Claim::from_value(&record.value)?)));
-        match claim {
-            Ok((key, claim)) if *node == self.live.me => self.resume(key, claim, now, changes),
-            Ok((key, claim)) => {
-                if self.put_claim(key, node, claim, changes) {
+        let Some(key) = FlowKey::from_key(&record.key) else {
+            let error = Error::Decode { source: "its key is not a flow key".into() };
+            self.unreadable.note(record, error, &mut changes.lines);
+            return;
+        };
+        match Claim::from_value(&record.value) {
+            Ok(claim) if *node == self.live.me => self.resume(key, claim, now, changes),
+            Ok(claim) => {
+                let is_stored = self.put_claim(key, node, claim, changes);
+                if is_stored {
                     self.resolve(&key, now, changes);
                 }
             }
             Err(error) => {
                 self.unreadable.note(record, error, &mut changes.lines);
-                if let Some(key) = key.filter(|_| *node != self.live.me) {
+                if *node != self.live.me {
                     self.drop_claim(&key, node, now, changes); // the value replaces its earlier claim
                 }
             }
         }
     }
 
+    /// Follows the removal or the expiry of this node's own record of a flow.
+    fn end_own_record(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
+        self.withdrawn.remove(key);
+        let Some(own) = self.own_of_mut(key) else { return };
+        let was_resumed = own.is_resumed();
+        own.lose_record();
+        // Any other claim stays: its record expired while the flow was idle, and the next packets write it again.
+        if was_resumed {
+            self.lapse(key, changes);
+            self.resolve(key, now, changes);
+        }
+    }
+
     /// Resumes a claim that this node made before it restarted or attached the table.
     fn resume(&mut self, key: FlowKey, claim: Claim, now: Moment, changes: &mut Changes<FlowView>) {
-        let own = self.entries.get(&key).and_then(|entry| entry.own);
+        let own = self.own_of(&key);
         // Several old claims may come back; the store delivers the latest last.
         if own.is_some_and(|own| !own.is_resumed()) || self.withdrawn.contains(&key) {
             return;
@@ -449,12 +486,13 @@ impl Flows {
         });
         self.schedule(key, now + self.rules.ttl / REFRESHES);
         self.resolve(&key, now, changes);
-        // A process that was restarted does not forward it yet.
-        let entry = self.entries.get(&key).filter(|entry| own.is_none() && entry.own.is_some());
-        if let Some((owner, Claim { flow, closed: false, .. })) = entry.and_then(|entry| entry.highest(&key))
-            && *owner == self.live.me
+        // A restarted process does not forward the flow yet, so it is notified as after a takeover.
+        if own.is_none()
+            && let Some(entry) = self.entries.get(&key)
+            && entry.is_carried_by(&self.live.me, &key)
+            && let Some(claim) = entry.claim_of(&self.live.me)
         {
-            let flow = flow.clone();
+            let flow = claim.flow.clone();
             self.note(key, Handover::Taken { flow });
         }
     }
@@ -507,7 +545,8 @@ impl Flows {
             entry.claims.iter().find(|known| known.expired.is_some() && known.node != *owner)
         {
             let node = superseded.node.clone();
-            return self.drop_claim(key, &node, now, changes);
+            self.drop_claim(key, &node, now, changes);
+            return;
         }
         if *owner == self.live.me {
             entry.orphaned = None;
@@ -515,9 +554,12 @@ impl Flows {
         }
         if claim.closed || self.live.get(owner).is_some_and(LiveNode::may_live) {
             let yields = entry.own.is_some();
-            let to = (yields || entry.orphaned.is_some()).then(|| owner.clone());
-            let was_orphaned = entry.orphaned.take().is_some();
-            let Some(to) = to else { return };
+            let was_orphaned = entry.orphaned.is_some();
+            if !yields && !was_orphaned {
+                return;
+            }
+            let to = owner.clone();
+            entry.orphaned = None;
             if was_orphaned {
                 self.successors.insert(to.clone(), now);
             }
@@ -530,17 +572,23 @@ impl Flows {
         }
         let claim = claim.succeeding();
         let since = *entry.orphaned.get_or_insert(now);
+        let at = self.takeover_time(key, since);
+        if at > now {
+            self.schedule(*key, at);
+        } else {
+            self.promote(*key, claim, now, changes);
+        }
+    }
+
+    /// The time at which it is this node's turn to take over a flow that has been an orphan `since` then.
+    fn takeover_time(&self, key: &FlowKey, since: Moment) -> Moment {
         let me = &self.live.me;
         let bytes = key.to_bytes();
         let turn = u32::try_from(self.live.turn_of(me, &bytes)).unwrap_or(u32::MAX);
         let before =
             self.successors.iter().filter(|(successor, _)| rank(successor, &bytes) > rank(me, &bytes));
         let last = before.map(|(_, heard)| *heard).max().unwrap_or_default();
-        let at = last.max(since + FIRST) + GRACE.saturating_mul(turn);
-        if at > now {
-            return self.schedule(*key, at);
-        }
-        self.promote(*key, claim, now, changes);
+        last.max(since + FIRST) + GRACE.saturating_mul(turn)
     }
 
     /// Takes a flow over from a node that cannot be heard.
@@ -562,15 +610,16 @@ impl Flows {
     /// Drops expired claims once their node is back without them, or after some time.
     fn drop_expired(&mut self, key: &FlowKey, now: Moment, changes: &mut Changes<FlowView>) {
         let Some(entry) = self.entries.get(key) else { return };
-        let is_over = |known: &&NodeClaim| {
-            known
-                .expired
-                .is_some_and(|at| self.is_alive(&known.node) || now >= at + self.rules.ttl * EXPIRED_KEPT)
-        };
-        let over: Vec<_> = entry.claims.iter().filter(is_over).map(|known| known.node.clone()).collect();
+        let over = entry.claims.iter().filter(|known| self.is_over(known, now));
+        let over: Vec<_> = over.map(|known| known.node.clone()).collect();
         for node in &over {
             self.drop_claim(key, node, now, changes);
         }
+    }
+
+    fn is_over(&self, known: &NodeClaim, now: Moment) -> bool {
+        let Some(expired) = known.expired else { return false };
+        self.is_alive(&known.node) || now >= expired + self.rules.ttl * EXPIRED_KEPT
     }
 
     fn note(&mut self, key: FlowKey, handover: Handover) {
@@ -591,7 +640,7 @@ impl Flows {
         self.drop_expired(key, now, changes);
         self.resolve(key, now, changes);
         let ConntrackRules { ttl, min_age, .. } = self.rules;
-        let Some(own) = self.entries.get(key).and_then(|entry| entry.own) else { return };
+        let Some(own) = self.own_of(key) else { return };
         let end = own.seen + ttl;
         if now >= end {
             self.lapse(key, changes);
@@ -609,13 +658,12 @@ impl Flows {
 
 /// Paged work on many flows.
 impl Flows {
-    /// Starts or extends a scan; `add` sets its purpose.
-    fn begin_scan(&mut self, now: Moment, add: impl FnOnce(&mut Scan)) {
+    /// Starts or extends a scan; the caller sets its purpose.
+    fn begin_scan(&mut self, now: Moment) {
         if self.scan.left == 0 {
             self.scan.since = now;
         }
         self.scan.left = SHARDS;
-        add(&mut self.scan);
     }
 
     fn process_page(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
@@ -665,7 +713,7 @@ impl Flows {
             }
         }
         self.drop_expired(key, now, changes);
-        let own = self.entries.get(key).and_then(|entry| entry.own);
+        let own = self.own_of(key);
         if self.scan.rewrites && own.is_some_and(|own| self.should_share(&own, now)) {
             self.queue_write(*key, now);
         }
@@ -675,7 +723,10 @@ impl Flows {
     fn review_due(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
         for _ in 0..PAGE {
             let Some((at, key)) = self.work.pop(FlowTask::Review, now) else { return };
-            if self.entries.get_mut(&key).and_then(|entry| entry.due.take_if(|due| *due == at)).is_some() {
+            if let Some(entry) = self.entries.get_mut(&key)
+                && entry.due == Some(at)
+            {
+                entry.due = None;
                 self.look(&key, now, changes);
             }
         }
@@ -693,28 +744,17 @@ impl TableLogic for Flows {
         let Some(record) = change.record() else { return };
         if matches!(change, StateChange::Put { .. }) {
             self.apply_put(record, now, changes);
-        } else if let Some(key) = FlowKey::from_key(&record.key) {
-            let node = &record.source_node;
-            if *node != self.live.me {
-                let has_run_out = matches!(change, StateChange::Expired { .. });
-                return if has_run_out && !self.is_alive(node) {
-                    self.keep_expired(&key, node, now);
-                    self.resolve(&key, now, changes);
-                } else {
-                    self.drop_claim(&key, node, now, changes);
-                };
-            }
-            self.withdrawn.remove(&key);
-            match self.entries.get_mut(&key).and_then(|entry| entry.own.as_mut()) {
-                Some(own) if own.is_resumed() => {
-                    own.lose_record();
-                    self.lapse(&key, changes);
-                    self.resolve(&key, now, changes);
-                }
-                // The record expired while the flow was idle; the next packets write it again.
-                Some(own) => own.lose_record(),
-                None => {}
-            }
+            return;
+        }
+        let Some(key) = FlowKey::from_key(&record.key) else { return };
+        let node = &record.source_node;
+        if *node == self.live.me {
+            self.end_own_record(&key, now, changes);
+        } else if matches!(change, StateChange::Expired { .. }) && !self.is_alive(node) {
+            self.keep_expired(&key, node, now);
+            self.resolve(&key, now, changes);
+        } else {
+            self.drop_claim(&key, node, now, changes);
         }
     }
 
@@ -727,7 +767,8 @@ impl TableLogic for Flows {
         let has_changed = |node: &&NodeId| stands(&old, node) != stands(&self.live, node);
         let nodes: Vec<_> = self.claimed.keys().filter(has_changed).cloned().collect();
         if !nodes.is_empty() {
-            self.begin_scan(now, |scan| scan.changed.extend(nodes));
+            self.begin_scan(now);
+            self.scan.changed.extend(nodes);
             self.process_page(now, changes); // a small table is done at once
         }
     }
@@ -740,14 +781,21 @@ impl TableLogic for Flows {
         self.reading = self.reading.wrapping_add(1);
         self.scan.sweeps = false; // until this read ends
         if is_new {
-            let own = self.entries.values_mut().filter_map(|entry| entry.own.as_mut());
-            own.filter(|own| !own.is_resumed()).for_each(Own::lose_record);
-            self.begin_scan(now, |scan| scan.rewrites = true);
+            for entry in self.entries.values_mut() {
+                if let Some(own) = &mut entry.own
+                    && !own.is_resumed()
+                {
+                    own.lose_record();
+                }
+            }
+            self.begin_scan(now);
+            self.scan.rewrites = true;
         }
     }
 
     fn end_reading(&mut self, now: Moment, changes: &mut Changes<FlowView>) {
-        self.begin_scan(now, |scan| scan.sweeps = true);
+        self.begin_scan(now);
+        self.scan.sweeps = true;
         self.process_page(now, changes);
     }
 
@@ -771,7 +819,8 @@ impl TableLogic for Flows {
         let me = self.live.me.clone();
         let ttl = self.rules.ttl;
         let mut writes = Vec::new();
-        for (_, key) in std::iter::from_fn(|| self.work.pop(FlowTask::TableWrite, now)).take(PAGE) {
+        for _ in 0..PAGE {
+            let Some((_, key)) = self.work.pop(FlowTask::TableWrite, now) else { break };
             let entry = self.entries.get_mut(&key);
             let known = entry.and_then(|entry| {
                 let claim = entry.claim_of(&me).cloned()?;
@@ -800,7 +849,7 @@ impl TableLogic for Flows {
 
     fn retry(&mut self, write: &TableWrite) {
         let Some(key) = FlowKey::from_key(&write.key) else { return };
-        if let Some(own) = self.entries.get_mut(&key).and_then(|entry| entry.own.as_mut()) {
+        if let Some(own) = self.own_of_mut(&key) {
             own.queue();
         }
         self.work.push(FlowTask::TableWrite, Moment::ZERO, key);

@@ -16,7 +16,7 @@ pub(super) const PAGE: usize = 256;
 pub(super) enum FlowTask {
     /// Check the flow's timers: sharing, refresh, expiry and takeover.
     Review,
-    /// Wait for more writes to join the batch; becomes `Write` when it is due.
+    /// Wait for more writes to join the batch; becomes `TableWrite` when it is due.
     Batch,
     /// Write or remove this node's claim.
     TableWrite,
@@ -33,11 +33,12 @@ impl WorkQueue {
     /// Takes the earliest flow that is due by `now`, with its due time.
     pub(super) fn pop(&mut self, task: FlowTask, now: Moment) -> Option<(Moment, FlowKey)> {
         let mut first = self.0[task as usize].first_entry().filter(|first| *first.key() <= now)?;
-        let next = (*first.key(), first.get_mut().pop_front()?);
+        let at = *first.key();
+        let key = first.get_mut().pop_front()?;
         if first.get().is_empty() {
             first.remove();
         }
-        Some(next)
+        Some((at, key))
     }
 
     pub(super) fn next(&self, task: FlowTask) -> Option<Moment> {
