@@ -117,7 +117,9 @@ impl Counted {
     }
 
     pub(crate) fn withdraw(&mut self, key: &str, changes: &mut Changes<CounterView>) -> bool {
-        self.sums.withdraw(key, changes) | self.forget_window(key)
+        let had_part = self.sums.withdraw(key, changes);
+        let had_window = self.forget_window(key);
+        had_part || had_window
     }
 
     fn share_new(&mut self, now: Moment, changes: &mut Changes<CounterView>) {
@@ -133,14 +135,17 @@ impl Counted {
         if let Some(part) = update.report {
             self.sums.report(&key, part, part.window.map(|span| now + span), changes);
         }
-        match update.due {
-            Some(due) => self.due.insert((due, key)),
-            None => self.sums.withdraw(&key, changes),
-        };
+        if let Some(due) = update.due {
+            self.due.insert((due, key));
+        } else {
+            self.sums.withdraw(&key, changes);
+        }
     }
 
     fn forget_window(&mut self, key: &str) -> bool {
-        self.windows.remove(key).inspect(|timer| _ = self.due.remove(timer)).is_some()
+        let Some(timer) = self.windows.remove(key) else { return false };
+        self.due.remove(&timer);
+        true
     }
 }
 

@@ -110,7 +110,7 @@ impl Windows {
         lock(&self.new).take().unwrap_or_default().1
     }
 
-    /// Slides a window whose part was last `reported` like that.
+    /// Slides a window. `reported` is the part that the table last shared for it.
     pub(super) fn slide(
         &self,
         key: &str,
@@ -127,12 +127,13 @@ impl Windows {
         }
         // The record expires after one window, so an unchanged sum is refreshed.
         let is_old = window.shared.is_none_or(|at| now >= at + window.span / 2);
-        let report = Some(window.part()).filter(|part| is_old || reported != Some(part));
-        if report.is_some() {
+        let part = window.part();
+        let is_due = is_old || reported != Some(&part);
+        if is_due {
             window.shared = Some(now);
         }
         window.due = now + window.step();
-        Some(WindowUpdate { report, was_due, due: Some(window.due) })
+        Some(WindowUpdate { report: is_due.then_some(part), was_due, due: Some(window.due) })
     }
 
     /// Removes a window, and returns when it was due, with its key.
