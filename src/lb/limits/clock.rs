@@ -43,10 +43,10 @@ struct Anchor {
 impl LimitClock {
     /// Starts a clock at zero. The first on real time calibrates the counter: for 0.6 ms, or up to 200 ms on a busy host.
     pub(super) fn new(paused: Option<Handle>) -> Self {
-        paused.map_or_else(
-            || Self::with_counter(quanta::Clock::new()),
-            |runtime| Self { begun: monotonic(), source: TimeSource::Paused(runtime) },
-        )
+        match paused {
+            Some(runtime) => Self { begun: monotonic(), source: TimeSource::Paused(runtime) },
+            None => Self::with_counter(quanta::Clock::new()),
+        }
     }
 
     fn with_counter(counter: quanta::Clock) -> Self {

@@ -56,8 +56,11 @@ pub(super) fn publish(driver: &Driver, mut keys: Vec<(u64, Arc<str>, Allowance)>
 pub(super) fn gather(cluster: &Cluster) -> Vec<Limited> {
     let mut all = BTreeMap::<_, (u64, Vec<_>)>::new();
     cluster.for_each(&StateType::per_node(TYPE), |record| {
-        let report = decode::<Report>(&record.value).ok().filter(|_| record.key == KEY);
-        for (key, limit, denied) in report.into_iter().flat_map(|report| report.keys).take(PER_NODE_MAX) {
+        if record.key != KEY {
+            return;
+        }
+        let Ok(report) = decode::<Report>(&record.value) else { return };
+        for (key, limit, denied) in report.keys.into_iter().take(PER_NODE_MAX) {
             let (sum, nodes) = all.entry((key, limit)).or_default();
             *sum = sum.saturating_add(denied);
             nodes.push(record.source_node.clone());

@@ -131,7 +131,8 @@ impl Limits {
         let key = key.as_ref();
         let name = BucketName::new(key, rate.0, false);
         let end = self.state().now().saturating_add(wait);
-        self.finish(self.begin(key, &name, cost, wait), key, &name, cost, end).await
+        let pending = self.begin(key, &name, cost, wait);
+        self.finish(pending, key, &name, cost, end).await
     }
 
     /// Decides a request that must pass several limits, and waits up to `wait` for their keepers, all at the same time.
@@ -143,7 +144,7 @@ impl Limits {
     /// Outside a tokio runtime with timers.
     pub async fn check_all(&self, charges: &[Charge], wait: Duration) -> Vec<Decision> {
         let state = self.state();
-        let now = self.state().now();
+        let now = state.now();
         let preview = |charge: &Charge| state.store.preview(&charge.name(), charge.cost, now);
         let mut decisions: Vec<_> = charges.iter().map(preview).collect();
         if !decisions.iter().all(Decision::is_allowed) {
@@ -152,14 +153,20 @@ impl Limits {
             }
             return decisions;
         }
-        let begin = |of: &Charge| self.begin(&of.key, &of.name(), of.cost, wait);
-        let pending: Vec<_> = charges.iter().map(begin).collect();
+        // All keepers are asked before the first answer is awaited.
+        let mut pending = Vec::with_capacity(charges.len());
+        for charge in charges {
+            pending.push(self.begin(&charge.key, &charge.name(), charge.cost, wait));
+        }
         for ((of, pending), decision) in charges.iter().zip(pending).zip(&mut decisions) {
             *decision = self.finish(pending, &of.key, &of.name(), of.cost, now.saturating_add(wait)).await;
         }
         if !decisions.iter().all(Decision::is_allowed) {
-            let allowed = charges.iter().zip(&decisions).filter(|(_, decision)| decision.is_allowed());
-            allowed.for_each(|(charge, _)| self.refund(&charge.key, charge.rate, charge.cost));
+            for (charge, decision) in charges.iter().zip(&decisions) {
+                if decision.is_allowed() {
+                    self.refund(&charge.key, charge.rate, charge.cost);
+                }
+            }
         }
         decisions
     }
@@ -216,7 +223,8 @@ impl Limits {
     #[must_use = "the lease ends when it is dropped"]
     pub fn acquire(&self, key: impl AsRef<str>, limit: Concurrency) -> Option<LimitLease> {
         let key = key.as_ref();
-        self.decide(key, limit.0, 1).is_allowed().then(|| self.lease(key, limit))
+        let decision = self.decide(key, limit.0, 1);
+        decision.is_allowed().then(|| self.lease(key, limit))
     }
 
     /// Opens a lease, and waits up to `wait` for a share that peers may have. It does not wait for leases to end.
@@ -231,7 +239,8 @@ impl Limits {
         wait: Duration,
     ) -> Option<LimitLease> {
         let key = key.as_ref();
-        self.decide_within(key, limit.0, 1, wait).await.is_allowed().then(|| self.lease(key, limit))
+        let decision = self.decide_within(key, limit.0, 1, wait).await;
+        decision.is_allowed().then(|| self.lease(key, limit))
     }
 
     /// Whether this node keeps its part of the keys, and has its share of strict limits. Until then, and once it stops, strict leases and
@@ -288,8 +297,11 @@ impl Limits {
     #[inline(never)] // keeps the path of fair limits short
     fn check_by_escrow(&self, key: &str, limit: Allowance, keeps_use: bool, cost: u64) -> Decision {
         let name = BucketName::new(key, limit, keeps_use);
-        self.denial_by_view(key, &name, cost)
-            .unwrap_or_else(|| self.report(&name, cost, self.decide(key, limit, cost)))
+        if let Some(denial) = self.denial_by_view(key, &name, cost) {
+            return denial;
+        }
+        let decision = self.decide(key, limit, cost);
+        self.report(&name, cost, decision)
     }
 
     /// Starts a request that may wait. Returns `None` if the escrow is to decide it.
@@ -316,7 +328,10 @@ impl Limits {
         let mut answer = match pending {
             Some(Pending::Decided(decision)) => return decision,
             Some(Pending::Asked(answer)) => answer,
-            None => return self.report(name, cost, self.decide_within(key, name.limit, cost, left()).await),
+            None => {
+                let decision = self.decide_within(key, name.limit, cost, left()).await;
+                return self.report(name, cost, decision);
+            }
         };
         let in_time = timeout(left().min(KEEPER_WITHIN), &mut answer).await.ok().and_then(Result::ok);
         answer.close(); // an answer after this is refunded
@@ -334,8 +349,11 @@ impl Limits {
     fn denial_by_view(&self, key: &str, name: &BucketName, cost: u64) -> Option<Decision> {
         let store = &self.state().store;
         let now = self.state().now();
-        let denial = Some(store.preview(name, cost, now)).filter(|decision| !decision.is_allowed())?;
-        Some(store.count(key, name, cost, denial, now))
+        let decision = store.preview(name, cost, now);
+        if decision.is_allowed() {
+            return None;
+        }
+        Some(store.count(key, name, cost, decision, now))
     }
 
     /// Reports a request that the escrow has allowed to its keeper, which knows better how many tokens remain.
@@ -370,7 +388,7 @@ impl Limits {
             progress = state.progress.notified();
             let now = state.now();
             if let Some(decision) = state.escrow.resume(waiter.fingerprint, cost, now < end, now) {
-                std::mem::forget(waiter);
+                std::mem::forget(waiter); // `resume` has withdrawn the request
                 return decision;
             }
         }

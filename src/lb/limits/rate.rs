@@ -206,7 +206,10 @@ fn parse_rate(text: &str) -> Result<Rate, &'static str> {
 }
 
 fn parse_period(text: &str) -> Result<Duration, &'static str> {
-    let period = duration(text).or_else(|| duration(&format!("1{text}")).filter(|_| !text.contains('.')));
+    let mut period = duration(text);
+    if period.is_none() && !text.contains('.') {
+        period = duration(&format!("1{text}")); // a bare unit, as in `100/s`
+    }
     let period = period.filter(|period| period.subsec_nanos().is_multiple_of(1_000_000));
     let period = period.ok_or("the period is not a whole number of ms, s, min, h or d")?;
     if period.is_zero() || period > PERIOD_MAX {

@@ -88,7 +88,8 @@ impl SeatRegistry {
     /// Reads the roster. A stopped node keeps its last one, and a node with clustering disabled is a fleet of one.
     pub(super) fn read(&mut self, driver: &Driver) -> &Roster {
         let me = driver.node_id();
-        if driver.read(|core| self.read_from(core, &me)).is_none() {
+        let is_running = driver.read(|core| self.read_from(core, &me)).is_some();
+        if !is_running {
             self.own = None;
             self.due = None;
             self.roster.is_synced = !driver.config().enabled;
@@ -110,8 +111,9 @@ impl SeatRegistry {
         });
         self.due = Some(now + if written.is_ok() { REFRESH } else { Duration::from_millis(100) });
         if let Err(error @ Error::TooManyTypes { .. }) = written
-            && !std::mem::replace(&mut self.has_warned, true)
+            && !self.has_warned
         {
+            self.has_warned = true;
             tracing::warn!(error = %OneLine(&error), "a table's records cannot be shared");
         }
     }
@@ -119,7 +121,8 @@ impl SeatRegistry {
     fn read_from(&mut self, core: &Core, me: &NodeId) {
         let mut records = BTreeMap::new();
         let mut page = Some(0);
-        while let Some((stored, next)) = page.map(|first| core.states_from(&seat_type(), first)) {
+        while let Some(first) = page {
+            let (stored, next) = core.states_from(&seat_type(), first);
             let seats = stored.into_iter().filter(|record| record.key == KEY);
             records.extend(
                 seats.filter_map(|record| Some((record.source_node, decode::<Record>(&record.value).ok()?))),
@@ -128,7 +131,9 @@ impl SeatRegistry {
         }
         self.roster = Roster { is_synced: core.is_synced(), ..Roster::default() };
         self.nodes.clear();
-        (self.candidates, self.has_old_seats, self.is_remote) = Default::default();
+        self.candidates = Candidates::default();
+        self.has_old_seats = false;
+        self.is_remote = false;
         let balancers = core.presences(has_tables);
         let mut silent = Vec::new();
         for (node, member) in core.presences(|_| true) {

@@ -110,7 +110,7 @@ impl LimitService {
         let worker = Worker::new(Arc::clone(&state), driver);
         let mut service = Self { state, job: None }; // detaches on an early return
         if let Some(runtime) = core_clock::paused() {
-            drop(runtime.spawn(worker.run())); // it ends with the service
+            runtime.spawn(worker.run()); // it ends with the service
             return Ok(service);
         }
         let work = move || match Builder::new_current_thread().enable_time().build() {
@@ -127,7 +127,7 @@ impl LimitService {
 
 impl Drop for LimitService {
     fn drop(&mut self) {
-        drop(lock(&self.state.inbox).take());
+        *lock(&self.state.inbox) = None;
         self.state.wake.notify_one();
         if let Some(driver) = self.state.driver.upgrade() {
             driver.threads().forget(self.job);
@@ -154,8 +154,9 @@ struct Worker {
     seeded_run: Option<RunId>,
     replies: JoinSet<(PendingCall, Option<Vec<TokenReply>>)>,
     duties: KeeperDuties,
-    /// Holds up the node's sync until it is seeded, and its leave until the flush has ended or its time is over.
+    /// Holds up the node's sync until the node is seeded.
     sync: Option<DutyReply>,
+    /// Holds up the node's leave until the flush has ended, or until this time.
     leave: Option<(DutyReply, Moment)>,
 }
 
@@ -185,7 +186,9 @@ impl Worker {
     /// Works until the service or the cluster is dropped.
     async fn run(mut self) {
         let state = Arc::clone(&self.state);
-        while let Some(next) = state.driver.upgrade().map(|driver| self.work(&driver)) {
+        while let Some(driver) = state.driver.upgrade() {
+            let next = self.work(&driver);
+            drop(driver); // a service that waits must not keep the cluster alive
             tokio::select! {
                 message = state.receive(0) => match message {
                     Some(message) => self.answer_loan_requests(message),
@@ -233,7 +236,9 @@ impl Worker {
         if self.is_seeded() {
             self.sync = None;
         }
-        self.leave.take_if(|(_, end)| *end <= now || self.keeper.is_flushed());
+        if self.leave.as_ref().is_some_and(|(_, end)| *end <= now || self.keeper.is_flushed()) {
+            self.leave = None;
+        }
         let timeouts = [self.reading_due(), self.broker.next_timeout(), self.keeper.next_timeout()];
         timeouts.into_iter().flatten().fold(self.next_report, Moment::min)
     }
@@ -287,7 +292,8 @@ impl Worker {
         let now = self.state.now();
         self.has_news = false;
         self.next_reading = now + READING_PAUSE * u32::try_from(roster.members).unwrap_or(u32::MAX);
-        self.broker.set_division(&self.seating.update(roster, now), now);
+        let division = self.seating.update(roster, now);
+        self.broker.set_division(&division, now);
         self.state.has_old_peers.store(self.registry.has_old_seats(), Relaxed);
         self.update_candidates(driver, now);
         if !self.is_seeded() && self.keeper.has_buckets(now) {
@@ -320,7 +326,9 @@ impl Worker {
     }
 
     fn call_keeper(&mut self, driver: Arc<Driver>, KeeperCall { message, timeout, pending }: KeeperCall) {
-        self.state.messages.fetch_add(u64::from(!message.is_ping()), Relaxed);
+        if !message.is_ping() {
+            self.state.messages.fetch_add(1, Relaxed);
+        }
         let node =
             self.registry.candidates().live.iter().find(|of| of.run == pending.to).map(|of| of.node.clone());
         self.replies.spawn(async move {
@@ -338,15 +346,18 @@ impl Worker {
             return; // its sender has given up, and sends it again or elsewhere
         }
         let Some(decoded) = KeeperMessage::decode(message.bytes()) else {
-            return message.refuse("the message is not one for a keeper of limits");
+            message.refuse("the message is not one for a keeper of limits");
+            return;
         };
         let from =
             self.registry.candidates().live.iter().find(|of| of.node == *message.from()).map(|of| of.run);
         if from.is_none() && matches!(decoded, KeeperMessage::Snapshots { .. }) {
-            return message.refuse("the sender's seat has not arrived yet"); // its seeds would not count
+            message.refuse("the sender's seat has not arrived yet"); // its seeds would not count
+            return;
         }
         let now = self.state.now();
-        message.answer(TokenReply::encode_all(&self.keeper.answer(from, decoded, now)));
+        let replies = self.keeper.answer(from, decoded, now);
+        message.answer(TokenReply::encode_all(&replies));
         self.has_news |= !self.is_seeded() && self.keeper.has_buckets(now);
     }
 
@@ -367,14 +378,20 @@ impl Worker {
         if !message.wants_answer() {
             return; // tokens in an answer that nobody reads would be lost
         }
-        let requests = rmp_serde::from_slice::<LoanRequests>(message.bytes()).ok();
-        let requests =
-            requests.filter(|requests| self.registry.node_of(requests.from) == Some(message.from()));
-        let grants = requests.map(|requests| self.broker.answer(&requests, self.state.now()));
-        match grants.and_then(|grants| rmp_serde::to_vec(&grants).ok()) {
+        match self.grant_loans(&message) {
             Some(answer) => message.answer(answer),
             None => message.refuse("the message is not a bid of a node that shares the limits"),
         }
         self.state.progress.notify_waiters();
+    }
+
+    /// Returns the encoded grants; `None` if the message is malformed, or names another sender than its own.
+    fn grant_loans(&mut self, message: &DirectMessage) -> Option<Vec<u8>> {
+        let requests: LoanRequests = rmp_serde::from_slice(message.bytes()).ok()?;
+        if self.registry.node_of(requests.from) != Some(message.from()) {
+            return None;
+        }
+        let grants = self.broker.answer(&requests, self.state.now());
+        rmp_serde::to_vec(&grants).ok()
     }
 }

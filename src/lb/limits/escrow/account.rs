@@ -41,10 +41,17 @@ pub(super) struct Account {
 
 impl Account {
     pub(super) fn new(terms: BucketTerms, home: f64, used: f64, now: Moment) -> Self {
-        let held = Portion::even(home);
-        let lent = BTreeMap::new();
-        let borrowed = BTreeMap::new();
-        Self { terms, home, held, used, inflow: 0.0, now, next_expiry: Moment::MAX, lent, borrowed }
+        Self {
+            terms,
+            home,
+            held: Portion::even(home),
+            used,
+            inflow: 0.0,
+            now,
+            next_expiry: Moment::MAX,
+            lent: BTreeMap::new(),
+            borrowed: BTreeMap::new(),
+        }
     }
 
     pub(super) const fn terms(&self) -> &BucketTerms {
@@ -141,7 +148,8 @@ impl Account {
         loan.portion = loan.portion.above(excess);
         let tokens = self.withdraw(tokens.min(self.level() - reserve));
         self.inflow -= tokens; // their room was never free
-        tokens + self.rebalance()
+        let displaced = self.rebalance();
+        tokens + displaced
     }
 
     /// Takes back all of a loan but `kept` and the cover for the borrower's `debt` in leases.
@@ -163,8 +171,9 @@ impl Account {
         let spare = home.above(lent).min(self.held.above(keep)).min(self.unoccupied());
         let portion = old + wanted.above(old).min(spare);
         self.lent.insert(borrower, Loan { portion, until: self.now + self.terms.term() });
-        // After the home share has shrunk, less is renewed. All stays booked until the borrower confirms that.
-        (portion.above(lent.above(home)), self.rebalance())
+        let displaced = self.rebalance();
+        // After the home share has shrunk, less is renewed. The whole loan stays booked until the borrower confirms that.
+        (portion.above(lent.above(home)), displaced)
     }
 
     pub(super) fn stub(&self) -> RequestStub {
@@ -183,10 +192,10 @@ impl Account {
             self.borrowed.insert(lender, Loan { portion: grant.loan, until });
             self.rebalance();
         }
-        let others = self.fill_gain(capacity, grant.tokens);
+        let surplus = self.fill_gain(capacity, grant.tokens);
         if self.terms.is_rate() {
-            // The lender's bucket refilled while the others travelled, so they need room that was free all that time.
-            self.credit(others.min(stub.inflow_max - self.inflow).max(0.0));
+            // The lender's bucket refilled while these tokens travelled, so they need room that was free all that time.
+            self.credit(surplus.min(stub.inflow_max - self.inflow).max(0.0));
         }
     }
 
@@ -217,18 +226,23 @@ impl Account {
         let capacity = self.capacity();
         self.lent.retain(|_, loan| !loan.portion.is_none());
         self.borrowed.retain(|_, loan| !loan.portion.is_none());
-        let expiring = self.borrowed.values().chain(self.lent.values().filter(|_| self.terms.is_rate()));
-        self.next_expiry = expiring.map(|loan| loan.until).min().unwrap_or(Moment::MAX);
+        self.next_expiry = first_expiry(&self.borrowed);
         self.held = Portion::even(self.home) - total(&self.lent) + total(&self.borrowed);
         if !self.terms.is_rate() {
             return 0.0;
         }
+        // Only a rate's loans end by themselves at the lender.
+        self.next_expiry = self.next_expiry.min(first_expiry(&self.lent));
         self.held = self.held.above(Portion::NONE);
         let used = self.used + (self.capacity() - capacity);
         self.inflow += (self.used - used.max(0.0)).max(0.0);
         self.used = used.max(0.0);
         (-used).max(0.0)
     }
+}
+
+fn first_expiry(loans: &BTreeMap<NodeNumber, Loan>) -> Moment {
+    loans.values().map(|loan| loan.until).min().unwrap_or(Moment::MAX)
 }
 
 fn total(loans: &BTreeMap<NodeNumber, Loan>) -> Portion {

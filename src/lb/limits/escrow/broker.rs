@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::{sync::Arc, time::Duration};
 
-use super::message::{LoanGrant, LoanGrants, LoanRequest, LoanRequests, NodeNumber, REQUESTS_MAX};
+use super::message::{LoanGrant, LoanGrants, LoanRequests, NodeNumber, REQUESTS_MAX};
 use super::{buckets::Buckets, seats::Division};
 use crate::lb::live_nodes::Moment;
 
@@ -41,7 +41,9 @@ impl Broker {
         self.buckets.set_division(&self.division, now);
         for (node, peer) in self.peers.iter_mut().filter(|(node, _)| !division.live.contains(node)) {
             let sent = peer.sent.take().into_iter().flat_map(|(_, keys)| keys);
-            sent.chain(peer.queued.drain(..)).for_each(|key| self.buckets.settle(key, *node, None, now));
+            for key in sent.chain(peer.queued.drain(..)) {
+                self.buckets.settle(key, *node, None, now);
+            }
         }
         self.peers.retain(|node, _| division.live.contains(node) || division.silent.contains(node));
     }
@@ -59,12 +61,18 @@ impl Broker {
             }
         }
         let mut messages = Vec::new();
-        for (&to, peer) in
-            self.peers.iter_mut().filter(|(_, peer)| peer.sent.is_none() && !peer.queued.is_empty())
-        {
-            let keys = peer.queued.drain(..peer.queued.len().min(REQUESTS_MAX));
-            let (keys, items) =
-                keys.filter_map(|key| Some((key, self.buckets.loan_request(key, to, now)?))).unzip();
+        for (&to, peer) in &mut self.peers {
+            if peer.sent.is_some() || peer.queued.is_empty() {
+                continue;
+            }
+            let mut keys = Vec::new();
+            let mut items = Vec::new();
+            for key in peer.queued.drain(..peer.queued.len().min(REQUESTS_MAX)) {
+                if let Some(request) = self.buckets.loan_request(key, to, now) {
+                    keys.push(key);
+                    items.push(request);
+                }
+            }
             self.sequence += 1;
             peer.sent = Some((self.sequence, keys));
             messages.push(LoanRequests { from: self.division.me, to, sequence: self.sequence, items });
@@ -82,10 +90,13 @@ impl Broker {
             return LoanGrants::default();
         }
         peer.received = message.sequence;
-        let grant = |request: &LoanRequest| {
-            request.is_valid().then(|| self.buckets.grant(message.from, request, now))?
-        };
-        LoanGrants(message.items.iter().take(REQUESTS_MAX).map(grant).collect())
+        let mut grants = Vec::new();
+        for request in message.items.iter().take(REQUESTS_MAX) {
+            let grant =
+                if request.is_valid() { self.buckets.grant(message.from, request, now) } else { None };
+            grants.push(grant);
+        }
+        LoanGrants(grants)
     }
 
     /// Books the answer to a message.
@@ -97,7 +108,8 @@ impl Broker {
         }
         let mut grants = grants.0.into_iter();
         for key in keys {
-            self.buckets.settle(key, lender, grants.next().flatten().filter(LoanGrant::is_valid), now);
+            let grant = grants.next().flatten();
+            self.buckets.settle(key, lender, grant.filter(LoanGrant::is_valid), now);
         }
     }
 }

@@ -86,7 +86,7 @@ pub(crate) struct Buckets {
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
-/// The path of requests.
+/// The methods that requests call.
 impl Buckets {
     /// Creates the buckets of a node that owns nothing yet. `shards` is a power of two.
     pub(crate) fn new(shards: usize, secret: [u64; 2], wake: Box<dyn Fn() + Send + Sync>) -> Self {
@@ -131,7 +131,8 @@ impl Buckets {
             shard.insert(fingerprint, key, account, own_use);
         }
         let decide = |slot: &mut Slot| slot.key.request(cost, may_wait && (has_room || slot.due.is_some()));
-        self.change(shard, fingerprint, decide)?.map(|decision| shard.count(decision, cost))
+        let decision = self.change(shard, fingerprint, decide).flatten()?;
+        Some(shard.count(decision, cost))
     }
 
     /// Decides a request that has waited, or lets it wait on.
@@ -143,8 +144,8 @@ impl Buckets {
         now: Moment,
     ) -> Option<Decision> {
         let shard = &mut *self.shard(fingerprint, now);
-        let decision = self.change(shard, fingerprint, |slot| slot.key.resume(cost, may_wait))?;
-        decision.map(|decision| shard.count(decision, cost))
+        let decision = self.change(shard, fingerprint, |slot| slot.key.resume(cost, may_wait)).flatten()?;
+        Some(shard.count(decision, cost))
     }
 
     pub(crate) fn abandon(&self, fingerprint: u64, cost: u64, now: Moment) {
@@ -155,7 +156,8 @@ impl Buckets {
     pub(crate) fn refund(&self, fingerprint: u64, limit: Allowance, cost: u64, now: Moment) {
         let shard = &mut *self.shard(fingerprint, now);
         let home = shard.division.home(limit.mode);
-        if self.change(shard, fingerprint, |slot| slot.key.refund(cost)).is_none() && home > 0.0 {
+        let is_cold = self.change(shard, fingerprint, |slot| slot.key.refund(cost)).is_none();
+        if is_cold && home > 0.0 {
             let terms = BucketTerms::of(limit);
             let now = shard.now.as_secs_f64();
             let cold = &mut shard.cold[limit.mode as usize];
@@ -166,7 +168,11 @@ impl Buckets {
     /// The keys that are being limited, with their denials.
     pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
         let mut limited = Vec::new();
-        for shard in self.shards.iter().take_while(|_| self.timer_count.load(Relaxed) > 0).map(lock) {
+        for shard in &self.shards {
+            if self.timer_count.load(Relaxed) == 0 {
+                break;
+            }
+            let shard = lock(shard);
             let keys = shard.hot.values().map(|slot| &slot.key).filter(|key| key.denials(now) > 0);
             limited.extend(
                 keys.map(|key| (key.denials(now), Arc::clone(key.key()), key.account().terms().limit)),
@@ -176,17 +182,15 @@ impl Buckets {
     }
 
     pub(crate) fn stats(&self) -> LimitStats {
-        self.shards.iter().map(lock).fold(LimitStats::default(), |sum, shard| LimitStats {
-            allowed: sum.allowed + shard.allowed,
-            denied: sum.denied + shard.denied,
-
-            hot_keys: sum.hot_keys + shard.hot.len() as u64,
-            overflows: sum.overflows
-                + shard.overflows
-                + shard.cold.iter().map(ColdKeys::overflows).sum::<u64>(),
-            nodes: shard.division.live.len() as u64 + 1,
-            ..sum
-        })
+        let mut stats = LimitStats::default();
+        for shard in self.shards.iter().map(lock) {
+            stats.allowed += shard.allowed;
+            stats.denied += shard.denied;
+            stats.hot_keys += shard.hot.len() as u64;
+            stats.overflows += shard.overflows + shard.cold.iter().map(ColdKeys::overflows).sum::<u64>();
+            stats.nodes = shard.division.live.len() as u64 + 1;
+        }
+        stats
     }
 
     fn shard(&self, fingerprint: u64, now: Moment) -> MutexGuard<'_, Shard> {
@@ -250,11 +254,12 @@ impl Buckets {
     }
 }
 
-/// The broker's side.
+/// The methods that the broker calls.
 impl Buckets {
     pub(super) fn set_division(&self, division: &Arc<Division>, now: Moment) {
         for mut shard in self.shards.iter().map(lock) {
-            (shard.division, shard.now) = (Arc::clone(division), shard.now.max(now));
+            shard.division = Arc::clone(division);
+            shard.now = shard.now.max(now);
             for fingerprint in shard.hot.keys().copied().collect::<Vec<_>>() {
                 self.change(&mut shard, fingerprint, |slot| slot.key.set_division(division));
             }
@@ -324,7 +329,8 @@ impl Buckets {
 
     pub(super) fn settle(&self, fingerprint: u64, lender: NodeNumber, grant: Option<LoanGrant>, now: Moment) {
         self.change(&mut self.shard(fingerprint, now), fingerprint, |slot| {
-            if slot.key.settle(lender, grant) {
+            let is_round_over = slot.key.settle(lender, grant);
+            if is_round_over {
                 self.set_timer(slot, fingerprint, now);
             }
         });
@@ -333,7 +339,9 @@ impl Buckets {
     /// Frees the full buckets of some shards. Calls once a second reach every shard in 32 seconds.
     pub(crate) fn sweep(&self, now: Moment) {
         for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
-            shard.cold.iter_mut().for_each(|cold| cold.sweep(now.as_secs_f64()));
+            for cold in &mut shard.cold {
+                cold.sweep(now.as_secs_f64());
+            }
             shard.hot.shrink_to_fit();
         }
     }

@@ -106,7 +106,8 @@ impl ColdKeys {
             kept.select_nth_unstable_by(KEPT_MAX, |a, b| {
                 b.pressure.total_cmp(&a.pressure).then(b.full_at.total_cmp(&a.full_at))
             });
-            self.overflows += kept.drain(KEPT_MAX..).len() as u64;
+            self.overflows += (kept.len() - KEPT_MAX) as u64;
+            kept.truncate(KEPT_MAX);
         } else if kept.len() > KEPT_MAX {
             self.next_sweep = now + SWEEP_PAUSE;
         }

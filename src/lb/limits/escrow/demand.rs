@@ -7,7 +7,7 @@ use crate::lb::live_nodes::Moment;
 
 /// The shortest time constant of the moving count, in seconds.
 const WINDOW_MIN: f64 = 0.02;
-/// The time constant is also long enough for so many requests at the limit's rate.
+/// The time constant is also long enough for this many requests at the limit's rate.
 const WINDOW_REQUESTS: f64 = 16.0;
 /// Time constants over which a steady demand is averaged.
 const STEADY_WINDOWS: f64 = 16.0;
@@ -74,7 +74,9 @@ impl Demand {
         self.count /= 1.0 + x * (1.0 + x * (0.5 + x / 6.0)); // `exp` differs between machines
         self.counted_at = now;
         if now >= self.cost_at + self.linger {
-            return std::mem::take(&mut self.cost) > 0.0;
+            let was_expected = self.cost > 0.0;
+            self.cost = 0.0;
+            return was_expected;
         }
         let change = (self.count - self.stated).abs();
         let greater = self.count.max(self.stated);

@@ -68,7 +68,7 @@ impl Sub for Portion {
     }
 }
 
-/// A node's demand for a key, and its means. The default stands for a node that does not answer.
+/// A node's demand for a key, with its share and its tokens. The default stands for a node that does not answer.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) home: f64,

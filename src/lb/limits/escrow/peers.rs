@@ -116,7 +116,11 @@ impl KeyPeers {
     }
 
     pub(super) fn close_request(&mut self, node: NodeNumber, now: Moment) -> Option<OpenRequest> {
-        let was_awaited = self.find(node).is_some_and(|peer| std::mem::take(&mut peer.is_awaited));
+        let mut was_awaited = false;
+        if let Some(peer) = self.find(node) {
+            was_awaited = peer.is_awaited;
+            peer.is_awaited = false;
+        }
         self.add_up();
         if was_awaited && !self.sums.is_awaited {
             self.round_ended = now;
@@ -163,15 +167,17 @@ impl KeyPeers {
     }
 
     fn add_up(&mut self) {
-        self.sums = self.known.iter().fold(Elsewhere::default(), |sum, peer| Elsewhere {
-            home: sum.home + peer.position.home,
-            level: sum.level + peer.position.level,
-            free: sum.free + peer.position.free(),
-            debt: sum.debt + peer.position.debt(),
-            open: sum.open + peer.position.floor,
-            is_active: sum.is_active || peer.position.is_active(),
-            is_short: sum.is_short || peer.position.urgency != Urgency::Served,
-            is_awaited: sum.is_awaited || peer.is_awaited,
-        });
+        let mut sums = Elsewhere::default();
+        for peer in &self.known {
+            sums.home += peer.position.home;
+            sums.level += peer.position.level;
+            sums.free += peer.position.free();
+            sums.debt += peer.position.debt();
+            sums.open += peer.position.floor;
+            sums.is_active |= peer.position.is_active();
+            sums.is_short |= peer.position.urgency != Urgency::Served;
+            sums.is_awaited |= peer.is_awaited;
+        }
+        self.sums = sums;
     }
 }

@@ -36,8 +36,11 @@ impl LoanPlan {
         let whole: f64 = parts.iter().map(|part| part.position.home).sum();
         let mut active: Vec<_> = parts.iter_mut().filter(|part| part.position.is_active()).collect();
         if whole > 0.0 && terms.size > 0.0 {
-            let divide = if terms.is_rate() { divide_rate } else { divide_leases };
-            divide(&mut active, whole, terms.size);
+            if terms.is_rate() {
+                divide_rate(&mut active, whole, terms.size);
+            } else {
+                divide_leases(&mut active, whole, terms.size);
+            }
         }
         Self(parts)
     }

@@ -108,8 +108,10 @@ impl Seating {
 
     pub(crate) fn update(&mut self, roster: &Roster, now: Moment) -> Division {
         self.synced_at = roster.is_synced.then(|| self.synced_at.unwrap_or(now));
-        self.discovery_ends =
-            self.synced_at.map(|at| at + DISCOVERY).filter(|end| now < *end && roster.unseated > 0);
+        self.discovery_ends = match self.synced_at {
+            Some(at) if roster.unseated > 0 && now < at + DISCOVERY => Some(at + DISCOVERY),
+            _ => None,
+        };
         self.has_had_company |= roster.members > 1;
         let assumed = if self.discovery_ends.is_some() || !roster.is_synced { roster.unseated } else { 0 };
         let live = (1 + roster.live.len() + assumed) as u64;
@@ -134,11 +136,18 @@ impl Seating {
 
     fn follow_share(&mut self, is_agreed: bool, now: Moment) {
         let share = self.seat.share;
-        let raised = self.raise.take_if(|(_, at)| *at <= now).map(|(agreed, _)| agreed);
-        self.held = if self.has_had_company { raised.unwrap_or(self.held).min(share) } else { share };
-        let pending =
-            self.raise.map(|(agreed, at)| (agreed.min(share), at)).filter(|(agreed, _)| *agreed > self.held);
-        self.raise = pending.or_else(|| (is_agreed && share > self.held).then(|| (share, now + RAISE_DELAY)));
+        if let Some((agreed, at)) = self.raise
+            && at <= now
+        {
+            self.held = agreed;
+            self.raise = None;
+        }
+        self.held = if self.has_had_company { self.held.min(share) } else { share };
+        self.raise = match self.raise {
+            Some((agreed, at)) if agreed.min(share) > self.held => Some((agreed.min(share), at)),
+            _ if is_agreed && share > self.held => Some((share, now + RAISE_DELAY)),
+            _ => None,
+        };
     }
 }
 
@@ -148,10 +157,12 @@ fn shares(seats: &[Seat]) -> u64 {
 
 /// A hash of shares that does not depend on their order.
 fn digest<'a>(seats: impl Iterator<Item = &'a Seat>) -> u64 {
-    seats.fold(0, |sum, seat| {
+    let mut sum = 0_u64;
+    for seat in seats {
         let mut hasher = SipHasher13::new();
         hasher.write(&seat.node.to_le_bytes());
         hasher.write(&seat.share.to_le_bytes());
-        sum.wrapping_add(hasher.finish())
-    })
+        sum = sum.wrapping_add(hasher.finish());
+    }
+    sum
 }

@@ -8,7 +8,7 @@ use hashbrown::HashTable;
 
 use super::message::{AMOUNT_MAX, BucketName};
 use crate::lb::limits::rate::{Allowance, LimitMode};
-use crate::lb::limits::terms::BucketTerms;
+use crate::lb::limits::terms::{BucketTerms, covers};
 use crate::util::sync::{read, write};
 
 /// The most buckets of a node. A limit stops growing at as many as are still free, so one alone gets half, and a limit with
@@ -84,7 +84,8 @@ impl LocalBucket {
     pub(super) fn refill(&mut self, now: f64) -> f64 {
         // Threads read the clock before they get the lock, so `now` may be a little behind.
         let lacking = self.used - (now - self.at).max(0.0) * self.terms.rate;
-        (self.used, self.at) = (lacking.max(0.0), self.at.max(now));
+        self.used = lacking.max(0.0);
+        self.at = self.at.max(now);
         self.used - lacking
     }
 
@@ -94,6 +95,16 @@ impl LocalBucket {
     pub(super) fn draw(&mut self, tokens: f64) {
         self.used = (self.used + tokens).clamp(0.0, AMOUNT_MAX);
         self.unsent = (self.unsent + tokens as f32).clamp(-UNSENT_MAX, UNSENT_MAX);
+    }
+
+    /// Merges another node's figure into the bucket, or lets it replace the bucket. Returns whether its use rose.
+    pub(super) fn merge(&mut self, used: f64, replaces: bool) -> bool {
+        let before = self.used;
+        let used = (used + f64::from(self.unsent)).clamp(0.0, AMOUNT_MAX);
+        self.used = if replaces { used } else { before.max(used) };
+        let is_empty = !covers(self.level(), 1.0);
+        self.flags.add_if(BucketFlags::TELLS_REFUNDS, is_empty);
+        self.used > before
     }
 
     /// The tokens used, without those that a report will bring.
@@ -191,9 +202,12 @@ impl BucketTable {
             bucket.denials = 0;
             return;
         }
-        if budget.is_full_for(&terms) && !self.evict(&terms, budget, now) {
-            self.overflows += 1;
-            return;
+        if budget.is_full_for(&terms) {
+            let has_room = self.evict(&terms, budget, now);
+            if !has_room {
+                self.overflows += 1;
+                return;
+            }
         }
         budget.buckets.fetch_add(1, Relaxed);
         let bucket = LocalBucket {
@@ -226,11 +240,11 @@ impl BucketTable {
             return false;
         }
         let is_own = |bucket: &LocalBucket| Arc::ptr_eq(&bucket.terms, terms);
-        let refilled = |bucket: &mut LocalBucket| {
+        let mut used = Vec::new();
+        for bucket in self.iter().filter(|bucket| is_own(bucket)) {
             bucket.refill(now);
-            bucket.used
-        };
-        let mut used: Vec<_> = self.iter().filter(|bucket| is_own(bucket)).map(refilled).collect();
+            used.push(bucket.used);
+        }
         if used.is_empty() {
             return false;
         }

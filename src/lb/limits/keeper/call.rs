@@ -62,9 +62,13 @@ pub(super) fn pack_snapshots(
         }
     }
     // The last slot goes whole unless it is huge, so that its share does not arrive before its buckets.
-    let queued = std::iter::from_fn(|| peer.snapshots.pop_first()).take(4 * items_max);
-    let snapshots: Vec<_> =
-        queued.filter_map(|(name, is_lowered)| store.snapshot(name, is_lowered, now)).collect();
+    let mut snapshots = Vec::new();
+    for _ in 0..4 * items_max {
+        let Some((name, is_lowered)) = peer.snapshots.pop_first() else { break };
+        if let Some(snapshot) = store.snapshot(name, is_lowered, now) {
+            snapshots.push(snapshot);
+        }
+    }
     let shares = slots.iter().filter_map(|slot| Some((u16::try_from(*slot).ok()?, share_of(*slot))));
     let seeded = (peer.seeds.is_empty() && peer.snapshots.is_empty()).then_some(to);
     let ends_flush = peer.needs_flush && seeded.is_some() && peer.requests.is_empty();

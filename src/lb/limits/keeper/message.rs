@@ -146,7 +146,11 @@ impl KeeperMessage {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        rmp_serde::from_slice(bytes).ok().filter(|message| match message {
+        rmp_serde::from_slice(bytes).ok().filter(Self::is_valid)
+    }
+
+    fn is_valid(&self) -> bool {
+        match self {
             Self::Requests(requests) => {
                 requests.len() <= ITEMS_MAX && requests.iter().all(TokenRequest::is_valid)
             }
@@ -155,7 +159,7 @@ impl KeeperMessage {
                     && shares.iter().all(|(slot, _)| usize::from(*slot) < SLOTS)
             }
             Self::Inspect { name, .. } => name.is_valid(),
-        })
+        }
     }
 }
 

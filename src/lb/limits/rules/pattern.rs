@@ -9,7 +9,7 @@ use super::address::{AddressBlock, CLIENT};
 #[derive(Debug)]
 pub(super) struct KeyPattern {
     text: String,
-    /// Empty unless the pattern has the form `DOMAIN/NAME=VALUE`. It is then matched as plain text.
+    /// Empty unless the pattern has the form `DOMAIN/NAME=VALUE`. A pattern without segments is matched as plain text.
     segments: Vec<PatternSegment>,
 }
 
@@ -38,12 +38,15 @@ struct KeySegment<'a> {
 
 impl<'a> SplitKey<'a> {
     pub(super) fn new(text: &'a str) -> Self {
-        let segment = |(name, value): (&str, &'a str)| KeySegment {
-            name: name.to_ascii_lowercase(),
-            value,
-            client: AddressBlock::parse(value).filter(|block| block.is_one_client()),
-        };
-        Self { text, segments: segments(text).into_iter().map(segment).collect() }
+        let split = segments(text).into_iter().map(|(name, value)| KeySegment::new(name, value));
+        Self { text, segments: split.collect() }
+    }
+}
+
+impl<'a> KeySegment<'a> {
+    fn new(name: &str, value: &'a str) -> Self {
+        let client = AddressBlock::parse(value).filter(|block| block.is_one_client());
+        Self { name: name.to_ascii_lowercase(), value, client }
     }
 }
 
@@ -53,15 +56,8 @@ impl KeyPattern {
         if split.len() == 1 || split.iter().any(|(_, value)| value.contains('=')) {
             split.clear();
         }
-        let segment = |(name, value): (&str, &str)| {
-            let name = name.to_ascii_lowercase();
-            // Keys have the /64 of an IPv6 client, so a rule for one of its addresses stands for that.
-            let network = AddressBlock::parse(value).filter(|block| {
-                !name.is_empty() && (!block.is_one_client() || (name == CLIENT && !block.is_ipv4()))
-            });
-            PatternSegment { name, value: value.into(), network }
-        };
-        Self { text: text.into(), segments: split.into_iter().map(segment).collect() }
+        let segments = split.into_iter().map(|(name, value)| PatternSegment::new(name, value)).collect();
+        Self { text: text.into(), segments }
     }
 
     pub(super) fn matches(&self, key: &SplitKey<'_>) -> bool {
@@ -89,13 +85,20 @@ impl KeyPattern {
             return true;
         }
         // A `/*` after the domain or a value also stands for further pairs.
-        own.value.strip_suffix("/*").is_some_and(|value| wildcard_matches(value, other.value))
-            && (key_at + 2..=key.segments.len()).any(|next| {
-                !failed.contains(&[at, next]) && {
-                    failed.push([at, next]);
-                    self.matches_from(at + 1, key, next, failed)
-                }
-            })
+        let Some(value) = own.value.strip_suffix("/*") else { return false };
+        if !wildcard_matches(value, other.value) {
+            return false;
+        }
+        for next in key_at + 2..=key.segments.len() {
+            if failed.contains(&[at, next]) {
+                continue;
+            }
+            failed.push([at, next]);
+            if self.matches_from(at + 1, key, next, failed) {
+                return true;
+            }
+        }
+        false
     }
 
     /// The text with which every matching key begins, in lower case.
@@ -132,6 +135,14 @@ impl KeyPattern {
 }
 
 impl PatternSegment {
+    fn new(name: &str, value: &str) -> Self {
+        let name = name.to_ascii_lowercase();
+        let block = if name.is_empty() { None } else { AddressBlock::parse(value) };
+        // Keys have the /64 of an IPv6 client, so a rule for one of its addresses stands for that.
+        let network = block.filter(|block| !block.is_one_client() || (name == CLIENT && !block.is_ipv4()));
+        Self { name, value: value.into(), network }
+    }
+
     fn matches_value(&self, key: &KeySegment<'_>) -> bool {
         match (self.network, key.client) {
             (Some(network), Some(client)) => network.overlaps(client),

@@ -23,22 +23,19 @@ pub(crate) fn pattern(typed: &str) -> Result<String, String> {
 pub(crate) fn warning(pattern: &str) -> Option<String> {
     let domain = segments(pattern)[0].1;
     let before_wildcard = pattern.split('*').next().unwrap_or_default();
-    let may_match = (domain != pattern || pattern.contains('*'))
-        && !pattern.starts_with('/')
-        && !domain.split('*').next().is_some_and(|start| start.contains('='))
-        && (domain != pattern || before_wildcard.matches('/').count() < 2);
-    (!may_match)
-        .then(|| format!("this pattern never matches a key of an agent, only a program's own; {FORM}"))
+    let domain_start = domain.split('*').next().unwrap_or_default();
+    let has_domain = !pattern.starts_with('/') && !domain_start.contains('=');
+    let has_pairs = domain != pattern;
+    let wildcard_covers_pairs = pattern.contains('*') && before_wildcard.matches('/').count() < 2;
+    if has_domain && (has_pairs || wildcard_covers_pairs) {
+        return None;
+    }
+    Some(format!("this pattern never matches a key of an agent, only a program's own; {FORM}"))
 }
 
 /// Normalises a key.
 pub(crate) fn key(typed: &str) -> Result<String, String> {
-    let client = |value: &str| match AddressBlock::parse(value).map(AddressBlock::of_clients) {
-        Some(block) if block.is_one_client() => Ok(block.to_string()),
-        None if !value.contains('*') => Ok(escaped(value)),
-        _ => Err("it stands for many clients; name one address".into()),
-    };
-    normalised(typed, client).map_err(|fault| format!("the key {}: {fault}", shown::quoted(typed)))
+    normalised(typed, one_client).map_err(|fault| format!("the key {}: {fault}", shown::quoted(typed)))
 }
 
 /// The key with its names in lower case, as checks over HTTP have them.
@@ -67,6 +64,14 @@ fn normalised(typed: &str, client: impl Fn(&str) -> Result<String, String>) -> R
     Ok(joined(pairs))
 }
 
+fn one_client(value: &str) -> Result<String, String> {
+    match AddressBlock::parse(value).map(AddressBlock::of_clients) {
+        Some(block) if block.is_one_client() => Ok(block.to_string()),
+        None if !value.contains('*') => Ok(escaped(value)),
+        _ => Err("it stands for many clients; name one address".into()),
+    }
+}
+
 fn client_pattern(value: &str) -> Result<String, String> {
     let (address, further_pairs) = value.strip_suffix("/*").map_or((value, ""), |address| (address, "/*"));
     match AddressBlock::parse(address).map(AddressBlock::of_clients) {
@@ -84,20 +89,28 @@ fn client_pattern(value: &str) -> Result<String, String> {
 
 /// Whether `text` is an address with `*`. Its octets or groups without one must be written as in keys: without leading zeros.
 fn is_wildcard(text: &str) -> bool {
-    let (separator, radix, max) = if text.contains(':') { (':', 16, 0xffff) } else { ('.', 10, 0xff) };
-    let is_part = |part: &str| match part {
-        "" => separator == ':',
-        _ if part.contains('*') => true,
-        _ => u32::from_str_radix(part, radix)
-            .is_ok_and(|it| it <= max && (part == "0" || !part.starts_with('0'))),
-    };
+    let is_ipv6 = text.contains(':');
+    let separator = if is_ipv6 { ':' } else { '.' };
+    let parts_max = if is_ipv6 { 5 } else { 4 };
     // An IPv6 client is a /64: up to four groups, and `::` only at the end.
     let (start, end) = text.split_once("::").unwrap_or((text, ""));
     text.contains('*')
-        && start.split(separator).count() <= if separator == ':' { 5 } else { 4 }
+        && start.split(separator).count() <= parts_max
         && end.chars().all(|c| c == '*')
         && text.chars().all(|c| c.is_ascii_hexdigit() || c == separator || c == '*')
-        && text.split(separator).all(is_part)
+        && text.split(separator).all(|part| is_address_part(part, is_ipv6))
+}
+
+/// Whether `part` has a `*`, or is an octet or a group as keys write it.
+fn is_address_part(part: &str, is_ipv6: bool) -> bool {
+    if part.is_empty() {
+        return is_ipv6;
+    }
+    if part.contains('*') {
+        return true;
+    }
+    let is_number = if is_ipv6 { u16::from_str_radix(part, 16).is_ok() } else { part.parse::<u8>().is_ok() };
+    is_number && (part == "0" || !part.starts_with('0'))
 }
 
 /// Escapes `=` and `%` as keys do, unless that was done already.

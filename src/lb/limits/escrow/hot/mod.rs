@@ -27,7 +27,7 @@ pub(super) struct HotKey {
     peers: KeyPeers,
     /// The total cost of the requests that wait for a round.
     waiting: u128,
-    /// The rounds for which they go on waiting although no tokens were found.
+    /// The rounds for which those requests go on waiting although no tokens were found.
     searches: u8,
     /// The bucket ran low since the last round began, and peers may have tokens.
     wants_tokens: bool,
@@ -92,7 +92,8 @@ impl HotKey {
             self.count_denial();
             return Some(Decision::Denied { retry_after: PERIOD_MAX });
         }
-        if self.demand.note(self.account.terms(), cost as f64, self.account.now()) {
+        let has_changed = self.demand.note(self.account.terms(), cost as f64, self.account.now());
+        if has_changed {
             self.revise();
         }
         let decision = self.decide(cost, may_wait, false);

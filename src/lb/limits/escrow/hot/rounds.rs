@@ -10,6 +10,7 @@ use crate::lb::limits::escrow::peers::{OpenRequest, PAUSE_MIN};
 use crate::lb::limits::escrow::terms::{SLACK, TERM_MIN, covers};
 use crate::lb::limits::escrow::{plan::LoanPlan, seats::Division};
 use crate::lb::live_nodes::Moment;
+use crate::util::backoff;
 
 /// The time after a denial for which a node keeps its fraction of a token from requests that wait elsewhere.
 const SAVING_FOR: Duration = Duration::from_millis(100);
@@ -23,9 +24,12 @@ const RESERVE: f64 = 0.04;
 impl HotKey {
     /// The time of the next round that requests have called for.
     pub(crate) fn round_due(&self) -> Option<Moment> {
-        let is_urgent = || self.wants_tokens && (self.waiting > 0 || self.is_pooled());
-        let pause = || if is_urgent() { PAUSE_URGENT } else { self.pause };
-        (self.wants_tokens || self.has_news).then(|| self.peers.next_round(pause()))
+        if !self.wants_tokens && !self.has_news {
+            return None;
+        }
+        let is_urgent = self.wants_tokens && (self.waiting > 0 || self.is_pooled());
+        let pause = if is_urgent { PAUSE_URGENT } else { self.pause };
+        Some(self.peers.next_round(pause))
     }
 
     pub(crate) fn set_division(&mut self, division: &Division) {
@@ -35,8 +39,8 @@ impl HotKey {
         self.has_news |= self.has_uncovered_leases();
     }
 
-    /// Starts a round if one is due. Returns the peers that get a loan request, and when to call again; never if the key
-    /// has no more business with them.
+    /// Starts a round if one is due. Returns the peers that get a loan request, and when to call again. That time is
+    /// `None` if the key no longer concerns any peer.
     pub(crate) fn tick(&mut self, division: &Division) -> (Vec<NodeNumber>, Option<Moment>) {
         let terms = *self.account.terms();
         let now = self.account.now();
@@ -56,7 +60,8 @@ impl HotKey {
         let renewal = must_renew.then(|| self.peers.next_round(self.pause_max()));
         match [self.round_due(), replan, renewal].into_iter().flatten().min() {
             Some(due) if due <= now => {
-                (self.begin_round(plan.need_of(division.me), &loans), Some(self.peers.next_round(self.pause)))
+                let lenders = self.begin_round(plan.need_of(division.me), &loans);
+                (lenders, Some(self.peers.next_round(self.pause)))
             }
             Some(due) => (Vec::new(), Some(due)),
             None => (Vec::new(), self.is_in_use().then(|| now + TERM_MIN / 2)),
@@ -69,10 +74,16 @@ impl HotKey {
         let returned = self.account.give_back(lender, open.wanted, self.demand.cost());
         open.stub = Some(self.account.stub());
         let OpenRequest { wanted, tokens, draw, .. } = *open;
-        let key = Arc::clone(&self.key);
-        let limit = self.account.terms().limit;
-        let (position, kept) = (self.position(), self.account.borrowed_from(lender));
-        Some(LoanRequest { key, limit, position, kept, returned, wanted, tokens, draw })
+        Some(LoanRequest {
+            key: Arc::clone(&self.key),
+            limit: self.account.terms().limit,
+            position: self.position(),
+            kept: self.account.borrowed_from(lender),
+            returned,
+            wanted,
+            tokens,
+            draw,
+        })
     }
 
     /// Answers a peer's loan request.
@@ -86,8 +97,9 @@ impl HotKey {
         }
         let (loan, displaced) = self.account.lend(borrower, request.wanted, keep);
         let room = request.tokens + (capacity - self.account.capacity()) - displaced;
-        let tokens = displaced + self.account.withdraw(self.tokens_for(request, borrower < me).min(room));
-        LoanGrant { position: self.position(), loan, tokens }
+        let offered = self.tokens_for(request, borrower < me).min(room);
+        let withdrawn = self.account.withdraw(offered);
+        LoanGrant { position: self.position(), loan, tokens: displaced + withdrawn }
     }
 
     /// Books a lender's answer, or that none came. Returns whether the plan should be looked at again.
@@ -118,7 +130,8 @@ impl HotKey {
         let spare = |of: &Position| (of.level - of.floor).max(0.0) + SLACK;
         let all_spare: f64 = self.peers.positions().map(|(_, position)| spare(&position)).sum();
         let all_free = self.peers.sums().free.max(SLACK);
-        let request = |((_, position), &(_, wanted)): ((_, Position), &(_, Portion))| {
+        let mut requests = Vec::with_capacity(loans.len());
+        for ((_, position), &(_, wanted)) in self.peers.positions().zip(loans) {
             let (draw, tokens) = if self.is_pooled() {
                 (Draw::Even, room)
             } else if self.waiting > 0 && all_spare < 2.0 * missing {
@@ -128,14 +141,13 @@ impl HotKey {
             } else {
                 (Draw::Spare, 0.0)
             };
-            OpenRequest { wanted, tokens, draw, stub: None }
-        };
-        let requests = self.peers.positions().zip(loans).map(request).collect();
+            requests.push(OpenRequest { wanted, tokens, draw, stub: None });
+        }
         self.wants_tokens = false;
         self.has_news = false;
         self.gained = 0.0;
         self.searches = self.searches.saturating_sub(1);
-        self.pause = (self.pause * 2).min(self.pause_max());
+        self.pause = backoff::doubled(self.pause, self.pause_max());
         self.peers.begin_round(requests, self.account.now())
     }
 
@@ -159,7 +171,8 @@ impl HotKey {
     }
 
     fn plan(&mut self, me: NodeNumber) -> LoanPlan {
-        if self.demand.update(self.account.now()) {
+        let has_changed = self.demand.update(self.account.now());
+        if has_changed {
             self.revise();
         }
         LoanPlan::new(self.account.terms(), self.peers.positions().chain([(me, self.position())]))
@@ -197,7 +210,8 @@ impl HotKey {
     }
 
     fn hear(&mut self, node: NodeNumber, position: Position) {
-        if self.peers.hear(node, position, self.account.now()) {
+        let has_changed = self.peers.hear(node, position, self.account.now());
+        if has_changed {
             self.pause = PAUSE_MIN;
         }
     }
@@ -213,8 +227,8 @@ impl HotKey {
 
     fn is_in_use(&self) -> bool {
         let now = self.account.now();
-        let has_business =
+        let concerns_peers =
             self.account.has_loans() || self.peers.has_open_requests() || self.peers.sums().is_active;
-        has_business || self.waiting > 0 || self.denials(now) > 0 || self.peers.age(now) < TERM_MIN
+        concerns_peers || self.waiting > 0 || self.denials(now) > 0 || self.peers.age(now) < TERM_MIN
     }
 }

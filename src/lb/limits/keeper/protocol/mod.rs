@@ -180,7 +180,7 @@ impl KeeperProtocol {
                 if resets {
                     for name in [0, 1, 2].map(|half| name.half(half)) {
                         self.store.reset(&name, now);
-                        self.tell_all(name, true);
+                        self.copy_to_all(name, true);
                     }
                 }
                 vec![TokenReply { grant: Grant::Granted, used }]
@@ -243,20 +243,23 @@ impl KeeperProtocol {
 
     /// Reports a bucket's unsent tokens to the keeper, or copies the keeper's bucket to its followers.
     fn send(&mut self, name: BucketName, since: Moment, now: Moment) {
-        let Some(unsent) = self.store.take_unsent(&name, now).filter(|of| of.tokens != 0.0) else { return };
+        let Some(unsent) = self.store.take_unsent(&name, now) else { return };
+        if unsent.tokens == 0.0 {
+            return;
+        }
         let slot = &self.slots[name.slot()];
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
             let age = (now.saturating_sub(since) + peer.round_trip() / 2).as_secs_f32();
             peer.requests.push_back((TokenRequest { name, spent: unsent.tokens, age, cost: None }, None));
         } else if unsent.is_news {
-            self.tell_all(name, unsent.tokens < 0.0);
+            self.copy_to_all(name, unsent.tokens < 0.0);
         } else {
             self.copy(name, unsent.tokens < 0.0, None);
         }
     }
 
-    /// A peer that is down gets only a lowered bucket, since it would go on denying without that.
-    fn tell_all(&mut self, name: BucketName, is_lowered: bool) {
+    /// Queues a bucket for all peers. One that is down gets only a lowered bucket, without which it would go on denying.
+    fn copy_to_all(&mut self, name: BucketName, is_lowered: bool) {
         for peer in self.peers.values_mut().filter(|peer| is_lowered || !peer.is_down) {
             peer.queue_snapshot(name, is_lowered);
         }
@@ -265,7 +268,9 @@ impl KeeperProtocol {
     fn copy(&mut self, name: BucketName, is_lowered: bool, except: Option<RunId>) {
         let slot = &self.slots[name.slot()];
         for follower in slot.replicas.followers().chain(slot.heir).filter(|run| Some(*run) != except) {
-            self.peers.entry(follower).and_modify(|peer| peer.queue_snapshot(name, is_lowered));
+            if let Some(peer) = self.peers.get_mut(&follower) {
+                peer.queue_snapshot(name, is_lowered);
+            }
         }
     }
 

@@ -29,7 +29,7 @@ impl KeeperProtocol {
         }
         if let Some(peer) = slot.decider.and_then(|run| self.peers.get_mut(&run)) {
             // The request comes after those that this node has allowed by itself. A spare token stays for its retry.
-            let unsent = (!is_strict).then(|| self.store.take_unsent(&request.name, now)).flatten();
+            let unsent = if is_strict { None } else { self.store.take_unsent(&request.name, now) };
             let spent = unsent.map_or(0.0, |unsent| unsent.tokens);
             peer.requests.push_back((TokenRequest { spent, ..request }, Some(waiting)));
         } else {
@@ -96,8 +96,11 @@ impl KeeperProtocol {
             self.postpone(KeeperTask::Ask(waiting), now + ASK_AGAIN, 1);
         } else if !decision.is_allowed() {
             let _ = waiting.answer.send(decision); // it may have given up
-        } else if reply.grant == Grant::Granted && waiting.answer.send(decision).is_err() {
-            self.store.keep_spare(&waiting.name, waiting.cost, now);
+        } else if reply.grant == Grant::Granted {
+            let has_given_up = waiting.answer.send(decision).is_err();
+            if has_given_up {
+                self.store.keep_spare(&waiting.name, waiting.cost, now);
+            }
         }
     }
 

@@ -1,5 +1,7 @@
 //! Follows the membership: the replicas of each slot, the seeds that they need, and the node that decides its requests.
 
+use std::collections::BTreeMap;
+
 use super::{KeeperProtocol, SlotState};
 use crate::lb::limits::keeper::placement::{Candidates, Ranking, RunId};
 use crate::lb::limits::keeper::{peer::KeeperPeer, store::SlotRoute};
@@ -11,7 +13,8 @@ impl KeeperProtocol {
         if (me, &candidates) == (self.me, &self.candidates) {
             return;
         }
-        let is_new_run = std::mem::replace(&mut self.me, me) != me;
+        let is_new_run = self.me != me;
+        self.me = me;
         if is_new_run {
             self.slots.fill(SlotState::default());
         }
@@ -28,21 +31,22 @@ impl KeeperProtocol {
             let old = std::mem::replace(&mut slot.replicas, ranking.replicas(number));
             let new = &slot.replicas;
             slot.share = old.share_after(new, slot.share, me, &self.candidates);
-            slot.half =
-                1 + u8::from(usual.keeper(number).is_some_and(|of| self.candidates.is_vacant(of.run)));
-            let mut seed = |to: RunId, only_empty: bool| {
-                if let Some(peer) = self.peers.get_mut(&to) {
-                    *peer.seeds.entry(number).or_insert(only_empty) &= only_empty;
-                }
-            };
+            let is_keeper_silent = usual.keeper(number).is_some_and(|of| self.candidates.is_vacant(of.run));
+            slot.half = if is_keeper_silent { 2 } else { 1 };
             if new.keeper == Some(me) {
-                let has_copies = |to: &RunId| old.keeper == new.keeper && old.followers().any(|of| of == *to);
-                new.followers().filter(|to| !has_copies(to)).for_each(|to| seed(to, false));
-                for to in &newcomers {
-                    seed(*to, true);
+                for to in new.followers() {
+                    let has_copies = old.keeper == new.keeper && old.followers().any(|of| of == to);
+                    if !has_copies {
+                        queue_seed(&mut self.peers, to, number, false);
+                    }
                 }
-            } else if let Some(keeper) = new.keeper.filter(|_| new.keeper != old.keeper) {
-                seed(keeper, false);
+                for to in &newcomers {
+                    queue_seed(&mut self.peers, *to, number, true);
+                }
+            } else if new.keeper != old.keeper
+                && let Some(keeper) = new.keeper
+            {
+                queue_seed(&mut self.peers, keeper, number, false);
             }
         }
         self.update_routes();
@@ -54,7 +58,9 @@ impl KeeperProtocol {
         let mut newcomers = Vec::new();
         for of in self.candidates.live.iter().filter(|of| self.me.is_some_and(|me| me != of.run)) {
             let kept = if is_new_run { None } else { old.remove(&of.run) };
-            newcomers.extend(kept.is_none().then_some(of.run));
+            if kept.is_none() {
+                newcomers.push(of.run);
+            }
             self.peers.insert(of.run, kept.unwrap_or_else(|| KeeperPeer::new(of.knows_halves())));
         }
         self.retry_elsewhere(old.into_values().flat_map(|peer| peer.requests).collect(), now);
@@ -69,26 +75,40 @@ impl KeeperProtocol {
             let answers = |run| self.peers.get(&run).is_none_or(|peer| !peer.is_down);
             let has_stood_in = slot.decider == self.me && slot.replicas.keeper != self.me;
             slot.decider = ranking.first(number, answers).map(|of| of.run).or(self.me);
-            let next =
-                ranking.first(number, |run| slot.decider == self.me && Some(run) != self.me && answers(run));
+            let next = if slot.decider == self.me {
+                ranking.first(number, |run| Some(run) != self.me && answers(run))
+            } else {
+                None
+            };
             let heir = next.map(|of| of.run).filter(|run| Some(*run) != slot.replicas.deputy);
-            if std::mem::replace(&mut slot.heir, heir) != heir
+            if slot.heir != heir
                 && let Some(peer) = heir.and_then(|run| self.peers.get_mut(&run))
             {
                 peer.seeds.insert(number, false);
             }
+            slot.heir = heir;
             let route = match slot.decider.and_then(|run| self.peers.get_mut(&run)) {
                 _ if self.me.is_none() => SlotRoute::Closed,
                 Some(peer) => {
-                    peer.seeds.extend(has_stood_in.then_some((number, false)));
+                    if has_stood_in {
+                        peer.seeds.insert(number, false);
+                    }
                     SlotRoute::Peer(peer.round_trip())
                 }
                 None if is_alone => SlotRoute::Alone,
                 None => SlotRoute::Here,
             };
-            if slot.route.replace((route, nodes)) != Some((route, nodes)) {
+            if slot.route != Some((route, nodes)) {
+                slot.route = Some((route, nodes));
                 self.store.set_route(number, route, nodes);
             }
         }
+    }
+}
+
+/// Queues a slot's buckets for a peer. A seed with all buckets takes precedence over one with only the empty ones.
+fn queue_seed(peers: &mut BTreeMap<RunId, KeeperPeer>, to: RunId, slot: usize, only_empty: bool) {
+    if let Some(peer) = peers.get_mut(&to) {
+        *peer.seeds.entry(slot).or_insert(only_empty) &= only_empty;
     }
 }

@@ -31,17 +31,19 @@ impl DeniedKeys {
     /// Counts a denial. A listed key's further denials gather in its bucket, which spares each check a second look-up.
     #[inline(always)]
     pub(super) fn count_in(&mut self, bucket: &mut LocalBucket, key: &str, name: &BucketName, now: f64) {
-        bucket.denials = match bucket.denials {
-            gathered @ (0 | u8::MAX) => self.count(key, name, gathered.max(1).into(), now).into(),
-            gathered => gathered + 1,
-        };
+        if matches!(bucket.denials, 0 | u8::MAX) {
+            let is_listed = self.count(key, name, u64::from(bucket.denials.max(1)), now);
+            bucket.denials = u8::from(is_listed);
+        } else {
+            bucket.denials += 1;
+        }
     }
 
     /// Counts denials, and returns whether the key is listed.
     pub(super) fn count(&mut self, key: &str, name: &BucketName, count: u64, now: f64) -> bool {
         let is_named = |of: &Denials| of.name.key == name.key && of.name.limit == name.limit;
         if let Some(denials) = self.0.find_mut(hash(name), is_named) {
-            denials.count = denials.count + count;
+            denials.count += count;
             denials.last = now;
         } else if self.len() < LIMITED_MAX {
             self.insert(Denials { name: *name, key: shortened(key).into(), count, last: now });
@@ -59,9 +61,10 @@ impl DeniedKeys {
         now: f64,
     ) -> Vec<(u64, Arc<str>, Allowance)> {
         for denials in &mut self.0 {
-            let gathered = buckets.find(&denials.name, budget).map(|of| std::mem::take(&mut of.denials));
-            if let Some(gathered @ 2..) = gathered {
-                denials.count = denials.count + u64::from(gathered - 1);
+            let Some(bucket) = buckets.find(&denials.name, budget) else { continue };
+            let gathered = std::mem::take(&mut bucket.denials);
+            if gathered > 1 {
+                denials.count += u64::from(gathered - 1);
                 denials.last = now;
             }
         }
@@ -70,8 +73,10 @@ impl DeniedKeys {
         if self.len() == LIMITED_MAX {
             let mut listed: Vec<_> = self.0.drain().collect();
             listed.sort_by_key(|denials| Reverse((denials.count, denials.name)));
-            // The rest make room for a key that is denied more than these.
-            listed.into_iter().take(LIMITED_MAX / 2).for_each(|denials| self.insert(denials));
+            // The less denied half makes room, since an unlisted key may be denied more.
+            for denials in listed.into_iter().take(LIMITED_MAX / 2) {
+                self.insert(denials);
+            }
         }
         report
     }

@@ -186,11 +186,12 @@ impl BucketStore {
 
     /// The keys that are being limited, with their denials.
     pub(crate) fn limited(&self, now: Moment) -> Vec<(u64, Arc<str>, Allowance)> {
-        let report = |shard| {
-            let Shard { limited, buckets, .. } = &mut *lock(shard);
-            limited.report(buckets, &self.budget, now.as_secs_f64())
-        };
-        self.shards.iter().flat_map(report).collect()
+        let mut keys = Vec::new();
+        for mut shard in self.shards.iter().map(lock) {
+            let Shard { limited, buckets, .. } = &mut *shard;
+            keys.append(&mut limited.report(buckets, &self.budget, now.as_secs_f64()));
+        }
+        keys
     }
 
     /// Adds this store's counts to `stats`. Its keys that are not limited are the cold ones.
@@ -209,12 +210,11 @@ impl BucketStore {
     pub(crate) fn sweep(&self, now: Moment) {
         for mut shard in self.shards.iter().skip((now.as_secs() % 32) as usize).step_by(32).map(lock) {
             shard.buckets.sweep(&self.budget, now.as_secs_f64());
-            let is_due = |bucket: &&mut LocalBucket| bucket.used <= 0.0 && bucket.queued == Queued::No;
-            shard
-                .buckets
-                .iter()
-                .filter(is_due)
-                .for_each(|bucket| self.send(bucket, Queued::Batched, BATCH, now));
+            for bucket in shard.buckets.iter() {
+                if bucket.used <= 0.0 && bucket.queued == Queued::No {
+                    self.send(bucket, Queued::Batched, BATCH, now);
+                }
+            }
         }
         self.budget.forget_unused_limits();
     }

@@ -3,9 +3,9 @@
 use std::{collections::btree_map::Entry, time::Duration};
 
 use super::{BucketStore, KeeperTask, SlotRoute};
-use crate::lb::limits::keeper::bucket::{BucketFlags, LocalBucket, Queued};
+use crate::lb::limits::keeper::bucket::{BucketFlags, Queued};
 use crate::lb::limits::keeper::message::{
-    AMOUNT_MAX, BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, TokenReply, TokenRequest,
+    BucketName, BucketSnapshot, Grant, KeeperMessage, SLOTS, TokenReply, TokenRequest,
 };
 use crate::lb::limits::{
     rate::LimitMode,
@@ -61,15 +61,15 @@ impl BucketStore {
         Some(Unsent { tokens, is_news })
     }
 
-    /// Notes that a report is on its way no longer.
+    /// Notes that a report was answered, or has failed.
     pub(crate) fn confirm(&self, request: &TokenRequest) {
-        if let Entry::Occupied(mut unconfirmed) =
-            self.shard(&request.name).unconfirmed.entry(request.name.key)
-        {
-            match unconfirmed.get().saturating_sub(whole(request.spent)) {
-                0 => unconfirmed.remove(),
-                rest => unconfirmed.insert(rest),
-            };
+        let mut shard = self.shard(&request.name);
+        let Entry::Occupied(mut unconfirmed) = shard.unconfirmed.entry(request.name.key) else { return };
+        let rest = unconfirmed.get().saturating_sub(whole(request.spent));
+        if rest == 0 {
+            unconfirmed.remove();
+        } else {
+            unconfirmed.insert(rest);
         }
     }
 
@@ -128,14 +128,7 @@ impl BucketStore {
 
     /// Merges another node's figure into a bucket, or lets it replace the bucket. Returns whether its use rose.
     pub(crate) fn merge(&self, name: &BucketName, used: f64, replaces: bool, now: Moment) -> bool {
-        let merge = |bucket: &mut LocalBucket, _| {
-            let before = bucket.used;
-            let used = (used + f64::from(bucket.unsent)).clamp(0.0, AMOUNT_MAX);
-            bucket.used = if replaces { used } else { before.max(used) };
-            bucket.flags.add_if(BucketFlags::TELLS_REFUNDS, !covers(bucket.level(), 1.0));
-            bucket.used > before
-        };
-        self.with(name, now, merge).unwrap_or(false)
+        self.with(name, now, |bucket, _| bucket.merge(used, replaces)).unwrap_or(false)
     }
 
     /// Takes back tokens that were granted to a request that no longer waits. A strict retry may use them for a while.
@@ -158,16 +151,23 @@ impl BucketStore {
     }
 
     pub(crate) fn reset(&self, name: &BucketName, now: Moment) {
-        self.with(name, now, |bucket, _| (bucket.used, bucket.unsent) = (0.0, 0.0));
+        self.with(name, now, |bucket, _| {
+            bucket.used = 0.0;
+            bucket.unsent = 0.0;
+        });
     }
 
     pub(crate) fn snapshot(&self, name: BucketName, is_lowered: bool, now: Moment) -> Option<BucketSnapshot> {
         let shard = &mut *self.shard(&name);
-        let used = shard.buckets.find(&name, &self.budget).map(|bucket| {
-            bucket.refill(now.as_secs_f64());
-            bucket.sent()
-        });
-        used.or(is_lowered.then_some(0.0)).map(|used| BucketSnapshot { name, used, is_lowered })
+        let used = match shard.buckets.find(&name, &self.budget) {
+            Some(bucket) => {
+                bucket.refill(now.as_secs_f64());
+                bucket.sent()
+            }
+            None if is_lowered => 0.0,
+            None => return None,
+        };
+        Some(BucketSnapshot { name, used, is_lowered })
     }
 
     /// All buckets, as one message.
@@ -180,10 +180,14 @@ impl BucketStore {
     /// The buckets of a slot that have been used: all of them, or only the empty ones.
     pub(crate) fn names(&self, slot: usize, only_empty: bool, now: Moment) -> Vec<BucketName> {
         let shard = &mut *lock(&self.shards[slot]);
-        let name = |bucket: &mut LocalBucket| {
+        let mut names = Vec::new();
+        for bucket in shard.buckets.iter() {
             bucket.refill(now.as_secs_f64());
-            (bucket.sent() > 0.0 && !(only_empty && covers(bucket.level(), 1.0))).then(|| bucket.name())
-        };
-        shard.buckets.iter().filter_map(name).collect()
+            let is_empty = !covers(bucket.level(), 1.0);
+            if bucket.sent() > 0.0 && (is_empty || !only_empty) {
+                names.push(bucket.name());
+            }
+        }
+        names
     }
 }
