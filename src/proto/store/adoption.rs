@@ -15,7 +15,10 @@ const EPOCHS_KEPT: usize = 4;
 impl Store {
     /// Adopts a page of records from epochs after `absence_ms`. Returns whether there were any.
     pub(crate) fn adopt(&mut self, of: &StateType, absence_ms: u64) -> bool {
-        let Some(table) = self.tables.get(of).filter(|_| !of.stops_counting_at_death()) else { return false };
+        if of.stops_counting_at_death() {
+            return false;
+        }
+        let Some(table) = self.tables.get(of) else { return false };
         let me = &self.config.me;
         let after = if table.entries() > SPENT_MAX { 0 } else { absence_ms };
         let own = table.summaries().filter(|entry| entry.source == me && table.stays(me, entry.epoch) != 0);

@@ -6,8 +6,8 @@
 use super::lamport::AHEAD_MS;
 use crate::proto::{Now, time::millis};
 
-/// A peer's time is carried forward slower by this part, so that a lead fades once its clock is corrected, and drift
-/// does not add up.
+/// A peer's time loses one part in this many as it is carried forward, so that a lead fades once its clock is corrected,
+/// and drift does not add up.
 const FADE: u64 = 1_024;
 
 #[derive(Clone, Copy, Debug, Default)]

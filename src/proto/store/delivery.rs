@@ -9,7 +9,7 @@ use super::table::Incoming;
 use crate::proto::time::wall_time;
 use crate::{NodeId, StateType, SyncableState, Value};
 
-/// The room for each key, and half of that for each value.
+/// The bytes reserved for each key. Each value gets twice as many.
 const USUAL_LEN: usize = 32;
 
 /// Records of one type and source, in the order of their acceptance.

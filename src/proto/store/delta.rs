@@ -34,7 +34,10 @@ pub(crate) struct Postponed {
 impl Postponed {
     /// The size class of the next slice's records, or `None` if they are small.
     pub(crate) fn next_class(&self) -> Option<u32> {
-        self.dots.first().filter(|_| self.is_due).map(|(class, ..)| *class)
+        if !self.is_due {
+            return None;
+        }
+        self.dots.first().map(|(class, ..)| *class)
     }
 
     /// The dots that the last slice has postponed. The caller adds them to the peer's vector.
@@ -129,7 +132,7 @@ impl Store {
         now: Now,
     ) -> (Vec<RecordBatch>, bool) {
         let mut room = BytesMut::with_capacity(ROOM);
-        self.lacking(state_type, (theirs, None), bytes_max, |held| to_wire(held, &mut room, now))
+        self.lacking(state_type, theirs, None, bytes_max, |held| to_wire(held, &mut room, now))
     }
 
     /// Like `delta`, but large records come last, by size.
@@ -164,7 +167,8 @@ impl Store {
     ) -> (Vec<RecordBatch<R>>, bool) {
         // No large record joins the last small ones: other types may have small ones left.
         let class = postponed.next_class();
-        let (mut batches, more) = self.lacking(state_type, (theirs, Some(postponed)), bytes_max, &mut encode);
+        let (mut batches, more) =
+            self.lacking(state_type, theirs, Some(&mut *postponed), bytes_max, &mut encode);
         postponed.is_due = !more;
         let mut bytes = 0;
         let mut entry = None;
@@ -181,7 +185,9 @@ impl Store {
             bytes += held.size();
             // The dots of a batch must ascend.
             let place = Some((class, source.clone(), epoch));
-            if let Some(batch) = batches.last_mut().filter(|_| entry == place) {
+            if entry == place
+                && let Some(batch) = batches.last_mut()
+            {
                 batch.records.push(encode(held));
             } else {
                 batches.push(RecordBatch::new(state_type, &source, epoch, vec![encode(held)]));
@@ -194,7 +200,8 @@ impl Store {
     fn lacking<'a, R>(
         &'a self,
         state_type: &StateType,
-        (theirs, mut postponed): (&Vector, Option<&mut Postponed>),
+        theirs: &Vector,
+        mut postponed: Option<&mut Postponed>,
         bytes_max: usize,
         mut encode: impl FnMut(RecordRef<'a>) -> R,
     ) -> (Vec<RecordBatch<R>>, bool) {
@@ -263,8 +270,11 @@ impl Store {
             }
         }
         let gone = (records.len() as u64) < known;
-        let batch = (!records.is_empty()).then(|| RecordBatch::new(state_type, source, epoch, records));
-        (batch.map(|batch| self.for_any_version(batch)), gone)
+        if records.is_empty() {
+            return (None, gone);
+        }
+        let batch = RecordBatch::new(state_type, source, epoch, records);
+        (Some(self.for_any_version(batch)), gone)
     }
 }
 

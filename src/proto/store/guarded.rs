@@ -29,8 +29,10 @@ impl Store {
         self.roles = rules.clone();
         self.config.signed = rules.add_to(self.config.signed.clone());
         // These tables always exist, or a member could block orders by using up the types.
-        for name in rules.guarded().filter(|_| rules.is_enforcing()) {
-            self.table(&StateType::shared(name.to_owned()));
+        if rules.is_enforcing() {
+            for name in rules.guarded() {
+                self.table(&StateType::shared(name.to_owned()));
+            }
         }
     }
 
@@ -143,7 +145,8 @@ impl Store {
             let last = tombstones[surplus].0.min(due);
             self.collected.insert(of.clone(), last);
             for (_, number) in tombstones.into_iter().take_while(|(version, _)| *version <= last) {
-                if let Some(gone) = table.take_out(number).filter(|_| !self.roles.is_enforcing()) {
+                let Some(gone) = table.take_out(number) else { continue };
+                if !self.roles.is_enforcing() {
                     table.raise_floor(&gone.source, gone.epoch, gone.head.seq);
                 }
             }

@@ -79,10 +79,10 @@ impl Store {
         }
         self.learn(&state_type, batch, &mut fresh, &mut outcome);
         outcome.new_dots = !fresh.is_empty();
-        // Once per batch: the clock is atomic, so each update waits for all earlier writes to memory.
         if batch.epoch > now.wall_ms {
             self.calendar.witness(batch.epoch, now); // the writer has started with a clock that was ahead
         }
+        // Once per batch: the clock is atomic, so each update waits for all earlier writes to memory.
         let latest = fresh.iter().map(|record| record.version).max().unwrap_or(0);
         self.clock.witness(latest, now.wall_ms);
         if latest > lamport::least(now.wall_ms) {
@@ -105,8 +105,9 @@ impl Store {
             }
         }
         merge.end(effects);
-        if let Some(carried) =
-            Ranges::from_wire(&batch.carried).filter(|_| !own && outcome.refused.is_empty())
+        if !own
+            && outcome.refused.is_empty()
+            && let Some(carried) = Ranges::from_wire(&batch.carried)
         {
             outcome.new_dots |= self.learn_all(&state_type, &batch.source, batch.epoch, &carried);
         }
@@ -132,7 +133,9 @@ impl Store {
             if known && is_valid(record, now) {
                 self.clock.witness(record.version, now.wall_ms);
                 let hash = self.table(&state_type).key_hash(record.key.as_ref(), &batch.source);
-                healed += u64::from(self.accept(&mut merge, record, hash, now, effects));
+                if self.accept(&mut merge, record, hash, now, effects) {
+                    healed += 1;
+                }
             }
         }
         merge.end(effects);
@@ -210,11 +213,13 @@ impl Store {
         let name = state_type.as_str();
         let fits = (1..=limits::TYPE_LEN_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
         let soon = epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
-        fits && soon
-            && match self.tables.get(state_type) {
-                None => self.tables.len() < limits::TYPES_MAX,
-                Some(table) => table.has_entry(source, epoch) || table.entries() < ENTRIES_MAX,
-            }
+        if !fits || !soon {
+            return false;
+        }
+        match self.tables.get(state_type) {
+            None => self.tables.len() < limits::TYPES_MAX,
+            Some(table) => table.has_entry(source, epoch) || table.entries() < ENTRIES_MAX,
+        }
     }
 
     pub(crate) fn has_type(&self, state_type: &StateType) -> bool {
@@ -247,11 +252,12 @@ impl Store {
         self.table(state_type).learn(&batch.source, batch.epoch, |known| {
             let most = RANGES_MAX + known.held;
             fresh.retain(|record| {
-                let is_known = known.knows(record.seq, record.seq);
-                let fits = !is_known && known.add(record.seq, record.seq, most);
-                if is_known {
+                if known.knows(record.seq, record.seq) {
                     outcome.known += 1; // twice in one batch
-                } else if !fits {
+                    return false;
+                }
+                let fits = known.add(record.seq, record.seq, most);
+                if !fits {
                     outcome.refused.push(record.seq);
                 }
                 fits
@@ -266,8 +272,13 @@ impl Store {
         }
         self.table(state_type).learn(source, epoch, |known| {
             let most = RANGES_MAX + known.held;
-            let new = dots.iter().filter(|(lo, hi)| !known.knows(*lo, *hi) && known.add(*lo, *hi, most));
-            new.count() > 0
+            let mut has_new = false;
+            for (lo, hi) in dots.iter() {
+                if !known.knows(lo, hi) {
+                    has_new |= known.add(lo, hi, most);
+                }
+            }
+            has_new
         })
     }
 
@@ -283,7 +294,9 @@ impl Store {
                 self.recall(state_type);
                 let made = self.has_written(state_type, *epoch, dots);
                 let soon = *epoch <= now.wall_ms.saturating_add(EPOCH_AHEAD_MS);
-                forged = forged.max((!made && soon).then_some(*epoch));
+                if soon && !made {
+                    forged = forged.max(Some(*epoch));
+                }
             } else if self.has_room(state_type, source, *epoch, now) {
                 self.learn_all(state_type, source, *epoch, dots);
             }

@@ -402,6 +402,8 @@ impl Store {
     /// Panics if an index or hash disagrees with the records.
     #[cfg(any(test, feature = "fuzzing"))]
     pub(crate) fn check(&self) {
-        self.tables.values().for_each(RecordTable::check);
+        for table in self.tables.values() {
+            table.check();
+        }
     }
 }

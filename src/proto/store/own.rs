@@ -5,7 +5,7 @@ use bytestring::ByteString;
 
 use super::outbox::SendLane;
 use super::slots::{Fate, RecordHead};
-use super::table::{OwnedRecord, RecordRef};
+use super::table::{Incoming, OwnedRecord, RecordRef};
 use super::{Effect, PROOF_ROOM, RECORD_OVERHEAD, RecordTable, Store, StoreConfig, lamport, ranges::Ranges};
 use crate::proto::Now;
 use crate::proto::time::{millis, wall_ms};
@@ -49,12 +49,13 @@ impl Store {
         if self.highest <= *recent.end() || !recent.contains(&state.version) {
             return state.version;
         }
-        let held = self.last_write(&state.state_type, &state.key).filter(|held| {
-            let is_repeated = held.source_node == self.config.me
-                && (held.deleted, &held.value) == (state.deleted, &state.value);
-            held.version > lamport::tolerated(now.wall_ms) && !is_repeated
-        });
-        held.map_or(state.version, |_| self.version_for(&state.state_type, &state.key, now))
+        let Some(held) = self.last_write(&state.state_type, &state.key) else { return state.version };
+        let is_repeated =
+            held.source_node == self.config.me && held.deleted == state.deleted && held.value == state.value;
+        if is_repeated || held.version <= lamport::tolerated(now.wall_ms) {
+            return state.version;
+        }
+        self.version_for(&state.state_type, &state.key, now)
     }
 
     /// Writes a record with a version that is above the stored one.
@@ -96,19 +97,9 @@ impl Store {
             (Fate::Stays, state.value.into_bytes())
         };
         let record = self.own(state.version, chosen.1, fate, value);
-        let held = self.stored(&state.state_type, &state.key, &self.config.me);
-        let loses = held.is_some_and(|held| {
-            if state.state_type.is_per_node() {
-                return held.version() >= state.version;
-            }
-            // Once expired, a record is a tombstone that wins at an equal version. It must win before expiry too, or
-            // the result would depend on the time of arrival.
-            let ends = matches!(held.fate(), Fate::Ends(_))
-                && (held.source(), held.version()) == (&record.source, state.version);
-            // An equal version and value is no change, whatever the dot.
-            ends || !RecordTable::wins(false, &record.under(&state.key), held)
-        });
-        if loses {
+        if let Some(held) = self.stored(&state.state_type, &state.key, &self.config.me)
+            && loses(&state.state_type, &record.under(&state.key), held)
+        {
             return false;
         }
         self.clock.witness_chosen(chosen, now.wall_ms);
@@ -143,17 +134,18 @@ impl Store {
         let key = earlier.key.as_ref();
         let StoreConfig { me, epoch, begun_ms, .. } = &self.config;
         if state_type.is_per_node() {
-            return false; // they are ordered by epochs
+            return false; // the records of a per-node type are ordered by epochs
         }
-        let newer = self.stored(state_type, key, me).filter(|held| {
-            let was_written_now = (held.source(), held.epoch()) == (me, *epoch)
-                && held.timestamp_ms() >= *begun_ms
-                // A version supplied by the caller may belong to an old, persisted record.
-                && held.version() >= lamport::least(held.timestamp_ms());
-            let is_same = (held.version(), held.timestamp_ms()) == (earlier.version, earlier.timestamp_ms);
-            was_written_now && !is_same && held.version() <= earlier.version
-        });
-        let Some(mut record) = newer.map(RecordRef::to_record) else { return false };
+        let Some(held) = self.stored(state_type, key, me) else { return false };
+        let was_written_now = (held.source(), held.epoch()) == (me, *epoch)
+            && held.timestamp_ms() >= *begun_ms
+            // A version supplied by the caller may belong to an old, persisted record.
+            && held.version() >= lamport::least(held.timestamp_ms());
+        let is_same = (held.version(), held.timestamp_ms()) == (earlier.version, earlier.timestamp_ms);
+        if !was_written_now || is_same || held.version() > earlier.version {
+            return false;
+        }
+        let mut record = held.to_record();
         let beaten = (earlier.version, earlier.timestamp_ms);
         record.head.version = lamport::above(self.clock.tick(now.wall_ms), beaten, now.wall_ms);
         record.proof = Bytes::new();
@@ -195,7 +187,10 @@ impl Store {
 
     /// Whether this process wrote all these dots of its current or a later epoch.
     pub(crate) fn has_written(&self, state_type: &StateType, epoch: u64, dots: &Ranges) -> bool {
-        dots.max() <= self.seqs.get(state_type).copied().filter(|_| epoch == self.config.epoch)
+        if epoch != self.config.epoch {
+            return dots.is_empty();
+        }
+        dots.max() <= self.seqs.get(state_type).copied()
     }
 
     fn next_seq(&mut self, state_type: &StateType) -> u64 {
@@ -336,9 +331,26 @@ impl Store {
     }
 }
 
+/// Whether a local record with a version of the program's choice loses to the stored one.
+fn loses(state_type: &StateType, record: &Incoming<'_>, held: RecordRef<'_>) -> bool {
+    if state_type.is_per_node() {
+        return held.version() >= record.head.version;
+    }
+    // Once expired, a record is a tombstone that wins at an equal version. It must win before expiry too, or the result
+    // would depend on the time of arrival.
+    let ends = matches!(held.fate(), Fate::Ends(_))
+        && (held.source(), held.version()) == (record.source, record.head.version);
+    // An equal version and value is no change, whatever the dot.
+    ends || !RecordTable::wins(false, record, held)
+}
+
 /// Removes the remaining time from tombstones. Wire version 1 ignores it, but in a signed type takes it for forgery.
 pub(crate) fn undate_tombstones(batch: &mut RecordBatch) {
-    batch.records.iter_mut().filter(|record| record.deleted).for_each(|record| record.ttl_ms = None);
+    for record in &mut batch.records {
+        if record.deleted {
+            record.ttl_ms = None;
+        }
+    }
 }
 
 /// A record's wire form, borrowed.

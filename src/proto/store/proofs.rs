@@ -30,16 +30,17 @@ pub(crate) struct Outdated {
 
 /// Whether both are the same write, even if one copy has expired.
 fn is_same_write(held: RecordRef<'_>, record: &WireRecord) -> bool {
-    let says_so = match (held.fate(), record.deleted) {
+    let contents_agree = match (held.fate(), record.deleted) {
         (Fate::Ends(_), true) => true,
         (Fate::Ended(_), deleted) => deleted || record.ttl_ms.is_some(),
         // Without a time to live, a deletion is a separate write with its own dot.
         (Fate::Stays, true) => false,
         (Fate::Stays | Fate::Ends(_), false) => held.value() == &record.value[..],
     };
-    let place = (held.key(), held.version());
-    let received = (&*record.key, record.version);
-    says_so && (place, held.timestamp_ms()) == (received, record.timestamp_ms)
+    contents_agree
+        && held.key() == &*record.key
+        && held.version() == record.version
+        && held.timestamp_ms() == record.timestamp_ms
 }
 
 impl Store {

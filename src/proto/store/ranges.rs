@@ -74,8 +74,12 @@ impl Ranges {
 
     /// Extends the last range to `hi` if it ends at `end`. Returns whether it did.
     pub(crate) fn lengthen(&mut self, end: u64, hi: u64) -> bool {
-        let last = self.0.last_mut().filter(|(_, last)| *last == end);
-        last.map(|(_, last)| *last = hi).is_some()
+        let Some((_, last)) = self.0.last_mut() else { return false };
+        if *last != end {
+            return false;
+        }
+        *last = hi;
+        true
     }
 
     /// Adds `lo..=hi` and returns the merged range that contains it.

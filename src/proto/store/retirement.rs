@@ -202,7 +202,7 @@ fn keep_sentinels(table: &mut RecordTable, per_node: bool, absence_ms: u64, roun
     }
     // A source whose entries are all kept for absent nodes has none to stand in for, and must be free to go.
     let stands_in = |(epoch, _): &(u64, &NodeId)| !per_node || *epoch > absence_ms;
-    let needed = groups.into_values().filter_map(|(is_needed, latest)| latest.filter(|_| is_needed));
+    let needed = groups.into_values().filter(|(is_needed, _)| *is_needed).filter_map(|(_, latest)| latest);
     let sentinels: Vec<_> = needed.filter(stands_in).map(|(epoch, source)| (source.clone(), epoch)).collect();
     let has_collected = table.floors().next().is_some();
     for (source, epoch) in sentinels {
@@ -240,7 +240,8 @@ fn due_observations(table: &RecordTable, attendance: &Attendance<'_>, round: Rou
     let mut waiting = Vec::new();
     let mut next = None::<EntrySummary<'_>>;
     for entry in table.summaries().rev() {
-        let successor = next.replace(entry).filter(|next| next.source == entry.source);
+        let successor = next.filter(|next| next.source == entry.source);
+        next = Some(entry);
         let ended_ms = match (attendance.member)(entry.source) {
             Some((latest, _)) if entry.epoch < latest => {
                 successor.map_or(latest, |next| next.epoch.min(latest))

@@ -399,9 +399,10 @@ impl Slots {
     fn release(&mut self, number: u32) -> Option<Place> {
         let place = self.slot(number)?.place;
         *self.cell(number) = None;
-        match self.blocks.get_mut(place.block as usize) {
-            Some(block) => block.gone += usize::from(place.len),
-            None => drop(self.large.remove(&number)),
+        if let Some(block) = self.blocks.get_mut(place.block as usize) {
+            block.gone += usize::from(place.len);
+        } else {
+            self.large.remove(&number);
         }
         Some(place)
     }
@@ -418,11 +419,13 @@ impl Slots {
 
     #[cold]
     fn begin_block(&mut self) {
-        self.filling = self.empty.pop().unwrap_or_else(|| {
+        if let Some(empty) = self.empty.pop() {
+            self.filling = empty;
+        } else {
+            self.filling = u32::try_from(self.blocks.len()).expect("there are fewer blocks than records");
             self.blocks.push(Block::default());
-            u32::try_from(self.blocks.len() - 1).expect("there are fewer blocks than records")
-        });
-        // The first grows as it is filled, as above.
+        }
+        // The first block grows as it is filled: most types hold few records.
         let room = if self.filling == 0 { 0 } else { BLOCK };
         self.blocks[self.filling as usize].bytes.reserve_exact(room);
     }
@@ -433,7 +436,8 @@ impl Slots {
         if let [only] = &self.blocks[..]
             && only.gone >= GARBAGE_MIN.max(only.bytes.len() / 2)
         {
-            return self.compact_only_block();
+            self.compact_only_block();
+            return;
         }
         loop {
             let filling = self.filling;

@@ -198,7 +198,9 @@ impl RecordTable {
         self.slots.remove(number);
         self.index.remove(hash, number);
         if self.slots.are_spent() {
-            (self.slots, self.index) = Default::default(); // release memory after a burst
+            // Releases the memory after a burst.
+            self.slots = Slots::default();
+            self.index = Index::default();
         }
         Some(record)
     }
@@ -270,8 +272,9 @@ impl RecordTable {
 
     /// Removes the next due tombstone and raises the floor. Returns whether there was one.
     pub(super) fn collect(&mut self, now: Time) -> bool {
-        let old = self.tombstones.first().copied().filter(|(kept, _)| *kept <= now);
-        let Some(gone) = old.and_then(|(_, number)| self.take_out(number)) else { return false };
+        let due = self.tombstones.first().copied().filter(|(kept, _)| *kept <= now);
+        let Some((_, number)) = due else { return false };
+        let Some(gone) = self.take_out(number) else { return false };
         self.raise_floor(&gone.source, gone.epoch, gone.head.seq);
         true
     }
@@ -285,14 +288,21 @@ impl RecordTable {
         most: usize,
     ) -> (Vec<(String, OwnedRecord)>, Option<u64>) {
         let page: Vec<_> = self.at(source, epoch, lo, hi).take(most).collect();
-        let next = page.last().filter(|_| page.len() == most).map(|last| last.seq() + 1);
+        let next = match page.last() {
+            Some(last) if page.len() == most && last.seq() < hi => Some(last.seq() + 1),
+            _ => None,
+        };
         let meant = page.iter().filter(|held| tombstones || !held.is_deleted());
         let meant: Vec<_> = meant.map(|held| held.key().to_owned()).collect();
-        let found = meant.into_iter().filter_map(|key| {
-            let number = self.find(&key, source)?;
-            self.take_out(number).filter(|record| !record.is_deleted()).map(|record| (key, record))
-        });
-        (found.collect(), next.filter(|next| *next <= hi))
+        let mut live = Vec::new();
+        for key in meant {
+            let Some(number) = self.find(&key, source) else { continue };
+            let Some(record) = self.take_out(number) else { continue };
+            if !record.is_deleted() {
+                live.push((key, record));
+            }
+        }
+        (live, next)
     }
 
     #[inline]

@@ -24,7 +24,8 @@ impl Store {
             let mut interest = None;
             while let Some((key, old)) = table.expire_next(now.time, kept) {
                 let old = old.to_state(state_type, &key);
-                if interest.get_or_insert_with(|| self.listeners.interest_in(state_type)).records {
+                let wanted = interest.get_or_insert_with(|| self.listeners.interest_in(state_type));
+                if wanted.records {
                     effects.push(Effect::Apply(old.gone().into()));
                 }
                 effects.push(Effect::Change(StateChange::Expired { old }));
@@ -42,7 +43,8 @@ impl Store {
             let Some(number) = table.find_dot(&record.key, (&batch.source, batch.epoch, record.seq)) else {
                 continue;
             };
-            if !table.move_expiry(number, ends) && ttl_ms > 0 {
+            let was_live = table.move_expiry(number, ends);
+            if !was_live && ttl_ms > 0 {
                 table.take_out(number);
                 let hash = table.key_hash(&record.key, &batch.source);
                 self.accept(&mut merge, record, hash, now, effects);
@@ -75,11 +77,16 @@ impl Store {
 
     /// Removes due tombstones and returns their number. Their dots stay in the vector, at or below the floor.
     pub(crate) fn collect(&mut self, now: Now) -> usize {
-        let collect = |table: &mut RecordTable| {
-            std::iter::repeat_with(|| table.collect(now.time)).take_while(|old| *old).count()
-        };
-        let tables = self.tables.iter_mut().filter(|(of, _)| !self.roles.guards(of.as_str()));
-        tables.map(|(_, table)| collect(table)).sum()
+        let mut collected = 0;
+        for (of, table) in &mut self.tables {
+            if self.roles.guards(of.as_str()) {
+                continue;
+            }
+            while table.collect(now.time) {
+                collected += 1;
+            }
+        }
+        collected
     }
 }
 

@@ -16,12 +16,10 @@ impl Store {
         let bound = lamport::bound(now.wall_ms);
         for (index, record) in states.iter().enumerate() {
             if record.source_node != self.config.me {
-                let key = record.key.clone();
-                let source_node = record.source_node.clone();
                 return Err(Error::ForeignSource {
                     index,
-                    key,
-                    source_node,
+                    key: record.key.clone(),
+                    source_node: record.source_node.clone(),
                     node_id: self.config.me.clone(),
                 });
             }
@@ -44,14 +42,19 @@ impl Store {
         let mut last = None;
         for state_type in types {
             // Most records of a long batch share one type.
-            if last.replace(state_type) == Some(state_type) || self.has_type(state_type) {
+            if last == Some(state_type) {
+                continue;
+            }
+            last = Some(state_type);
+            if self.has_type(state_type) {
                 continue;
             }
             new.insert(state_type);
             if self.tables.len() + new.len() > limits::TYPES_MAX {
-                let state_type = state_type.to_string();
-                let limit = limits::TYPES_MAX;
-                return Err(Error::TooManyTypes { state_type, limit });
+                return Err(Error::TooManyTypes {
+                    state_type: state_type.to_string(),
+                    limit: limits::TYPES_MAX,
+                });
             }
         }
         Ok(())
@@ -64,9 +67,10 @@ impl Store {
             SendLane::State => UNSPREAD_MAX,
             SendLane::Bulk => UNSPREAD_MAX / 4 * 3,
         };
-        match self.unspread_bytes() {
-            waiting if waiting > limit => Err(Error::Overloaded { waiting, limit }),
-            _ => Ok(()),
+        let waiting = self.unspread_bytes();
+        if waiting > limit {
+            return Err(Error::Overloaded { waiting, limit });
         }
+        Ok(())
     }
 }

@@ -23,7 +23,10 @@ impl RecordTable {
             stays[entry as usize] = stays[entry as usize].wrapping_add(hash);
             match held.fate() {
                 Fate::Stays => stay += 1,
-                Fate::Ends(_) => (ends, leases) = (ends + 1, leases.wrapping_add(sum)),
+                Fate::Ends(_) => {
+                    ends += 1;
+                    leases = leases.wrapping_add(sum);
+                }
                 Fate::Ended(_) => ended += 1,
             }
             let block = sums.entry((entry, block_of(held.seq()))).or_insert(0_u64);

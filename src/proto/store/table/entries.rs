@@ -18,9 +18,12 @@ impl RecordTable {
     pub(in super::super) fn summaries(&self) -> impl DoubleEndedIterator<Item = EntrySummary<'_>> {
         self.numbers.values().map(|number| {
             let entry = &self.entries[*number as usize];
-            let source = &entry.source;
-            let epoch = entry.epoch;
-            EntrySummary { source, epoch, stored: entry.dots.len(), spent_ms: entry.spent_ms }
+            EntrySummary {
+                source: &entry.source,
+                epoch: entry.epoch,
+                stored: entry.dots.len(),
+                spent_ms: entry.spent_ms,
+            }
         })
     }
 
@@ -58,7 +61,9 @@ impl RecordTable {
     ) -> Vec<(String, OwnedRecord)> {
         let (dropped, _) = self.drop_page_of((source, epoch), (0, u64::MAX), true, usize::MAX);
         self.unlearn(source, epoch);
-        self.unused.extend(self.numbers.remove(&(source.clone(), epoch)));
+        if let Some(number) = self.numbers.remove(&(source.clone(), epoch)) {
+            self.unused.push(number);
+        }
         self.latest = u32::MAX;
         dropped
     }

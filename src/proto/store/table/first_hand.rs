@@ -35,8 +35,11 @@ impl RecordTable {
 
     /// Forgets the superseded dots of entries with many gaps, since no coverage ever closes those.
     pub(in super::super) fn forget_scattered_dots(&mut self) {
-        let entries = self.entries.iter().filter(|_| self.is_first_hand());
-        let scattered = entries.filter(|entry| entry.known.len() > entry.dots.len() + SPARE_RANGES);
+        if !self.is_first_hand() {
+            return;
+        }
+        let scattered =
+            self.entries.iter().filter(|entry| entry.known.len() > entry.dots.len() + SPARE_RANGES);
         let scattered: Vec<_> = scattered.map(|entry| (entry.source.clone(), entry.epoch)).collect();
         for (source, epoch) in scattered {
             let held: Vec<_> = self.at(&source, epoch, 0, u64::MAX).map(|held| held.seq()).collect();
