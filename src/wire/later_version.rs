@@ -18,7 +18,10 @@ fn extend(plain: &mut &[u8], named: &mut &[u8], out: &mut Vec<u8>) {
     let (header, children) = take(plain);
     if header == take(named).0 {
         out.extend(header);
-        return (0..children).for_each(|_| extend(plain, named, out));
+        for _ in 0..children {
+            extend(plain, named, out);
+        }
+        return;
     }
     let mut fields = Vec::new();
     let mut keys = Vec::new();

@@ -140,8 +140,12 @@ pub(crate) fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), Error> {
 
 /// Finds the first control, line-separator or bidirectional character in `name`. Names are logged unescaped.
 pub(crate) fn find_disruptive(name: &str) -> Option<char> {
-    let turns = |c| matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    name.chars().find(|c| c.is_control() || turns(*c))
+    name.chars().find(|c| c.is_control() || alters_layout(*c))
+}
+
+/// Whether a character separates lines, or changes the direction of text.
+const fn alters_layout(c: char) -> bool {
+    matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Refuses bytes that are not exactly one MessagePack value of bounded size and depth.
@@ -194,8 +198,8 @@ pub(crate) fn scan(bytes: &[u8], depth_max: usize) -> Result<usize, (usize, &'st
             at += len;
             continue;
         }
-        let children;
-        (at, children) = head(bytes, at)?;
+        let (end, children) = head(bytes, at)?;
+        at = end;
         if children > 0 {
             open[depth] = due;
             due = children;

@@ -56,11 +56,13 @@ pub(crate) fn push<K: AsRef<str>, B: AsRef<[u8]>>(
     if bytes.len() < records.len() * MEAN_LEN_MIN {
         return false;
     }
-    let state_type = state_type.clone();
-    let source = source.clone();
-    let carried = carried.clone();
-    let body =
-        PackedBatch { state_type, source, epoch: *epoch, records: serde_bytes::Bytes::new(&bytes), carried };
+    let body = PackedBatch {
+        state_type: state_type.clone(),
+        source: source.clone(),
+        epoch: *epoch,
+        records: serde_bytes::Bytes::new(&bytes),
+        carried: carried.clone(),
+    };
     packet.push_long(kind::PACKED, &body, bytes.len() + 256);
     true
 }
@@ -127,7 +129,8 @@ fn take_step(bytes: &mut &[u8]) -> Result<u64, Malformed> {
 }
 
 fn take<'a>(bytes: &mut &'a [u8], len: u64) -> Result<&'a [u8], Malformed> {
-    usize::try_from(len).ok().and_then(|len| bytes.split_off(..len)).ok_or(CUT)
+    let Ok(len) = usize::try_from(len) else { return Err(CUT) };
+    bytes.split_off(..len).ok_or(CUT)
 }
 
 /// Decodes a packed batch into records that share its buffer.
@@ -142,8 +145,8 @@ pub(crate) fn decode_in_place<'a>(
     body: &'a [u8],
     keys: &'a mut String,
 ) -> Result<RecordBatch<WireRecord<&'a str, &'a [u8]>>, Malformed> {
-    let batch;
-    (batch, *keys) = unpack(body)?;
+    let (batch, text) = unpack(body)?;
+    *keys = text;
     let keys = &*keys;
     resolve(batch, |at| keys.get(at), |value| value)
 }
@@ -153,7 +156,8 @@ type Unpacked<'a> = RecordBatch<WireRecord<Range<usize>, &'a [u8]>>;
 
 fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
     let PackedBatch { state_type, source, epoch, records: bytes, carried } = codec::decode(body)?;
-    let (mut rest, most): (&[u8], _) = (bytes, bytes.len() / MEAN_LEN_MIN);
+    let mut rest: &[u8] = bytes;
+    let most = bytes.len() / MEAN_LEN_MIN;
     let mut records = Vec::with_capacity(most / 4);
     let mut keys = Vec::with_capacity(bytes.len());
     let mut numbers = Numbers::default();
@@ -164,8 +168,8 @@ fn unpack(body: &[u8]) -> Result<(Unpacked<'_>, String), Malformed> {
         }
         let &[flags, prefix] = take(&mut rest, 2)? else { return Err(CUT) };
         for (at, number) in numbers.iter_mut().enumerate() {
-            *number =
-                number.wrapping_add(if flags & (1 << at) == 0 { STEPS[at] } else { take_step(&mut rest)? });
+            let step = if flags & (1 << at) == 0 { STEPS[at] } else { take_step(&mut rest)? };
+            *number = number.wrapping_add(step);
         }
         let [seq, version, timestamp_ms, ttl_ms, key_len, value_len] = numbers;
         if prefix > PREFIX_MAX || usize::from(prefix) > key.len() || u64::from(prefix) > key_len {
