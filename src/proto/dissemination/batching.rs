@@ -89,7 +89,8 @@ impl Protocol {
     pub(in crate::proto) fn plan_flush(&mut self, now: Now) {
         let Spreader { batcher, handoffs, .. } = &self.spreader;
         let Some(flushed) = batcher.flushed.filter(|flushed| now.time.since(*flushed) < BATCH_TIME) else {
-            return self.flush(now);
+            self.flush(now);
+            return;
         };
         self.io.timers.set_by(Timer::Flush, flushed + BATCH_TIME);
         if batcher.may_flush_urgent(&self.store, handoffs.len(), now.time)
@@ -135,17 +136,20 @@ impl Protocol {
                 break;
             }
             let take = if is_bulk { Store::take_backlog } else { Store::take_unspread };
-            let Some((mut batch, first)) = take(&mut self.store, limit.saturating_sub(payload.len()), now)
+            let Some((mut batch, is_urgent)) =
+                take(&mut self.store, limit.saturating_sub(payload.len()), now)
             else {
                 break;
             };
-            if !self.sign_unspread(&mut batch, first, now) {
+            if !self.sign_unspread(&mut batch, is_urgent, now) {
                 break; // spread once the key has signed it
             }
-            urgent |= first;
+            urgent |= is_urgent;
             has_local_writes = true;
             self.io.counters.records_spread += batch.records.len() as u64;
-            if !(is_bulk && self.config.versions.1 >= 2 && packed::push(&mut payload, &batch)) {
+            let may_pack = is_bulk && self.config.versions.1 >= 2;
+            let was_packed = may_pack && packed::push(&mut payload, &batch);
+            if !was_packed {
                 payload.push(kind::RECORDS, &batch);
             }
         }

@@ -165,10 +165,10 @@ impl Protocol {
     }
 
     fn end_confirm_if_all(&mut self, ticket: u64) {
-        let has_all = |confirm: &Confirm| {
-            confirm.unconfirmed(&self.members, |m| self.swim.isolation.is_doubted(m)).next().is_none()
-        };
-        if self.sync_state.knows_members() && self.confirms.0.get(&ticket).is_some_and(has_all) {
+        let Some(confirm) = self.confirms.0.get(&ticket) else { return };
+        let has_all =
+            confirm.unconfirmed(&self.members, |m| self.swim.isolation.is_doubted(m)).next().is_none();
+        if has_all && self.sync_state.knows_members() {
             self.end_confirm(ticket);
         }
     }
@@ -202,7 +202,8 @@ impl Protocol {
     pub(in crate::proto) fn on_poll_answer(&mut self, from: &NodeId, Held { ticket }: Held, holds: bool) {
         let Some(confirm) = self.confirms.0.get_mut(&ticket) else {
             let answer = HeldBy { ticket, node_id: from.clone(), holds };
-            return self.spreader.polls.pass_back(&mut self.io, &self.members, from, answer);
+            self.spreader.polls.pass_back(&mut self.io, &self.members, from, answer);
+            return;
         };
         if holds {
             confirm.reached.insert(from.clone());
@@ -216,7 +217,8 @@ impl Protocol {
     /// Takes an answer that a helper has passed on.
     pub(in crate::proto) fn on_held_by(&mut self, from: &NodeId, answer: HeldBy) {
         let Some(confirm) = self.confirms.0.get_mut(&answer.ticket) else {
-            return self.spreader.polls.pass_back(&mut self.io, &self.members, from, answer);
+            self.spreader.polls.pass_back(&mut self.io, &self.members, from, answer);
+            return;
         };
         let HeldBy { ticket, node_id, holds } = answer;
         if !confirm.forwarded.contains(&(node_id.clone(), from.clone())) {

@@ -72,10 +72,8 @@ pub(super) fn neighbour_to_ask(io: &mut Io, members: &Members, id: &NodeId) -> O
 impl Protocol {
     pub(in crate::proto) fn on_ask_held_of(&mut self, from: &NodeId, request: AskHeldOf, now: Now) {
         let AskHeldOf { target, ask } = request;
-        if !self.swim.indirect.take_forward_token(from, now)
-            || target == self.me
-            || !self.members.is_live(&target)
-        {
+        let is_allowed = self.swim.indirect.take_forward_token(from, now);
+        if !is_allowed || target == self.me || !self.members.is_live(&target) {
             self.io.counters.helps_refused += 1;
             return;
         }
@@ -91,7 +89,8 @@ impl Protocol {
         let ask = AskHeld { ticket: self.spreader.polls.insert(&mut self.io, poll), ..ask };
         if next_hop != target {
             let request = AskHeldOf { target, ask };
-            return self.io.send_part(&self.members, &next_hop, kind::ASK_HELD_OF, &request);
+            self.io.send_part(&self.members, &next_hop, kind::ASK_HELD_OF, &request);
+            return;
         }
         if !self.members.is_linked(&target) {
             self.io.dial(&self.members, &target);

@@ -117,7 +117,9 @@ impl Protocol {
             self.deliver_all(from, parts, now);
             return Ok(());
         } else {
-            self.io.counters.duplicates += u64::from(known);
+            if known {
+                self.io.counters.duplicates += 1;
+            }
             self.spreader.remember(key, head.span.clone(), now);
             let batch = Arc::new(Batch {
                 origin: head.origin,
@@ -150,7 +152,8 @@ impl Protocol {
         for part in std::mem::take(parts) {
             match part {
                 Part::Records(mut batch) => {
-                    good &= self.verify_batch(from, &mut batch, RecordPath::Spread, now).is_empty();
+                    let refused = self.verify_batch(from, &mut batch, RecordPath::Spread, now);
+                    good &= refused.is_empty();
                     parts.push(Part::Records(batch));
                 }
                 part => self.deliver(from, part, now),
@@ -163,7 +166,9 @@ impl Protocol {
     fn deliver_all(&mut self, from: &NodeId, parts: Vec<Part>, now: Now) {
         for part in parts {
             match part {
-                Part::Records(batch) => drop(self.merge_records(from, &batch, now)),
+                Part::Records(batch) => {
+                    self.merge_records(from, &batch, now);
+                }
                 part => {
                     if let Part::Claim(signed) = &part {
                         self.swim.announcements.suppress(&self.members, signed, now);

@@ -69,8 +69,8 @@ impl Protocol {
             let helpers_into = |span: &Span| {
                 self.swim.indirect.helpers_into(&self.members, &self.config, members::within(&ring, span))
             };
-            self.io.counters.detours +=
-                route_through_helpers(&self.members, batch, &mut routes, helpers_into);
+            let detours = route_through_helpers(&self.members, batch, &mut routes, helpers_into);
+            self.io.counters.detours += detours;
         }
         let may_detour = span.is_none_or(|span| is_within(self.members.me(), span));
         let except: Vec<_> = [Some(&batch.origin), from].into_iter().flatten().cloned().collect();
@@ -104,7 +104,8 @@ impl Protocol {
             return;
         }
         if !self.members.is_meshed(&self.config) {
-            return approach(&mut self.io, &self.members, ring, span, except, to);
+            approach(&mut self.io, &self.members, ring, span, except, to);
+            return;
         }
         // Only a node inside its own range may detour, which prevents loops.
         if may_detour
@@ -199,10 +200,12 @@ impl Routing<'_> {
                 }
                 self.add(relay, span);
             }
-            None => self.routes.extend(nodes.iter().map(|node| {
-                let span = Span { zone: span.zone.clone(), lo: node.hash, hi: node.hash };
-                Route { to: node.node_id.clone(), span, leaf: true }
-            })),
+            None => {
+                for node in nodes {
+                    let span = Span { zone: span.zone.clone(), lo: node.hash, hi: node.hash };
+                    self.routes.push(Route { to: node.node_id.clone(), span, leaf: true });
+                }
+            }
         }
     }
 
@@ -254,11 +257,13 @@ pub(super) fn choose_relay(
             return Some(drawn.node_id.clone());
         }
     }
-    [(true, false), (true, true), (false, true)].into_iter().find_map(|(linked, settling)| {
-        let fits = |place: &&&RingPlace| fits(place, linked, settling);
-        let among: Vec<_> = nodes.iter().filter(fits).collect();
-        (!among.is_empty()).then(|| among[io.rng.usize(..among.len())].node_id.clone())
-    })
+    for (linked, settling) in [(true, false), (true, true), (false, true)] {
+        let among: Vec<_> = nodes.iter().filter(|place| fits(place, linked, settling)).collect();
+        if !among.is_empty() {
+            return Some(among[io.rng.usize(..among.len())].node_id.clone());
+        }
+    }
+    None
 }
 
 /// Routes greedily through the overlay: to the connected member nearest to the range, if it is nearer than this

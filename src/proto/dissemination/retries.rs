@@ -53,9 +53,9 @@ impl Retries {
 
     /// Takes a retry from the budget, and returns whether there was one.
     fn spend(&mut self) -> bool {
-        let left = self.budget.checked_sub(1_000);
-        self.budget = left.unwrap_or(self.budget);
-        left.is_some()
+        let Some(left) = self.budget.checked_sub(1_000) else { return false };
+        self.budget = left;
+        true
     }
 
     fn note_timeout(&mut self, number: u64, handoff: &Handoff) {
@@ -75,7 +75,8 @@ impl Retries {
     ) -> Option<Duration> {
         let (sent, is_streamed) = self.late.remove(&(number, from.clone()))?;
         // A stream delivers even after an outage, whose length says nothing about the path (Karn's rule).
-        Some(now.since(sent)).filter(|took| !is_streamed || *took < ping_timeout)
+        let took = now.since(sent);
+        (!is_streamed || took < ping_timeout).then_some(took)
     }
 }
 
@@ -110,7 +111,10 @@ impl Spreader {
 
     /// Ends an acknowledged hand-off, and returns it. Only a relay that was asked can acknowledge.
     fn end_handoff(&mut self, io: &mut Io, from: &NodeId, number: u64) -> Option<Handoff> {
-        self.handoffs.get(&number).filter(|handoff| handoff.to == *from || handoff.tried.contains(from))?;
+        let handoff = self.handoffs.get(&number)?;
+        if handoff.to != *from && !handoff.tried.contains(from) {
+            return None;
+        }
         io.timers.clear(&Timer::Handoff(number));
         self.handoffs.remove(&number)
     }
@@ -120,7 +124,10 @@ impl Spreader {
         self.batcher.release(&handoff.batch);
         self.retries.note_timeout(number, handoff);
         handoff.tried.push(handoff.to.clone());
-        handoff.tried.len() < TRIES_MAX && handoff.batch.repetitions < SPANS_RETRIED && self.retries.spend()
+        if handoff.tried.len() >= TRIES_MAX || handoff.batch.repetitions >= SPANS_RETRIED {
+            return false;
+        }
+        self.retries.spend()
     }
 }
 
@@ -132,8 +139,8 @@ impl Handoff {
     /// Whether this hand-off went on a stream to a relay that has been silent since. QUIC retransmits it, and a copy
     /// would only queue behind it.
     fn is_still_in_stream(&self, members: &Members) -> bool {
-        let relay = members.get(&self.to).filter(|_| self.batch.needs_stream());
-        relay.is_some_and(|relay| relay.linked && relay.heard.is_none_or(|heard| heard <= self.sent))
+        let Some(relay) = members.get(&self.to) else { return false };
+        self.batch.needs_stream() && relay.linked && relay.heard.is_none_or(|heard| heard <= self.sent)
     }
 
     /// Cycles through relays already tried: the last may be dead, while the first only lost a packet.
@@ -183,9 +190,9 @@ impl Protocol {
         let Some(mut handoff) = self.spreader.handoffs.remove(&number) else { return };
         let late = now.time.since(handoff.sent + handoff.wait);
         let busy = self.retry_wait().busy;
-        if (late > handoff.wait / 2 || busy > handoff.wait) && !std::mem::replace(&mut handoff.excused, true)
-        {
+        if (late > handoff.wait / 2 || busy > handoff.wait) && !handoff.excused {
             // The ack may be waiting unread.
+            handoff.excused = true;
             let extension = late.max(handoff.wait).max(busy);
             self.io.timers.set(Timer::Handoff(number), now.time + extension);
             self.spreader.handoffs.insert(number, handoff);
