@@ -76,7 +76,8 @@ impl Deletions {
     /// Adds bygone dots that the peer reports.
     pub(super) fn add(&mut self, store: &Store, place: EntryKey, ranges: &Ranges) -> Result<(), Malformed> {
         let Some((first, last)) = ranges.min().zip(ranges.max()) else { return Ok(()) };
-        if self.last.insert(place.clone(), last).is_some_and(|before| before >= first) {
+        let previous = self.last.insert(place.clone(), last);
+        if previous.is_some_and(|before| before >= first) {
             return Err(Malformed("bygone dots that do not ascend"));
         }
         if self.last.len() > ENTRIES_MAX {

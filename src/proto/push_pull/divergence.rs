@@ -154,10 +154,10 @@ impl TypeDelta {
     fn add_withdrawn(&self, members: &Members, store: &Store, held: &Holdings, packet: &mut Packet) {
         let me = &members.me().body;
         let place = (me.node_id.clone(), me.epoch);
-        let Some(there) = held.dots.get(&place).filter(|_| self.of.is_per_node() && self.is_above_floors())
-        else {
+        if !self.of.is_per_node() || !self.is_above_floors() {
             return;
-        };
+        }
+        let Some(there) = held.dots.get(&place) else { return };
         let here = store.holdings(&self.of).dots.remove(&place).unwrap_or_default();
         let mut gone = there.minus(&here).intersection(store.ranges(&self.of, &place.0, place.1));
         gone.truncate(RANGES_PER_ENTRY);
@@ -232,8 +232,11 @@ impl Protocol {
                 part.add_withdrawn(&self.members, &self.store, &held, packet);
             }
             let theirs = (&part.first, &held, (peer, epoch));
-            let limit_ms =
-                deleted_if_before(&self.config, &self.store, &part.of, now).filter(|_| part.lists_all_held);
+            let limit_ms = if part.lists_all_held {
+                deleted_if_before(&self.config, &self.store, &part.of, now)
+            } else {
+                None
+            };
             let mut unheld = self.store.unheld(&part.of, theirs, limit_ms, first, FRAME_LEN, now);
             part.held = unheld.next.map(|next| (held, next));
             if !unheld.gone.is_empty()
@@ -271,7 +274,10 @@ impl Protocol {
         // The comparison was decided in an earlier exchange, and the peer may have restored an old file since.
         match behind {
             _ if of.is_per_node() => {}
-            None if exchange.brought <= WAITING_MAX => return resent.push(batch),
+            None if exchange.brought <= WAITING_MAX => {
+                resent.push(batch);
+                return;
+            }
             Some(behind) if !behind.contains(&of) => {}
             _ => return,
         }
@@ -291,7 +297,8 @@ impl Protocol {
             }
         }
         let mut effects = Vec::new();
-        self.io.counters.records_healed += self.store.heal(&batch, now, &mut effects);
+        let healed = self.store.heal(&batch, now, &mut effects);
+        self.io.counters.records_healed += healed;
         self.sync_state.note_change(now.time);
         self.perform_effects(effects);
     }

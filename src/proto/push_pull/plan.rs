@@ -124,14 +124,16 @@ impl TypeDelta {
         let mut vector = store.vector(&self.of);
         vector.retain(|key, ranges| self.first.get(key).is_none_or(|had| !ranges.minus(had).is_empty()));
         let lists = entries((self.of.clone(), vector)).map(|(key, dots)| (key, dots.to_wire()));
-        let packets = std::iter::once(last_slice).chain(std::iter::repeat_with(Packet::new));
-        let fill = |(vectors, mut packet): (Vec<Dots>, Packet)| {
+        let mut packets = Vec::new();
+        let mut packet = last_slice;
+        for vectors in cut_into_frames(lists, usize::MAX, to_dots) {
             store.add_spent(&self.of, &vectors, &mut packet);
-            let floors = vectors.iter().map(|dots| store.floor(&self.of, &dots.source, dots.epoch));
-            packet.push(kind::COVERS, &Covers { floors: floors.collect(), vectors });
-            packet
-        };
-        cut_into_frames(lists, usize::MAX, to_dots).into_iter().zip(packets).map(fill).collect()
+            let floors = vectors.iter().map(|dots| store.floor(&self.of, &dots.source, dots.epoch)).collect();
+            packet.push(kind::COVERS, &Covers { floors, vectors });
+            packets.push(packet);
+            packet = Packet::new();
+        }
+        packets
     }
 }
 
@@ -160,23 +162,28 @@ impl Protocol {
         let mut held = holdings_by_type(&self.store, &wants);
         let compared: BTreeSet<StateType> = wants.compared.iter().map(Into::into).collect();
         self.detect_divergence(&peer, stream, &wants, &vectors, now);
-        let resent = self.sync.exchanges.get_mut(&stream).map(|exchange| exchange.comparison.take_resent());
-        for batch in resent.into_iter().flatten() {
-            self.on_resent(&peer, stream, batch, now);
+        if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
+            let resent = exchange.comparison.take_resent();
+            for batch in resent {
+                self.on_resent(&peer, stream, batch, now);
+            }
         }
         let is_served = !is_new || !self.restored.file.withholds_records(&self.store, &self.sync_state, now);
-        let types: BTreeSet<_> = wants.types.iter().filter(|_| is_served).collect();
+        let types: BTreeSet<_> = if is_served { wants.types.iter().collect() } else { BTreeSet::new() };
         let lists_all_held = lists_all_held(&wants);
         for name in types {
             if let Some(of) = self.store.kept_type(name).filter(|of| !self.sync_state.is_purging(of)) {
                 let theirs = vectors.remove(&of).unwrap_or_default();
-                if let Some(memory) = memory.as_ref().filter(|_| !self.config.roles.enforces(of.as_str())) {
+                if let Some(memory) = &memory
+                    && !self.config.roles.enforces(of.as_str())
+                {
                     self.drop_retired(&of, memory, &theirs, now);
                 }
                 if let Some(exchange) = self.sync.exchanges.get_mut(&stream) {
                     exchange.future.note_lacking(&self.store, &of, &theirs, now);
                 }
-                let held = compared.contains(&of).then(|| held.remove(&of).unwrap_or_default());
+                let held =
+                    if compared.contains(&of) { Some(held.remove(&of).unwrap_or_default()) } else { None };
                 plan.types.push_back(TypeDelta::new(of, theirs, held, lists_all_held));
             }
         }
@@ -240,7 +247,9 @@ impl Protocol {
                 self.store.slice_in_place(&part.of, (&part.theirs, &mut part.postponed), FRAME_LEN, now);
             part.note_sent(&self.store, &batches);
             for batch in &batches {
-                if self.io.version_with(&self.members, peer) < 2 || !packed::push(packet, batch) {
+                let was_packed =
+                    self.io.version_with(&self.members, peer) >= 2 && packed::push(packet, batch);
+                if !was_packed {
                     packet.push_long(kind::RECORDS, batch, if more { FRAME_LEN } else { 0 });
                 }
             }
@@ -250,13 +259,19 @@ impl Protocol {
             self.store.slice(&part.of, (&part.theirs, &mut part.postponed), SIGNED_FRAME_LEN, now);
         part.note_sent(&self.store, &batches);
         if self.io.version_with(&self.members, peer) < 2 {
-            batches.iter_mut().for_each(undate_tombstones);
+            for batch in &mut batches {
+                undate_tombstones(batch);
+            }
         }
         for batch in &mut batches {
-            part.is_whole &= self.sign_batch(batch, now);
+            if !self.sign_batch(batch, now) {
+                part.is_whole = false;
+            }
             // The writer's current chain went with its claim. That of a revoked operator is refused.
-            let claimed = self.members.get(&batch.source).map(|member| member.signed.chain_hash);
-            let claimed = claimed.filter(|_| !self.config.roles.guards(part.of.as_str()));
+            let claimed = match self.members.get(&batch.source) {
+                Some(writer) if !self.config.roles.guards(part.of.as_str()) => Some(writer.signed.chain_hash),
+                _ => None,
+            };
             self.signatures.chains.add_except(claimed, &self.members, batch, sent, packet);
             packet.push(kind::RECORDS, batch);
         }

@@ -26,7 +26,8 @@ impl Protocol {
         match input {
             StreamEvent::Opened => self.accept_exchange(peer, stream, now),
             StreamEvent::Lost => {
-                if self.sync.remove(&mut self.io, stream).is_some() && !self.sync_state.is_synced() {
+                let lost = self.sync.remove(&mut self.io, stream);
+                if lost.is_some() && !self.sync_state.is_synced() {
                     // The peer may be at its limit because many nodes started together.
                     let wait = self.io.jitter(JOIN_RETRY);
                     self.io.timers.set_by(Timer::PushPull, now.time + wait);
@@ -119,7 +120,9 @@ impl Protocol {
                 kind::WANTS => self.on_wants(stream, codec::decode(&body)?, now)?,
                 kind::CLAIM => self.on_synced_claim(peer, stream, &codec::decode(&body)?, now),
                 kind::FORGET if self.config.roles.is_enforcing() => {} // it has no signature
-                kind::FORGET => drop(self.forget_member(&codec::decode(&body)?, now)),
+                kind::FORGET => {
+                    self.forget_member(&codec::decode(&body)?, now);
+                }
                 kind::CHAIN => self.on_chain(peer, &codec::decode(&body)?, true, now),
                 // Decoded without copying: a joiner may receive a million records.
                 kind::RECORDS => {
@@ -195,7 +198,10 @@ impl Protocol {
         let inbound = exchange.inbound;
         let peer = exchange.peer.clone();
         let disabled = open.disabled.iter().map(Into::into).collect();
-        self.members.note(&peer, |member| (member.notes_mut().disabled, member.unsynced) = (disabled, false));
+        self.members.note(&peer, |member| {
+            member.notes_mut().disabled = disabled;
+            member.unsynced = false;
+        });
         exchange.opened = Some(open);
         self.sync_state.purge_withdrawn(&mut self.io, &self.members, &self.store, &peer, now);
         if inbound {
@@ -224,23 +230,21 @@ impl Protocol {
     }
 
     fn on_synced_claim(&mut self, peer: &NodeId, stream: StreamId, signed: &SignedClaim, now: Now) {
-        let body = signed.checked_body(now);
-        let row = body.as_ref().and_then(|body| {
-            let row = self.sync.exchanges.get(&stream)?.rows.get(&body.node_id)?;
-            ((row.epoch, row.incarnation) == (body.epoch, body.incarnation)).then(|| row.clone())
-        });
-        let is_gone = row.as_ref().is_some_and(|row| row.standing.is_gone_unsigned());
-        let origin = row.map_or(ClaimOrigin::Relayed, |row| {
-            ClaimOrigin::Row(row.standing, Duration::from_millis(row.since_ms))
-        });
-        let news = self.on_claim(peer, signed, origin, now) == ClaimOutcome::News;
+        let Some(body) = signed.checked_body(now) else {
+            self.io.counters.claims_refused += 1;
+            return;
+        };
+        let row = self.sync.exchanges.get(&stream).and_then(|exchange| exchange.rows.get(&body.node_id));
+        let row = row.filter(|row| (row.epoch, row.incarnation) == (body.epoch, body.incarnation));
+        let is_gone = row.is_some_and(|row| row.standing.is_gone_unsigned());
+        let origin = match row {
+            Some(row) => ClaimOrigin::Row(row.standing, Duration::from_millis(row.since_ms)),
+            None => ClaimOrigin::Relayed,
+        };
+        let outcome = self.on_claim(peer, signed, origin, now);
         // When a partition heals, this half must learn the claim too; a joiner learns only what all know. Dead members
         // are skipped, since a claim alone would revive them.
-        if news
-            && !is_gone
-            && self.sync_state.is_synced()
-            && let Some(body) = body
-        {
+        if outcome == ClaimOutcome::News && !is_gone && self.sync_state.is_synced() {
             self.swim.announcements.schedule(&mut self.io, &body.node_id, now);
         }
     }
@@ -331,10 +335,13 @@ impl Protocol {
         }
         let mut forged = None;
         for (state_type, vector) in &vectors {
-            forged = forged.max(self.store.cover(state_type, vector, now));
+            let forged_epoch = self.store.cover(state_type, vector, now);
+            forged = forged.max(forged_epoch);
         }
-        for (of, vector) in vectors.iter().filter(|_| is_synced) {
-            self.restored.guesses.settle(of, vector);
+        if is_synced {
+            for (of, vector) in &vectors {
+                self.restored.guesses.settle(of, vector);
+            }
         }
         for (dots, floor) in covers.vectors.iter().zip(&covers.floors) {
             self.store.raise_floor(&StateType::from(&dots.state_type), &dots.source, dots.epoch, *floor);

@@ -96,7 +96,9 @@ impl Exchange {
 impl PushPull {
     /// Ends an exchange if both deltas are complete, and returns it.
     fn take_complete(&mut self, io: &mut Io, stream: StreamId) -> Option<Exchange> {
-        self.exchanges.get(&stream).filter(|exchange| exchange.is_complete())?;
+        if !self.exchanges.get(&stream)?.is_complete() {
+            return None;
+        }
         let exchange = self.remove(io, stream)?;
         if exchange.window.half != Half::Ended {
             // The peer finished before this side sent its wants.
@@ -175,7 +177,7 @@ impl Protocol {
             self.begin_exchange(&exchange.peer, now);
         }
         let has_state = !exchange.is_withheld();
-        if let Some(memory) = exchange.memory.as_ref().filter(|_| has_state) {
+        if has_state && let Some(memory) = &exchange.memory {
             let is_refused = |of: &StateType| exchange.refused.keys().any(|(refused, ..)| refused == of);
             self.adopt_memory(
                 memory,
@@ -185,13 +187,17 @@ impl Protocol {
         }
         let refused = std::mem::take(&mut exchange.refused_orders);
         let lacks_orders = refused.is_visible() && !exchange.unsynced;
-        if let Some(asked) = exchange.asked.filter(|_| self.config.roles.is_enforcing()) {
-            self.take_ballot(&exchange.peer, refused, (asked, !exchange.unsynced), now);
+        if self.config.roles.is_enforcing()
+            && let Some(asked) = exchange.asked
+        {
+            self.take_ballot(&exchange.peer, refused, asked, !exchange.unsynced, now);
         }
-        let is_progress = match has_state && !self.sync_state.is_synced() {
-            true if lacks_orders => self.bootstrap.note_refused_orders(&mut self.io, exchange.peer, now),
-            true => self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced),
-            false => false,
+        let is_progress = if !has_state || self.sync_state.is_synced() {
+            false
+        } else if lacks_orders {
+            self.bootstrap.note_refused_orders(&mut self.io, exchange.peer, now)
+        } else {
+            self.bootstrap.note_exchange(exchange.peer, !exchange.unsynced)
         };
         self.check_synced(now);
         if exchange.is_covered {

@@ -148,10 +148,10 @@ impl Exchange {
 
         let peer = self.peer.clone();
         for (place, dots, stays) in unknown.spared_by(&peer) {
-            let of_type = vectors.iter_mut().find(|(of, _)| *of == place.0);
-            let Some((_, vector)) = of_type.filter(|_| self.refusals + dots.len() <= REFUSED_MAX / 2) else {
+            if self.refusals + dots.len() > REFUSED_MAX / 2 {
                 continue;
-            };
+            }
+            let Some((_, vector)) = vectors.iter_mut().find(|(of, _)| *of == place.0) else { continue };
             vector.entry((place.1.clone(), place.2)).or_default().union(dots);
             self.note_refused(place.clone(), dots);
             sent.insert(place.clone(), stays);
@@ -172,20 +172,20 @@ impl Exchange {
         let mut entries = 0;
         let mut ranges = 0;
         compared.sort_by_key(|of| !of.is_per_node());
-        compared.retain(|of| {
-            let holdings = store.holdings(of);
+        for of in std::mem::take(compared) {
+            let holdings = store.holdings(&of);
             let more: usize = holdings.dots.values().map(Ranges::len).sum();
             // If a list of registers were truncated, the peer would take the rest as withdrawn.
             let fits = entries + holdings.dots.len() <= ENTRIES_SENT && ranges + more <= RANGES_SENT;
             if of.is_per_node() && !fits {
-                return false;
+                continue;
             }
-            entries = entries + holdings.dots.len();
-            ranges = ranges + more;
+            entries += holdings.dots.len();
+            ranges += more;
             held.push((of.clone(), holdings.dots));
             sums.push((of.clone(), holdings.sums));
-            true
-        });
+            compared.push(of);
+        }
         for held in frames_of_dots(held, ENTRIES_SENT) {
             self.frame_wants(io, members, &Wants { held, ..Wants::default() });
         }
