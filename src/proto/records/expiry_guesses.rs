@@ -75,7 +75,9 @@ impl ExpiryGuesses {
     /// Forgets the guesses that a synced peer covers. It has sent their records, or they are bygone.
     pub(in crate::proto) fn settle(&mut self, of: &StateType, covered: &Vector) {
         self.saved.retain(|(guessed, source, epoch), records| {
-            if let Some(dots) = covered.get(&(source.clone(), *epoch)).filter(|_| guessed == of) {
+            if guessed == of
+                && let Some(dots) = covered.get(&(source.clone(), *epoch))
+            {
                 records.retain(|seq, _| !dots.contains(*seq));
             }
             !records.is_empty()
@@ -117,11 +119,15 @@ impl Protocol {
         now: Now,
     ) {
         let Some(saved) = self.restored.guesses.saved.get_mut(place) else { return };
-        let answered = sent.iter().filter_map(|theirs| {
-            let ttl_ms = if theirs.deleted { 0 } else { theirs.ttl_ms? };
-            saved.remove(&theirs.seq).map(|own| with_ttl(own, ttl_ms, now))
-        });
-        let answered = answered.collect();
+        let mut answered = Vec::new();
+        for theirs in sent {
+            let ttl_ms = if theirs.deleted { Some(0) } else { theirs.ttl_ms };
+            if let Some(ttl_ms) = ttl_ms
+                && let Some(own) = saved.remove(&theirs.seq)
+            {
+                answered.push(with_ttl(own, ttl_ms, now));
+            }
+        }
         let effects = self.restored.guesses.retime(&mut self.store, place, answered, now);
         self.perform_effects(effects);
     }

@@ -50,7 +50,8 @@ impl Protocol {
         let outcome = self.store.merge(batch, now, &mut effects);
         if outcome.known > 0 && self.config.roles.enforces(&batch.state_type.name) {
             // The record that once replaced one of these may have been overruled.
-            self.io.counters.records_healed += self.store.heal(batch, now, &mut effects);
+            let healed = self.store.heal(batch, now, &mut effects);
+            self.io.counters.records_healed += healed;
         }
         if let Some(written_ms) = outcome.written_ms.filter(|written_ms| *written_ms > now.wall_ms) {
             self.wrong_clocks.compare(&mut self.io, &batch.source, written_ms, now);

@@ -82,7 +82,7 @@ impl OldFile {
     ) {
         self.has_met_recent |= age_if_forgotten(store, retired.as_of_ms.0, now).is_none();
         let is_shared = retired.is_unchecked && !sync.is_synced();
-        if let Some((_, last)) = self.as_of_ms.as_mut().filter(|_| is_shared) {
+        if is_shared && let Some((_, last)) = &mut self.as_of_ms {
             *last = retired.as_of_ms.1.max(*last);
         }
     }
@@ -113,7 +113,11 @@ impl OldFile {
 
     /// The date of the restored state, until the node is synced, and if entries can have been retired since.
     fn unchecked_since(&self, store: &Store, sync: &SyncState, now: Now) -> Option<(u64, u64)> {
-        let (as_of_ms, written_ms) = self.as_of_ms.zip(self.written_ms).filter(|_| !sync.is_synced())?;
+        if sync.is_synced() {
+            return None;
+        }
+        let as_of_ms = self.as_of_ms?;
+        let written_ms = self.written_ms?;
         // A date in the future came from a wrong clock, so the file may have any age.
         let is_future = as_of_ms.0 > now.wall_ms.saturating_add(AHEAD_MAX_MS);
         let as_of_ms = (if is_future { 0 } else { as_of_ms.0 }, as_of_ms.1);

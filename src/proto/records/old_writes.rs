@@ -57,7 +57,9 @@ impl OldWrites {
         let mut deferred = 0;
         for record in old {
             if !sync.is_synced() || sync.is_purging(&record.state_type) {
-                deferred += usize::from(self.defer(record));
+                if self.defer(record) {
+                    deferred += 1;
+                }
             } else if store.place_of(&record.state_type, &record.key, &record.source_node).is_none()
                 && self.has_forgotten(members, &record.state_type, limit_ms)
             {

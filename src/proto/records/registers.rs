@@ -123,9 +123,11 @@ impl Protocol {
 
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn states(&self, state_type: &StateType) -> Vec<SyncableState> {
+        if !self.store.is_kept(state_type) {
+            return Vec::new();
+        }
         self.store
             .live(state_type)
-            .filter(|_| self.store.is_kept(state_type))
             .filter(|(record, epoch)| self.is_visible(state_type, &record.source_node, *epoch))
             .map(|(record, _)| record)
             .collect()
@@ -138,11 +140,13 @@ impl Protocol {
         first: u32,
     ) -> (Vec<SyncableState>, Option<u32>) {
         let (page, next) = self.store.page(state_type, first);
-        let is_kept = self.store.is_kept(state_type);
-        let is_visible = |(record, epoch): (SyncableState, u64)| {
-            (is_kept && self.is_visible(state_type, &record.source_node, epoch)).then_some(record)
-        };
-        (page.into_iter().filter_map(is_visible).collect(), next)
+        if !self.store.is_kept(state_type) {
+            return (Vec::new(), next);
+        }
+        let visible = page
+            .into_iter()
+            .filter(|(record, epoch)| self.is_visible(state_type, &record.source_node, *epoch));
+        (visible.map(|(record, _)| record).collect(), next)
     }
 
     /// Returns a page of records with their epochs, including hidden ones.
@@ -221,16 +225,6 @@ impl Protocol {
 
     /// Runs a change to members, and reports the registers that it hides or reveals.
     pub(in crate::proto) fn report_visibility(&mut self, ids: &[NodeId], change: impl FnOnce(&mut Self)) {
-        let visible_registers = |core: &Self, id: &NodeId| -> BTreeMap<_, _> {
-            let types = StateType::BUILT_IN
-                .iter()
-                .filter(|of| of.stops_counting_at_death() && core.store.is_kept(of));
-            types
-                .flat_map(|of| core.store.of_source(of, id))
-                .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))
-                .map(|(record, _)| ((record.state_type.clone(), record.key.clone()), record))
-                .collect()
-        };
         let before: Vec<_> = ids.iter().map(|id| visible_registers(self, id)).collect();
         change(self);
         for (id, before) in ids.iter().zip(before) {
@@ -247,4 +241,15 @@ impl Protocol {
             }
         }
     }
+}
+
+/// The registers of a member that readers see, by type and key.
+fn visible_registers(core: &Protocol, id: &NodeId) -> BTreeMap<(StateType, String), SyncableState> {
+    let types =
+        StateType::BUILT_IN.iter().filter(|of| of.stops_counting_at_death() && core.store.is_kept(of));
+    types
+        .flat_map(|of| core.store.of_source(of, id))
+        .filter(|(record, epoch)| core.is_visible(&record.state_type, id, *epoch))
+        .map(|(record, _)| ((record.state_type.clone(), record.key.clone()), record))
+        .collect()
 }

@@ -88,9 +88,11 @@ impl Protocol {
     /// Pulls a page of records of each writer that is due.
     pub(in crate::proto) fn pull_renewals(&mut self, now: Now) {
         for Pull { peer, dots } in self.renewal.take_pulls(&mut self.io, &self.store, &self.members, now) {
-            if let Some(peer) =
-                peer.or_else(|| self.members.some_alive(&mut self.io.rng, 1, &BTreeSet::new()).pop())
-            {
+            let peer = match peer {
+                Some(likely) => Some(likely),
+                None => self.members.some_alive(&mut self.io.rng, 1, &BTreeSet::new()).pop(),
+            };
+            if let Some(peer) = peer {
                 self.io.send_part(&self.members, &peer, kind::PULL, &dots);
             }
         }
@@ -142,10 +144,16 @@ impl Renewal {
         io.counters.records_renewed += 1;
         let Some(awaited) = self.awaited.get_mut(writer) else { return };
         awaited.quiet = QUIET;
-        (awaited.due, awaited.helper) = match way {
-            RecordPath::Direct => (now.time, Some(from.clone())),
-            RecordPath::Spread | RecordPath::Resent => (now.time + QUIET, None),
-        };
+        match way {
+            RecordPath::Direct => {
+                awaited.due = now.time;
+                awaited.helper = Some(from.clone());
+            }
+            RecordPath::Spread | RecordPath::Resent => {
+                awaited.due = now.time + QUIET;
+                awaited.helper = None;
+            }
+        }
         io.timers.set_by(Timer::PullRenewals, awaited.due);
     }
 

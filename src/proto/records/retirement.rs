@@ -49,10 +49,11 @@ impl Retirement {
         let away = members.others().filter(|(_, member)| member.status != NodeStatus::Alive);
         let away = away.map(|(_, member)| member.since).filter(|since| now.time.since(*since) >= long);
         let seen = away.chain(members.last_departure()).max().map(|since| absence_of(store, since, now));
-        let known = self.absence_ms.unwrap_or_else(|| {
+        if self.absence_ms.is_none() {
             self.founded = Some(now.time);
-            store.calendar_ms(now) // anybody may have been a member until now
-        });
+        }
+        // Without a peer's date, anybody may have been a member until now.
+        let known = self.absence_ms.unwrap_or_else(|| store.calendar_ms(now));
         let known = known.min(absence_of(store, now.time, now)); // a later date came from a wrong clock
         *self.absence_ms.insert(known.max(seen.unwrap_or(0)))
     }

@@ -151,12 +151,14 @@ impl Protocol {
                 Ok(()) => batch.records.push(record),
                 Err(RecordFault::Needless) => {}
                 Err(fault) if fault.tolerate(&self.config, &of, &mut record) => {
-                    self.io.counters.orders_tolerated += u64::from(is_order);
+                    if is_order {
+                        self.io.counters.orders_tolerated += 1;
+                    }
                     batch.records.push(record);
                 }
                 Err(fault) => {
                     refused.push(record.seq);
-                    self.report_refusal(from, batch, &record, (fault, way), now);
+                    self.report_refusal(from, batch, &record, fault, way, now);
                 }
             }
         }
@@ -172,7 +174,8 @@ impl Protocol {
         from: &NodeId,
         batch: &RecordBatch,
         record: &WireRecord,
-        (mut fault, way): (RecordFault, RecordPath),
+        mut fault: RecordFault,
+        way: RecordPath,
         now: Now,
     ) {
         let source = &batch.source;
@@ -182,7 +185,9 @@ impl Protocol {
         match fault {
             RecordFault::Unknown if !is_order => {
                 let is_new = self.unknown.note_record(from, batch.entry_key(), record.seq, now.time);
-                self.io.counters.records_unknown += u64::from(is_new);
+                if is_new {
+                    self.io.counters.records_unknown += 1;
+                }
             }
             // Nodes in `report` still store the reports of runs with roles off.
             RecordFault::Unsigned
@@ -240,11 +245,11 @@ impl Protocol {
         if !may {
             return Err(RecordFault::Unproved);
         }
-        let mut forged = || {
-            limit.take(from, now.time); // limits the verifications that a forger can waste
-            RecordFault::Forged
+        // A forgery costs a token, which limits the verifications that a forger can waste.
+        let Some(value) = signed_digest(&*self.crypto, record, proof) else {
+            limit.take(from, now.time);
+            return Err(RecordFault::Forged);
         };
-        let value = signed_digest(&*self.crypto, record, proof).ok_or_else(&mut forged)?;
         let place = (batch.source.clone(), proof.chain_hash);
         let Some(chain) = self.signatures.chains.verify(&*self.crypto, &self.store, &self.members, &place)
         else {
@@ -256,7 +261,8 @@ impl Protocol {
         };
         let message = signed_message(&self.config.cluster, batch, record, proof, &value);
         if !self.crypto.is_by(&chain, &message, &proof.signature) {
-            return Err(forged());
+            limit.take(from, now.time);
+            return Err(RecordFault::Forged);
         }
         clamp_to_lease(record, proof, now)
     }
@@ -337,7 +343,9 @@ fn signed_digest(crypto: &dyn CoreCrypto, record: &WireRecord, proof: &Proof) ->
 fn clamp_to_lease(record: &mut WireRecord, proof: &Proof, now: Now) -> Result<(), RecordFault> {
     let Some(lease) = &proof.lease else { return Ok(()) };
     let left = lease.ends_ms.saturating_sub(now.wall_ms);
-    if let Some(sent) = record.ttl_ms.as_mut().filter(|_| !record.deleted) {
+    if !record.deleted
+        && let Some(sent) = &mut record.ttl_ms
+    {
         // If the writer's clock is behind, the record still lives for its full span. If it is ahead, the record lives
         // longer, because peers would refuse an earlier tombstone.
         *sent = (*sent).min(lease.ends_ms.saturating_sub(record.timestamp_ms)).max(left);

@@ -21,14 +21,16 @@ impl Protocol {
         if !is_to_sign(&self.config, &self.members, batch) {
             return true;
         }
-        let Self { io, store, config, signatures, renewal, .. } = self;
-        let key = RecordKey::new(&*self.crypto, config, &self.members, io);
+        let key = RecordKey::new(&*self.crypto, &self.config, &self.members, &self.io);
         if self.crypto.is_slow() {
-            return signatures.queue.add(&key, batch, false, now);
+            return self.signatures.queue.add(&key, batch, false, now);
         }
-        key.resend_outdated(io, store, batch, now);
-        let signed = key.sign_all(io, store, &mut signatures.backoff, batch, now);
-        signed.inspect_err(|retry| renewal.restart(io, store, config, *retry)).is_ok()
+        key.resend_outdated(&mut self.io, &mut self.store, batch, now);
+        let signed = key.sign_all(&mut self.io, &mut self.store, &mut self.signatures.backoff, batch, now);
+        let Err(retry) = signed else { return true };
+        batch.records.retain(|record| !record.proof.is_empty());
+        self.renewal.restart(&mut self.io, &self.store, &self.config, retry);
+        false
     }
 
     /// Signs a batch from the outbox, and returns whether to spread it now.
@@ -41,14 +43,16 @@ impl Protocol {
         if !is_to_sign(&self.config, &self.members, batch) {
             return true;
         }
-        let Self { io, store, config, signatures, renewal, .. } = self;
-        let key = RecordKey::new(&*self.crypto, config, &self.members, io);
+        let key = RecordKey::new(&*self.crypto, &self.config, &self.members, &self.io);
         if self.crypto.is_slow() {
-            signatures.queue.add(&key, batch, urgent, now);
+            self.signatures.queue.add(&key, batch, urgent, now);
             return !batch.records.is_empty();
         }
-        let signed = key.sign_all(io, store, &mut signatures.backoff, batch, now);
-        signed.inspect_err(|retry| renewal.restart(io, store, config, *retry)).is_ok()
+        let signed = key.sign_all(&mut self.io, &mut self.store, &mut self.signatures.backoff, batch, now);
+        let Err(retry) = signed else { return true };
+        batch.records.retain(|record| !record.proof.is_empty());
+        self.renewal.restart(&mut self.io, &self.store, &self.config, retry);
+        false
     }
 }
 
@@ -78,7 +82,8 @@ impl<'a> RecordKey<'a> {
         io: &Io,
     ) -> Self {
         let claimed = members.me().signed.chain_hash;
-        let current = io.timers.at(&Timer::Sign).map_or(claimed, |_| chain_hash(&crypto.chain()));
+        let current =
+            if io.timers.at(&Timer::Sign).is_some() { chain_hash(&crypto.chain()) } else { claimed };
         Self { crypto, config, claimed, current }
     }
 
@@ -93,8 +98,8 @@ impl<'a> RecordKey<'a> {
             .is_some_and(|signer| signer == chain_hash || self.config.roles.guards(&batch.state_type.name))
     }
 
-    /// Signs the records that the claimed certificate has not signed. If the key fails or must wait, removes those
-    /// without any signature, and returns when to try again.
+    /// Signs the records that the claimed certificate has not signed. If the key fails or must wait, returns when to
+    /// try again.
     fn sign_all(
         &self,
         io: &mut Io,
@@ -103,17 +108,20 @@ impl<'a> RecordKey<'a> {
         batch: &mut RecordBatch,
         now: Now,
     ) -> Result<(), Time> {
-        let signed = (0..batch.records.len()).try_for_each(|at| {
+        for at in 0..batch.records.len() {
             if self.keeps_proof(batch, &batch.records[at], self.claimed) {
-                return Ok(());
+                continue;
             }
-            backoff.until(self, now).map_or(Ok(()), Err)?;
+            if let Some(until) = backoff.until(self, now) {
+                return Err(until);
+            }
             let (proof, message) = self.draft_proof(batch, &batch.records[at], now);
-            let signature = self.crypto.sign(&message).ok_or_else(|| backoff.on_failure(io, now))?;
+            let Some(signature) = self.crypto.sign(&message) else {
+                return Err(backoff.on_failure(io, now));
+            };
             attach_proof(io, store, batch, at, &Proof { signature, ..proof });
-            Ok(())
-        });
-        signed.inspect_err(|_| batch.records.retain(|record| !record.proof.is_empty()))
+        }
+        Ok(())
     }
 
     /// Queues the records in a batch for one peer that are about to be signed again. `resend_page` would skip them
@@ -131,10 +139,13 @@ impl<'a> RecordKey<'a> {
     /// A record's proof without its signature, and the message to sign.
     pub(super) fn draft_proof(&self, batch: &RecordBatch, record: &WireRecord, now: Now) -> (Proof, Vec<u8>) {
         let value = self.crypto.digest(&record.value);
-        let lease = codec::decode::<Proof>(&record.proof).ok().and_then(|proof| proof.lease).or_else(|| {
-            let ends_ms = now.wall_ms.saturating_add(record.ttl_ms.filter(|_| !record.deleted)?);
-            Some(Lease { ends_ms, value: value.clone() })
-        });
+        let mut lease = codec::decode::<Proof>(&record.proof).ok().and_then(|proof| proof.lease);
+        if lease.is_none()
+            && !record.deleted
+            && let Some(ttl_ms) = record.ttl_ms
+        {
+            lease = Some(Lease { ends_ms: now.wall_ms.saturating_add(ttl_ms), value: value.clone() });
+        }
         let value = lease.as_ref().map_or(value, |lease| lease.value.clone());
         let proof = Proof { chain_hash: self.claimed, lease, signature: Bytes::new() };
         let message = signed_message(&self.config.cluster, batch, record, &proof, &value);

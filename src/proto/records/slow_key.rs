@@ -57,8 +57,7 @@ impl Entry {
     fn to_batch(&self, source: &NodeId, now: Now) -> RecordBatch {
         let left = |ttl| Duration::from_millis(ttl).saturating_sub(now.time.since(self.read));
         // Nodes of wire version 1 take a signed tombstone with a time for forged.
-        let ttl_ms = self.record.ttl_ms.filter(|_| !self.record.deleted);
-        let ttl_ms = ttl_ms.map(|ttl| millis(left(ttl)));
+        let ttl_ms = if self.record.deleted { None } else { self.record.ttl_ms.map(|ttl| millis(left(ttl))) };
         let records = vec![WireRecord { ttl_ms, ..self.record.clone() }];
         RecordBatch {
             carried: self.carried.to_wire(),
@@ -129,9 +128,14 @@ impl SigningQueue {
                 continue;
             }
             let carried = Ranges::from_wire(&std::mem::take(&mut batch.carried)).unwrap_or_default();
-            let of = of.clone();
-            let record = record.clone();
-            self.push(Entry { of, epoch, record, read: now.time, carried, urgent });
+            self.push(Entry {
+                of: of.clone(),
+                epoch,
+                record: record.clone(),
+                read: now.time,
+                carried,
+                urgent,
+            });
         }
         batch.records.retain(|record| !record.proof.is_empty());
         batch.records.len() == len
@@ -176,7 +180,8 @@ impl SigningQueue {
 
     fn insert(&mut self, mut rank: Rank, mut entry: Entry) {
         let place = entry.place();
-        if let Some((turn, queued)) = self.ranks.get(&place).and_then(|rank| self.entries.remove_entry(rank))
+        if let Some(&turn) = self.ranks.get(&place)
+            && let Some(queued) = self.entries.remove(&turn)
         {
             self.bytes -= queued.size();
             rank = Rank { number: rank.number.min(turn.number), ..rank.min(turn) };
@@ -232,7 +237,8 @@ impl Protocol {
         self.enter(now);
         let Some(signature) = signature else {
             self.signatures.backoff.on_failure(&mut self.io, now);
-            return self.signatures.queue.take_back();
+            self.signatures.queue.take_back();
+            return;
         };
         let Some((_, entry, proof)) = self.signatures.queue.signing.take() else { return };
         let mut batch = entry.to_batch(&self.me, now);

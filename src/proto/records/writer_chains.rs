@@ -75,7 +75,9 @@ impl WriterChains {
 
     /// Has each chain verified again before its next use, because the roots may have changed.
     pub(super) fn forget_verdicts(&mut self) {
-        self.chains.values_mut().for_each(|(_, is_verified)| *is_verified = false);
+        for (_, is_verified) in self.chains.values_mut() {
+            *is_verified = false;
+        }
     }
 }
 

@@ -90,8 +90,14 @@ impl Protocol {
         self.enter(now);
         let mut effects = Vec::new();
         self.store.prefetch(&states);
-        let Self { restored, io, store, members, sync_state, .. } = self;
-        let mut accepted = restored.writes.screen(io, store, members, sync_state, &mut states, now);
+        let mut accepted = self.restored.writes.screen(
+            &mut self.io,
+            &self.store,
+            &self.members,
+            &self.sync_state,
+            &mut states,
+            now,
+        );
         let mut noted = None;
         for record in states {
             let state_type = record.state_type.clone();
@@ -110,9 +116,9 @@ impl Protocol {
 
     /// Refuses a batch if the backlog is too large.
     pub(crate) fn refuse_many(&self, states: &[SyncableState]) -> Result<(), Error> {
-        states.iter().try_for_each(|record| {
-            self.signatures.queue.check_backlog(&self.config, &record.state_type, false)
-        })?;
+        for record in states {
+            self.signatures.queue.check_backlog(&self.config, &record.state_type, false)?;
+        }
         let lanes = states.iter().map(|record| SendLane::of(&record.state_type, false));
         self.store.check_backlog(lanes.max().unwrap_or(SendLane::Urgent))
     }
@@ -120,7 +126,9 @@ impl Protocol {
     /// Validates records for `take_many`.
     pub(crate) fn check_many(&self, states: &[SyncableState], now: Now) -> Result<(), Error> {
         if self.config.roles.is_enforcing() {
-            states.iter().try_for_each(|record| self.check_grant(&record.state_type, now))?;
+            for record in states {
+                self.check_grant(&record.state_type, now)?;
+            }
         }
         self.store.check_writes(states, now)
     }

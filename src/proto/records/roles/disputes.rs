@@ -161,7 +161,11 @@ impl Disputes {
             self.count(hash, dispute, voters).verdict(dispute.is_genuine, is_overdue) == Some(verdict)
         });
         let decided: Vec<_> = decided.take(SETTLED_AT_ONCE).map(|(hash, _)| hash.clone()).collect();
-        decided.iter().filter_map(|hash| self.take(hash, now)).collect()
+        let mut taken = Vec::new();
+        for hash in &decided {
+            taken.extend(self.take(hash, now));
+        }
+        taken
     }
 
     fn count(&self, hash: &OrderHash, dispute: &Dispute, voters: &[NodeId]) -> VoteCount {
@@ -181,7 +185,9 @@ impl Disputes {
     fn take(&mut self, hash: &OrderHash, now: Now) -> Option<(RecordBatch, BTreeSet<NodeId>)> {
         let Dispute { mut batch, read, .. } = self.open.remove(hash)?;
         let holders = self.holders(hash);
-        self.ballots.values_mut().for_each(|ballot| _ = ballot.held.remove(hash));
+        for ballot in self.ballots.values_mut() {
+            ballot.held.remove(hash);
+        }
         let record = &mut batch.records[0];
         record.ttl_ms = record.ttl_ms.map(|ttl_ms| ttl_ms.saturating_sub(millis(now.time.since(read))));
         Some((batch, holders))
@@ -210,7 +216,8 @@ impl Protocol {
         &mut self,
         peer: &NodeId,
         refused: RefusedOrders,
-        (asked, is_synced): (Time, bool),
+        asked: Time,
+        is_synced: bool,
         now: Now,
     ) {
         let Some(member) = self.members.get(peer) else { return };
@@ -223,22 +230,30 @@ impl Protocol {
         let mut ballot = Ballot { asked, held: BTreeSet::new(), is_whole, is_synced, skipped };
         for mut batch in refused.orders {
             let of = StateType::from(&batch.state_type);
-            let Some(mut record) = batch.records.pop().filter(|_| self.guard.may_adopt(&of, false, now))
-            else {
+            if !self.guard.may_adopt(&of, false, now) {
                 continue;
-            };
+            }
+            let Some(mut record) = batch.records.pop() else { continue };
             let hash = order_hash(&*self.crypto, &batch, &record);
             ballot.held.insert(hash.clone());
             let known = self.guard.disputes.open.get(&hash).map(|known| (known.since, known.is_genuine));
-            let is_genuine = known.is_none_or(|(_, is_genuine)| !is_genuine)
-                && read_proof(&record).is_ok_and(|proof| {
-                    let chains = &self.signatures.chains;
-                    let signer = (batch.source.clone(), proof.chain_hash);
-                    let rights = self.guard.rights.of_signer(&*self.crypto, (chains, &self.members), &signer);
-                    rights::judge(rights, of.as_str(), record.timestamp_ms) == Err(RecordFault::Revoked)
-                        && self.verify_proof(peer, &batch, &mut record, &proof, true, now).is_ok()
-                        && hold_to_signed_end(&mut record, &proof, now).is_ok()
-                });
+            let mut is_genuine = false;
+            if known.is_none_or(|(_, was_genuine)| !was_genuine)
+                && let Ok(proof) = read_proof(&record)
+            {
+                let signer = (batch.source.clone(), proof.chain_hash);
+                let rights = self.guard.rights.of_signer(
+                    &*self.crypto,
+                    &self.signatures.chains,
+                    &self.members,
+                    &signer,
+                );
+                let is_revoked =
+                    rights::judge(rights, of.as_str(), record.timestamp_ms) == Err(RecordFault::Revoked);
+                is_genuine = is_revoked
+                    && self.verify_proof(peer, &batch, &mut record, &proof, true, now).is_ok()
+                    && hold_to_signed_end(&mut record, &proof, now).is_ok();
+            }
             if is_genuine || known.is_none() {
                 batch.records.push(record);
                 let since = known.map_or(now.time, |(since, _)| since);
@@ -298,7 +313,7 @@ pub(super) fn overruling(store: &Store, disputed: &RecordBatch, now: Now) -> Pac
 }
 
 fn order_hash(crypto: &dyn CoreCrypto, batch: &RecordBatch, record: &WireRecord) -> OrderHash {
-    let ttl_ms = record.ttl_ms.filter(|_| !record.deleted).map(|_| 0);
+    let ttl_ms = (record.ttl_ms.is_some() && !record.deleted).then_some(0);
     let record = WireRecord { seq: 0, ttl_ms, proof: Bytes::new(), ..record.clone() };
     crypto.digest(&codec::encode(&(&batch.state_type, &batch.source, record)))
 }

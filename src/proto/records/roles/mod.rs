@@ -51,21 +51,18 @@ impl Protocol {
     /// Refuses a local write that peers would refuse for want of a grant.
     #[inline]
     pub(crate) fn check_grant(&self, of: &StateType, now: Now) -> Result<(), Error> {
-        let Self { config, guard, members, crypto, me, .. } = self;
-        if !config.roles.is_enforcing()
-            || !config.roles.guards(of.as_str())
-            || guard.has_grant(of.as_str(), now)
-        {
+        let roles = &self.config.roles;
+        if !roles.enforces(of.as_str()) || self.guard.has_grant(of.as_str(), now) {
             return Ok(());
         }
-        let operators = members.others().filter(|(_, member)| {
-            let rights = || guard.rights.of_member(&**crypto, members, member);
+        let operators = self.members.others().filter(|(_, member)| {
+            let rights = || self.guard.rights.of_member(&*self.crypto, &self.members, member);
             member.is_live() && rights::judge(rights().as_ref(), of.as_str(), now.wall_ms).is_ok()
         });
         Err(Error::Forbidden {
-            node_id: me.clone(),
+            node_id: self.me.clone(),
             state_type: of.to_string(),
-            is_expired: guard.own.as_ref().is_some_and(|own| permits(&own.grants, of.as_str())),
+            is_expired: self.guard.own.as_ref().is_some_and(|own| permits(&own.grants, of.as_str())),
             operators: operators.map(|(id, _)| id.clone()).collect(),
         })
     }
@@ -108,8 +105,7 @@ impl Protocol {
             return;
         }
         self.io.timers.set(Timer::Review, now.time + REVIEW_EVERY);
-        let Self { guard, crypto, members, .. } = self;
-        guard.rights.learn_members(&**crypto, members);
+        self.guard.rights.learn_members(&*self.crypto, &self.members);
         self.find_orphans(now);
         self.settle_orphans(now);
         if self.config.roles.is_enforcing() {

@@ -33,7 +33,7 @@ impl Protocol {
         let proof = read_proof(record)?;
         let signer = (batch.source.clone(), proof.chain_hash);
         let rights =
-            self.guard.rights.of_signer(&*self.crypto, (&self.signatures.chains, &self.members), &signer);
+            self.guard.rights.of_signer(&*self.crypto, &self.signatures.chains, &self.members, &signer);
         let verdict = rights::judge(rights, of.as_str(), record.timestamp_ms);
         if is_enforcing && rights.is_some() {
             verdict?; // before the signature, since a peer offers its orphans in every exchange
@@ -59,7 +59,9 @@ pub(super) fn hold_to_signed_end(
     proof: &Proof,
     now: Now,
 ) -> Result<(), RecordFault> {
-    if let Some(lease) = proof.lease.as_ref().filter(|_| !record.deleted) {
+    if !record.deleted
+        && let Some(lease) = &proof.lease
+    {
         record.ttl_ms = Some(lease.ends_ms.checked_sub(now.wall_ms).ok_or(RecordFault::Mistimed)?);
     }
     Ok(())

@@ -99,21 +99,26 @@ impl OrderGuard {
 impl Protocol {
     /// Searches the guarded types that have changed.
     pub(in crate::proto) fn find_orphans(&mut self, now: Now) {
-        let Self { guard, store, config, crypto, members, signatures, me, .. } = self;
+        let Self { guard, store, crypto, signatures, me, .. } = self;
+        let members = &self.members;
+        let roles = &self.config.roles;
         let OrderGuard { own, rights, orphans, .. } = guard;
         let types = store.types();
         orphans.dots.retain(|of, _| types.contains(of));
-        for of in types.into_iter().filter(|of| config.roles.guards(of.as_str())) {
-            if orphans.searched.insert(of.clone(), store.digest(&of)) == Some(store.digest(&of)) {
+        for of in types.into_iter().filter(|of| roles.guards(of.as_str())) {
+            let digest = store.digest(&of);
+            let searched = orphans.searched.insert(of.clone(), digest);
+            if searched == Some(digest) {
                 continue;
             }
             let dots = store.dots_where(&of, |(source, epoch), chain, timestamp_ms| {
                 let rights = match chain {
                     Some(chain) => {
-                        rights.of_signer(&**crypto, (&signatures.chains, members), &(source.clone(), chain))
+                        rights.of_signer(&**crypto, &signatures.chains, members, &(source.clone(), chain))
                     }
                     // It is signed when it is sent.
-                    None => own.as_ref().filter(|_| source == me && epoch == members.me().body.epoch),
+                    None if source == me && epoch == members.me().body.epoch => own.as_ref(),
+                    None => None,
                 };
                 rights::judge(rights, of.as_str(), timestamp_ms).is_err()
             });
@@ -129,14 +134,14 @@ impl Protocol {
 
     /// Adopts and overrules as far as the votes allow, and asks for the missing ones.
     pub(super) fn settle_orphans(&mut self, now: Now) {
-        let Self { guard, store, io, me, .. } = self;
         let is_enforcing = self.config.roles.is_enforcing();
         // Nobody else can write a per-node order again, so all nodes drop it.
-        let lost = guard.orphans.entries().filter(|(of, entry, _)| {
-            is_enforcing && of.is_per_node() && !guard.may_adopt(of, entry.0 == *me, now)
-        });
-        let dropped: Vec<_> =
-            lost.flat_map(|(of, entry, dots)| drop_orphans(io, store, of, entry, dots)).collect();
+        let mut dropped = Vec::new();
+        for (of, entry, dots) in self.guard.orphans.entries() {
+            if is_enforcing && of.is_per_node() && !self.guard.may_adopt(of, entry.0 == self.me, now) {
+                dropped.extend(drop_orphans(&mut self.io, &mut self.store, of, entry, dots));
+            }
+        }
         self.emit_deleted(dropped);
 
         self.guard.disputes.close_settled(&self.store, &self.members, now);
@@ -202,12 +207,13 @@ impl Protocol {
         adopted
     }
 
-    /// Drops orphans that most members lack, on the word of a peer with the grant. An order that counts never goes so.
+    /// Drops orphans that most members lack, at the request of a peer with the grant. An order that counts is never dropped.
     pub(in crate::proto) fn on_overrule(&mut self, from: &NodeId, overruled: &Dots, now: Now) {
         let Some((of, dots)) = self.store.kept_dots(overruled) else { return };
-        let Some(peer) = self.members.get(from).filter(|_| self.config.roles.enforces(of.as_str())) else {
+        if !self.config.roles.enforces(of.as_str()) {
             return;
-        };
+        }
+        let Some(peer) = self.members.get(from) else { return };
         let rights = self.guard.rights.of_member(&*self.crypto, &self.members, peer);
         if rights::judge(rights.as_ref(), of.as_str(), now.wall_ms).is_err() {
             self.io.counters.bygone_refused += 1;
@@ -231,9 +237,11 @@ fn drop_orphans(
     (source, epoch): &(NodeId, u64),
     dots: &Ranges,
 ) -> Vec<(SyncableState, u64)> {
-    let ranges = dots.iter().take(PAGE as usize);
-    let dropped: Vec<_> =
-        ranges.flat_map(|range| store.drop_bygone(of, (source, *epoch), range, true).0).collect();
+    let mut dropped = Vec::new();
+    for range in dots.iter().take(PAGE as usize) {
+        let (page, _) = store.drop_bygone(of, (source, *epoch), range, true);
+        dropped.extend(page);
+    }
     io.counters.records_bygone += dropped.len() as u64;
     io.counters.orders_overruled += dropped.len() as u64;
     io.outputs

@@ -32,7 +32,8 @@ impl RightsCache {
     pub(super) fn of_signer(
         &mut self,
         crypto: &dyn CoreCrypto,
-        (chains, members): (&WriterChains, &Members),
+        chains: &WriterChains,
+        members: &Members,
         signer: &(NodeId, u64),
     ) -> Option<&SignerRights> {
         if !self.0.contains_key(signer) {

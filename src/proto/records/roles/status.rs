@@ -62,7 +62,9 @@ impl Protocol {
     /// Searches for orphans first, so that an order of the last second is not overlooked.
     pub(crate) fn survey_roles(&mut self, now: Now) -> RolesStatus {
         self.find_orphans(now);
-        let Self { guard, members, config, store, .. } = &*self;
+        let Self { guard, store, .. } = &*self;
+        let members = &self.members;
+        let config = &self.config;
         let mut status = RolesStatus {
             roles: config.roles.mode,
             adopted: guard.orphans.adopted(),
@@ -97,7 +99,8 @@ impl Protocol {
             source == self.me && epoch == self.members.me().body.epoch && self.config.signs(of.as_str());
         let chain = match signer_of(&records[0].proof) {
             Some(hash) => self.signatures.chains.get(&self.members, &(source.clone(), hash))?,
-            None => is_unsent.then(|| self.crypto.chain())?,
+            None if is_unsent => self.crypto.chain(),
+            None => return None,
         };
         let serial = self.crypto.judge_signer(&source, &chain)?.serial;
         Some((source, serial))
