@@ -169,10 +169,10 @@ impl Protocol {
                 check.stage = Stage::Pings(0);
                 check.tries = 0;
                 check.refused = Some(now.time);
-                if let Some(member) = self.members.get(id).filter(|_| !check.is_reported) {
-                    let epoch = member.body.epoch;
-                    let incarnation = member.body.incarnation;
-                    let report = Solicit { node_id: id.clone(), epoch, incarnation };
+                if !check.is_reported
+                    && let Some(member) = self.members.get(id)
+                {
+                    let report = member.solicitation();
                     self.spread(Packet::of(kind::PORT_CLOSED, &report), true, now);
                 }
                 self.continue_port_check(id, now);
@@ -188,9 +188,11 @@ impl Protocol {
         let goes_on = check.tries < TRIES
             && !self.swim.leave.has_begun()
             && may_check(&self.members, &self.config, &self.swim.lost, id);
-        let Some(member) = self.members.get(id).filter(|_| goes_on) else {
-            return self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
-        };
+        if !goes_on {
+            self.swim.ports.end(&mut self.io, &mut self.swim.prober, id);
+            return;
+        }
+        let Some(member) = self.members.get(id) else { return };
         check.tries += 1;
         let is_measured = member.linked || self.members.is_meshed(&self.config);
         let least = if is_measured {
@@ -198,15 +200,22 @@ impl Protocol {
         } else {
             zone_round_trip(&self.members, member)
         };
-        let estimate = least.filter(|_| !is_measured).map_or(Duration::MAX, |least| least * ROUND_TRIPS);
+        let estimate = match least {
+            Some(least) if !is_measured => least * ROUND_TRIPS,
+            _ => Duration::MAX,
+        };
         let wait = self.swim.timeouts.for_ack(&self.members, &self.config, id).min(estimate).max(ANSWER_MIN);
         let mut until = now.time + wait * check.tries;
         match check.stage {
             Stage::FirstProbe => probe_port(&mut self.io, &self.members, id, check.probe),
             Stage::Pings(_) => {
                 // One busy moment inflates a rarely used path's smoothed round trip for minutes.
-                let least = least.filter(|_| check.tries < TRIES);
-                let limit = least.map(|least| (least * ROUND_TRIPS).max(REOPEN) * check.tries);
+                let limit = match least {
+                    Some(least) if check.tries < TRIES => {
+                        Some((least * ROUND_TRIPS).max(REOPEN) * check.tries)
+                    }
+                    _ => None,
+                };
                 let seq = self.begin_probe(id, now);
                 self.ask_sign_of_life(id, now); // one lost packet must not decide
                 self.io.timers.clear(&Timer::ProbeDirect(seq)); // the helpers are asked at once
@@ -219,7 +228,10 @@ impl Protocol {
                 check.probe = self.swim.ports.next_probe();
                 probe_port(&mut self.io, &self.members, id, check.probe);
             }
-            Stage::LastProbe => return self.declare_killed(id, check, now),
+            Stage::LastProbe => {
+                self.declare_killed(id, check, now);
+                return;
+            }
         }
         self.swim.ports.continue_at(&mut self.io, id, check, until);
     }
@@ -267,7 +279,7 @@ impl Protocol {
     /// Spreads an early death, unless the member is back. A peer's report cancels the timer.
     pub(in crate::proto) fn report_death(&mut self, id: &NodeId, now: Now) {
         let is_dead = self.members.get(id).is_some_and(|member| member.status == NodeStatus::Dead);
-        if let Some(accusation) = self.members.accusation(id, true).filter(|_| is_dead) {
+        if is_dead && let Some(accusation) = self.members.accusation(id, true) {
             self.spread(Packet::of(kind::ACCUSATION, &accusation), false, now);
             self.swim.piggyback.queue(&self.members, id, kind::ACCUSATION, &accusation);
         }

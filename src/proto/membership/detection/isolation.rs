@@ -128,7 +128,9 @@ impl Protocol {
             self.swim.isolation.deaths.clear();
             self.set_isolated(None, now);
         }
-        if let Some(before) = self.swim.isolation.reported.filter(|_| self.view() == ClusterView::Connected) {
+        if let Some(before) = self.swim.isolation.reported
+            && self.view() == ClusterView::Connected
+        {
             self.swim.isolation.reported = None;
             let alive = self.members.live();
             self.io.event_data(EventKind::IsolationEnded, None, EventData::Isolation { alive, before }, now);

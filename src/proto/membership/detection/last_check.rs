@@ -131,13 +131,15 @@ impl Check {
 impl Protocol {
     /// Starts the last check, when a suspicion times out or a peer reports the suspect dead.
     pub(in crate::proto) fn begin_check(&mut self, suspect: &NodeId, now: Now) {
-        let Some(member) = self.members.get(suspect).filter(|_| !self.swim.checks.is_running(suspect)) else {
+        if self.swim.checks.is_running(suspect) {
             return;
-        };
+        }
+        let Some(member) = self.members.get(suspect) else { return };
         let Some(suspicion) = &member.suspicion else { return };
         let excused = self.swim.lost.excused_until(&self.members, &self.config, suspect);
         if let Some(until) = excused.filter(|until| now.time < *until) {
-            return self.io.timers.set(Timer::Suspicion(suspect.clone()), until);
+            self.io.timers.set(Timer::Suspicion(suspect.clone()), until);
+            return;
         }
         self.io.counters.self_checks += 1;
         // An early check is more patient: a false report plus a short pause or a lost packet must not cause a death.
@@ -148,7 +150,8 @@ impl Protocol {
         let to_dial =
             if dials { suspicion.ends().since(now.time).min(DIAL_WAIT_MAX) } else { Duration::ZERO };
         let pings = if self.swim.timeouts.awareness.misses_messages() { LOSSY_PINGS } else { 1 };
-        for _ in 0..if is_early { EARLY_PINGS } else { pings } {
+        let pings_to_suspect = if is_early { EARLY_PINGS } else { pings };
+        for _ in 0..pings_to_suspect {
             self.ping(suspect, PingPurpose::Check, None, now);
         }
         self.swim.indirect.ask_for_refutation(&mut self.io, &self.members, suspect);
@@ -166,9 +169,8 @@ impl Protocol {
             let for_ack = |id| self.swim.timeouts.for_ack(&self.members, &self.config, id);
             wait = wait.min(others.iter().map(for_ack).fold(for_ack(suspect), Duration::max));
         }
-        let asked = others.len();
-        let neighbours = neighbours.len();
-        let check = Check { begun: now.time, asked, pings, answered: 0, neighbours };
+        let check =
+            Check { begun: now.time, asked: others.len(), pings, answered: 0, neighbours: neighbours.len() };
         self.swim.checks.0.insert(suspect.clone(), check);
         self.io.timers.set(Timer::CheckEnd(suspect.clone()), now.time + wait.max(CHECK_MIN).max(to_dial));
     }

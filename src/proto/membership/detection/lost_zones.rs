@@ -34,8 +34,8 @@ impl LostZones {
 
     /// Since when most live members have been in lost zones, in milliseconds since 1970.
     pub(super) fn majority_since_ms(&self, members: &Members) -> Option<u64> {
-        let latest = self.0.values().map(|(_, wall_ms)| *wall_ms).max();
-        latest.filter(|_| self.live(members) * 2 > members.live())
+        let latest = self.0.values().map(|(_, wall_ms)| *wall_ms).max()?;
+        (self.live(members) * 2 > members.live()).then_some(latest)
     }
 
     /// Restarts a lost zone's grace period, because a claim relayed by a third zone shows life there.
@@ -51,7 +51,10 @@ impl LostZones {
             return None;
         }
         let lost = members.ids_where(|m| m.is_live() && !m.linked && self.contains(&m.body.zone));
-        (!lost.is_empty()).then(|| lost[io.rng.usize(..lost.len())].clone())
+        if lost.is_empty() {
+            return None;
+        }
+        Some(lost[io.rng.usize(..lost.len())].clone())
     }
 
     /// Forgets lost zones without members.
@@ -76,8 +79,9 @@ impl Protocol {
         self.io.counters.zones_lost += 1;
         let nodes = self.members.ids_where(|member| member.body.zone == zone && member.is_live());
         // A zone that was lost before this node started gets only the rest of its time.
-        let silent = |member: &Member| {
-            member.notes().suspected_since.filter(|_| member.heard.is_none()).unwrap_or(now.time)
+        let silent = |member: &Member| match member.notes().suspected_since {
+            Some(since) if member.heard.is_none() => since,
+            _ => now.time,
         };
         let since = nodes.iter().filter_map(|id| self.members.get(id)).map(silent).max().unwrap_or(now.time);
         self.swim.lost.0.insert(zone.clone(), (since, now.wall_ms));

@@ -47,7 +47,8 @@ impl Overload {
 
     /// An overload takes two slow peers, since one may have been paused, or may stall on purpose.
     fn note_slow_ack(&mut self, from: &NodeId, queued: Duration, now: Time) {
-        if let Some((other, before, at)) = self.slow_ack.replace((from.clone(), queued, now))
+        let previous = self.slow_ack.replace((from.clone(), queued, now));
+        if let Some((other, before, at)) = previous
             && other != *from
             && now.since(at) < ACKS_MAX
         {

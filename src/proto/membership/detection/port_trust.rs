@@ -56,7 +56,8 @@ impl PortTests {
                 closed_port::probe_port(io, members, &id, probe);
                 self.due.push_back((id.clone(), tries + 1));
                 self.running = Some((id, probe));
-                return io.timers.set(Timer::PortTest, now.time + config.ping_timeout);
+                io.timers.set(Timer::PortTest, now.time + config.ping_timeout);
+                return;
             }
         }
     }

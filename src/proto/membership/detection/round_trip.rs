@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::NodeId;
-use crate::proto::{Member, Protocol};
+use crate::proto::Protocol;
 
 /// A round trip up to this long leaves the timeouts of pings at their minimum.
 const SHORT: Duration = Duration::from_millis(2);
@@ -39,7 +39,10 @@ impl Protocol {
     /// Takes the shortest round trip that the transport has seen, if it is news. The handshake's sample includes the time
     /// for signatures, and a member's first probe may be a minute away.
     pub(crate) fn handle_round_trip(&mut self, peer: &NodeId, least: Duration) {
-        if self.members.get(peer).and_then(Member::rtt).is_some_and(|rtt| least < rtt.least) {
+        if let Some(member) = self.members.get(peer)
+            && let Some(rtt) = member.rtt()
+            && least < rtt.least
+        {
             self.members.note_rtt(peer, least);
         }
     }

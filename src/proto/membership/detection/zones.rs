@@ -113,7 +113,11 @@ pub(super) fn confirm_for_remote(members: &Members, asker: &NodeId, solicit: &So
         (None, Some(forgotten)) => (forgotten.epoch, forgotten.incarnation) >= (*epoch, *incarnation),
         (None, None) => false,
     };
-    let node_id = node_id.clone();
-    let accuser = members.me().body.node_id.clone();
-    is_gone.then_some(Accusation { node_id, epoch: *epoch, incarnation: *incarnation, dead: true, accuser })
+    is_gone.then(|| Accusation {
+        node_id: node_id.clone(),
+        epoch: *epoch,
+        incarnation: *incarnation,
+        dead: true,
+        accuser: members.my_id().clone(),
+    })
 }

@@ -53,18 +53,27 @@ impl Dials {
     /// Marks a member as connected, and cancels its planned dial.
     pub(super) fn note_connected(&mut self, io: &mut Io, members: &mut Members, peer: &NodeId) {
         members.note(peer, |member| {
-            self.links += usize::from(!member.linked);
+            if !member.linked {
+                self.links += 1;
+            }
             member.linked = true;
             member.failed_dials = 0;
             member.missed = false;
             member.refuses = false;
         });
         io.timers.clear(&Timer::Dial(peer.clone()));
-        self.first_peer.get_or_insert_with(|| peer.clone());
+        if self.first_peer.is_none() {
+            self.first_peer = Some(peer.clone());
+        }
     }
 
     fn note_disconnected(&mut self, members: &mut Members, peer: &NodeId) {
-        members.note(peer, |member| self.links -= usize::from(std::mem::take(&mut member.linked)));
+        members.note(peer, |member| {
+            if member.linked {
+                member.linked = false;
+                self.links -= 1;
+            }
+        });
     }
 
     /// The number of connected members.
@@ -156,12 +165,14 @@ impl Swim {
         while running.len() < DIALS_AHEAD
             && let Some(id) = due.pop_front()
         {
-            let is_wanted =
-                |m: &&Member| m.is_live() && !m.linked && self.overlay.keeps(members, config, &id);
-            let Some(member) = members.get(&id).filter(is_wanted) else { continue };
+            let Some(member) = members.get(&id) else { continue };
+            if !member.is_live() || member.linked || !self.overlay.keeps(members, config, &id) {
+                continue;
+            }
+            let is_indirect = member.indirect;
             io.dial(members, &id);
             // A dial that is expected to time out must not hold up the others.
-            if !member.indirect {
+            if !is_indirect {
                 running.insert(id, now.time);
             }
         }
@@ -192,13 +203,16 @@ impl Protocol {
         let Some(is_live) = self.members.get(peer).map(Member::is_live) else { return };
         self.swim.dials.note_disconnected(&mut self.members, peer);
         if !is_live {
-            return self.swim.await_return(&mut self.io, &self.members, peer, now); // it was still shutting down
+            self.swim.await_return(&mut self.io, &self.members, peer, now); // it was still shutting down
+            return;
         }
         if self.swim.leave.has_begun() {
-            return self.end_leave_if_spread();
+            self.end_leave_if_spread();
+            return;
         }
         if by_peer && code == CloseCode::LEFT {
-            return self.note_left(peer, "it closed its connection to leave", now);
+            self.note_left(peer, "it closed its connection to leave", now);
+            return;
         }
         // A ping into a dead connection proves nothing: the peer may have reset it after a restart.
         self.swim.prober.cancel_probes_of(&mut self.io, peer);
@@ -228,14 +242,14 @@ impl Protocol {
 
     /// Starts a planned dial once there is room, or plans it anew while this node starts and members still join.
     pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId, now: Now) {
-        let Self { swim, io, members, config, sync_state, .. } = self;
-        if members.is_starting(config, sync_state, now) && members.is_growing(now) {
-            return swim.plan_dial(io, members, config, id, now);
+        if self.members.is_starting(&self.config, &self.sync_state, now) && self.members.is_growing(now) {
+            self.swim.plan_dial(&mut self.io, &self.members, &self.config, id, now);
+            return;
         }
-        if !swim.dials.due.contains(id) {
-            swim.dials.due.push_back(id.clone());
+        if !self.swim.dials.due.contains(id) {
+            self.swim.dials.due.push_back(id.clone());
         }
-        swim.dial_next(io, members, config, now);
+        self.swim.dial_next(&mut self.io, &self.members, &self.config, now);
     }
 
     /// Handles a member that only indirect pings reached: probes again the first time, redials the second.

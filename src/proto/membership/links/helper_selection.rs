@@ -22,7 +22,10 @@ impl Swim {
     ) -> (Vec<NodeId>, Vec<NodeId>) {
         let count = config.ping_req_count;
         let mut near = members.some_alive_near(&mut io.rng, config, id, count);
-        let Some(place) = members.get(id).map(RingPlace::of).filter(|_| count > 0) else {
+        if count == 0 {
+            return (near, Vec::new());
+        }
+        let Some(place) = members.get(id).map(RingPlace::of) else {
             return (near, Vec::new());
         };
         let known = self.indirect.helpers_of_any(members, [id]);
@@ -72,7 +75,9 @@ fn one_of_each_third_zone(rng: &mut fastrand::Rng, members: &mut Members, place:
     for zone in places.chunk_by(|a, b| a.zone == b.zone) {
         if zone[0].zone != place.zone && zone[0].zone != members.me().body.zone {
             let connected: Vec<_> = zone.iter().filter(|at| members.can_relay(&at.node_id)).collect();
-            chosen.extend(rng.choice(connected).map(|at| at.node_id.clone()));
+            if let Some(drawn) = rng.choice(connected) {
+                chosen.push(drawn.node_id.clone());
+            }
         }
     }
     members.put_ring(places);

@@ -84,9 +84,10 @@ impl IndirectPaths {
 
     /// Has the helpers pass the accusation on to a suspect that this node cannot ping. Only its refutation clears it.
     pub(in crate::proto) fn ask_for_refutation(&self, io: &mut Io, members: &Members, id: &NodeId) {
-        let Some(member) = members.get(id).filter(|member| self.has_paths() && !member.is_direct()) else {
+        let Some(member) = members.get(id) else { return };
+        if !self.has_paths() || member.is_direct() {
             return;
-        };
+        }
         let solicit = member.solicitation();
         for helper in self.helpers_of_any(members, [id]) {
             io.send_part(members, &helper, kind::SOLICIT, &solicit);
@@ -141,7 +142,10 @@ impl IndirectPaths {
         config: &ProtocolConfig,
         nodes: &[RingPlace],
     ) -> Vec<NodeId> {
-        let Some(first) = nodes.first().filter(|_| self.has_paths()) else { return Vec::new() };
+        if !self.has_paths() {
+            return Vec::new();
+        }
+        let Some(first) = nodes.first() else { return Vec::new() };
         let rows = || nodes.iter().filter_map(|at| members.get(&at.node_id));
         // In a full mesh, a member without a connection is new or has not been probed yet.
         let is_likely = || {
@@ -162,7 +166,10 @@ impl IndirectPaths {
         members: &'a Members,
         id: &NodeId,
     ) -> Option<&'a NodeId> {
-        let zone = &members.get(id).filter(|_| self.has_paths())?.body.zone;
+        if !self.has_paths() {
+            return None;
+        }
+        let zone = &members.get(id)?.body.zone;
         let mut alive =
             self.reached(members).filter(|m| m.body.zone == *zone && m.status == NodeStatus::Alive);
         let helper = alive.find_map(|member| self.helpers_of(members, &member.body.node_id).next())?;

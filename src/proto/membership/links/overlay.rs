@@ -160,7 +160,8 @@ impl Protocol {
     /// Replaces lost connections, and releases those that have been surplus for a whole sweep.
     pub(in crate::proto) fn sweep_overlay(&mut self, now: Now) {
         if self.members.is_meshed(&self.config) {
-            return self.swim.overlay.surplus.clear();
+            self.swim.overlay.surplus.clear();
+            return;
         }
         if self.swim.overlay.revision != self.members.revision()
             || self.swim.overlay.lacks_connections(&self.members)

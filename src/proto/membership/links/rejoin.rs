@@ -60,7 +60,10 @@ impl Swim {
 impl Protocol {
     /// Dials a member that has recently gone missing, and schedules the next round.
     pub(in crate::proto) fn dial_missing(&mut self, id: &NodeId, now: Now) {
-        let Some(member) = self.members.get(id).filter(|_| !self.swim.leave.has_begun()) else { return };
+        if self.swim.leave.has_begun() {
+            return;
+        }
+        let Some(member) = self.members.get(id) else { return };
         let status = member.status;
         let linked = member.linked;
         let address = member.body.address;
@@ -98,12 +101,14 @@ impl Protocol {
     pub(in crate::proto) fn heal_partition(&mut self, now: Now) {
         self.io.timers.set(Timer::HealPartition, now.time + self.config.push_pull_interval / 4);
         let dead = self.members.ids_where(Member::is_gone_unsigned);
-        if let Some(id) =
-            self.swim.lost.pick_member(&mut self.io, &self.members).filter(|_| !self.swim.leave.has_begun())
-        {
+        let lost = self.swim.lost.pick_member(&mut self.io, &self.members);
+        if self.swim.leave.has_begun() {
+            return;
+        }
+        if let Some(id) = lost {
             self.io.dial(&self.members, &id);
         }
-        if dead.is_empty() || self.swim.leave.has_begun() {
+        if dead.is_empty() {
             return;
         }
         let id = &dead[self.io.rng.usize(..dead.len())];
@@ -155,13 +160,19 @@ fn latest_absent(io: &Io, members: &Members) -> Vec<(RingPlace, SocketAddr)> {
         members.iter().map(|(_, member)| member).partition(|member| member.is_live());
     let mut taken: BTreeSet<_> = live.iter().map(|member| member.body.address).collect();
     gone.sort_by_key(|member| Reverse(member.since));
-    gone.into_iter()
-        .filter(|member| taken.insert(member.body.address) && !member.refuses)
-        .filter(|member| io.timers.at(&Timer::DialMissing(member.body.node_id.clone())).is_none())
-        .filter(|member| member.status == NodeStatus::Dead || !member.linked)
-        .take(ABSENT_MAX)
-        .map(|member| (RingPlace::of(member), member.body.address))
-        .collect()
+    let mut absent = Vec::new();
+    for member in gone {
+        let is_last_at_address = taken.insert(member.body.address);
+        let is_missing = io.timers.at(&Timer::DialMissing(member.body.node_id.clone())).is_some();
+        let is_shutting_down = member.status != NodeStatus::Dead && member.linked;
+        if is_last_at_address && !member.refuses && !is_missing && !is_shutting_down {
+            absent.push((RingPlace::of(member), member.body.address));
+        }
+        if absent.len() == ABSENT_MAX {
+            break;
+        }
+    }
+    absent
 }
 
 /// Whether this node is among the first `SUCCESSORS` alive members after a ring position.

@@ -126,7 +126,8 @@ impl Protocol {
         let Some(seed) = self.swim.seeds.0.get_mut(&number) else { return };
         seed.note_answer(answer, now.time);
         if let Some(id) = seed.present_member(&self.members, &self.swim.overlay) {
-            return self.watch_seed(number, &id, now);
+            self.watch_seed(number, &id, now);
+            return;
         }
         let wait = seed.interval(&self.members, &self.sync_state, now.time);
         let at = seed.asked + wait + self.io.jitter(wait / 4);
@@ -134,13 +135,15 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn ask_seed(&mut self, number: u64, now: Now) {
-        let Some(seed) = self.swim.seeds.0.get_mut(&number).filter(|_| !self.swim.leave.has_begun()) else {
+        if self.swim.leave.has_begun() {
             return;
-        };
+        }
+        let Some(seed) = self.swim.seeds.0.get_mut(&number) else { return };
         if now.time.since(seed.asked) < ANSWERED
             && let Some(id) = seed.present_member(&self.members, &self.swim.overlay)
         {
-            return self.watch_seed(number, &id, now);
+            self.watch_seed(number, &id, now);
+            return;
         }
         seed.asked = now.time;
         self.io.outputs.push_back(Output::AskSeed { number });

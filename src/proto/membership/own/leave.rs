@@ -21,7 +21,8 @@ impl Leave {
 
     /// Stops waiting for acknowledgements, and lets the host shut down.
     pub(in crate::proto) fn end(&mut self, io: &mut Io) {
-        if !std::mem::replace(&mut self.done, true) {
+        if !self.done {
+            self.done = true;
             io.timers.clear(&Timer::Leave);
             io.outputs.push_back(Output::LeaveSpread);
         }

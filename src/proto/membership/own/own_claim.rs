@@ -62,7 +62,8 @@ impl Protocol {
         if !self.crypto.is_slow() {
             let body = self.members.me().body.clone();
             let signature = self.crypto.sign(&claim_message(&self.config, &body));
-            return self.spread_own_claim(&body, signature, now);
+            self.spread_own_claim(&body, signature, now);
+            return;
         }
         self.io.timers.set_by(Timer::Sign, now.time + OVERDUE);
         if matches!(self.swim.own_claim, OwnClaim::Idle) {
@@ -72,11 +73,12 @@ impl Protocol {
 
     /// Takes the claim for the host to sign, one at a time. The host answers with `claim_signed`.
     pub(crate) fn claim_to_sign(&mut self) -> Option<Vec<u8>> {
-        matches!(self.swim.own_claim, OwnClaim::Wanted).then(|| {
-            let body = &self.members.me().body;
-            self.swim.own_claim = OwnClaim::Signing(Box::new(body.clone()));
-            claim_message(&self.config, body)
-        })
+        if !matches!(self.swim.own_claim, OwnClaim::Wanted) {
+            return None;
+        }
+        let body = &self.members.me().body;
+        self.swim.own_claim = OwnClaim::Signing(Box::new(body.clone()));
+        Some(claim_message(&self.config, body))
     }
 
     /// Takes the signature for `claim_to_sign`; `None` if the key failed.
@@ -99,7 +101,8 @@ impl Protocol {
     fn spread_own_claim(&mut self, body: &ClaimBody, signature: Option<Bytes>, now: Now) {
         let Some(signature) = signature else {
             self.io.counters.sign_failures += 1;
-            return self.io.timers.set(Timer::Sign, now.time + RETRY);
+            self.io.timers.set(Timer::Sign, now.time + RETRY);
+            return;
         };
         self.io.timers.clear(&Timer::Sign);
         let chain = self.crypto.chain();
@@ -116,7 +119,9 @@ impl Protocol {
     }
 
     pub(in crate::proto) fn retry_signing(&mut self, now: Now) {
-        self.io.counters.sign_failures += u64::from(matches!(self.swim.own_claim, OwnClaim::Signing(_)));
+        if matches!(self.swim.own_claim, OwnClaim::Signing(_)) {
+            self.io.counters.sign_failures += 1;
+        }
         self.publish_claim(now);
         self.continue_leave(now);
     }
@@ -176,7 +181,9 @@ impl ClaimBody {
         chain: &[u8],
     ) -> SignedClaim {
         let signature = crypto.sign(&claim_message(config, self));
-        io.counters.sign_failures += u64::from(signature.is_none());
+        if signature.is_none() {
+            io.counters.sign_failures += 1;
+        }
         with_signature(config, self, signature.unwrap_or_default(), chain)
     }
 }

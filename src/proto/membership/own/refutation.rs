@@ -73,7 +73,8 @@ impl Protocol {
         }
         self.swim.refutation.last = Some(now.time);
         self.io.counters.refutations += 1;
-        if std::mem::take(&mut self.swim.refutation.is_new_sender) {
+        if self.swim.refutation.is_new_sender {
+            self.swim.refutation.is_new_sender = false;
             self.swim.timeouts.awareness.degrade(1);
         }
         self.update_claim(now, |body| body.incarnation = body.incarnation.saturating_add(1));

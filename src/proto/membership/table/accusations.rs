@@ -42,7 +42,8 @@ impl Protocol {
             return;
         }
         if accusation.node_id == self.me {
-            return self.on_accused(from, accusation, now);
+            self.on_accused(from, accusation, now);
+            return;
         }
         let Some(member) = self.members.get(&accusation.node_id) else { return };
         let known = (member.body.epoch, member.body.incarnation);
@@ -58,7 +59,7 @@ impl Protocol {
         } else if member.is_live() {
             if status == NodeStatus::Alive && heard {
                 // Direct contact outweighs a report, but the member should still refute it.
-                warn_accused(&mut self.io, &mut self.members, self.config.gossip_interval, accusation, now);
+                warn_accused(&mut self.io, &mut self.members, &self.config, accusation, now);
             } else {
                 self.suspect(accusation, "a peer suspects it", now);
                 // All senders share one budget, because one accuser's reports arrive through many relays.
@@ -103,7 +104,9 @@ impl Protocol {
                 }
             });
             // A running last check sets the timer itself when it ends.
-            if let Some(ends) = ends.filter(|_| !self.swim.checks.is_running(id)) {
+            if let Some(ends) = ends
+                && !self.swim.checks.is_running(id)
+            {
                 self.io.timers.set(Timer::Suspicion(id.clone()), ends.max(now.time));
             }
         }
@@ -125,15 +128,13 @@ impl Protocol {
 
     /// Suspects a member that failed this node's probe, and spreads the accusation.
     pub(in crate::proto) fn accuse(&mut self, id: &NodeId, cause: &str, now: Now) {
-        let Some(accusation) = self.members.accusation(id, false).filter(|_| self.members.is_live(id)) else {
-            return;
-        };
-        let first = self.members.get(id).is_some_and(|member| member.status == NodeStatus::Alive);
-        let suspicion = self.members.get(id).and_then(|member| member.suspicion.as_ref());
+        let Some(member) = self.members.get(id).filter(|member| member.is_live()) else { return };
+        let Some(accusation) = self.members.accusation(id, false) else { return };
+        let first = member.status == NodeStatus::Alive;
         // Spread only accusations that can still shorten the suspicion, and the first from the suspect's own zone,
         // which other zones wait for.
-        let near = self.members.get(id).is_some_and(|member| self.members.is_neighbour(&self.me, member));
-        let needless = suspicion.is_some_and(|suspicion| {
+        let near = self.members.is_neighbour(&self.me, member);
+        let needless = member.suspicion.as_ref().is_some_and(|suspicion| {
             suspicion.is_confirmed() && (suspicion.by_neighbour || !near)
                 || suspicion.accusers().any(|accuser| *accuser == self.me)
         });
@@ -267,8 +268,14 @@ impl Protocol {
 }
 
 /// Forwards an accusation to its subject, at most once per gossip tick, which is as often as it refutes.
-fn warn_accused(io: &mut Io, members: &mut Members, tick: Duration, accusation: &Accusation, now: Now) {
-    if take_warning(members, &accusation.node_id, tick, now) {
+fn warn_accused(
+    io: &mut Io,
+    members: &mut Members,
+    config: &ProtocolConfig,
+    accusation: &Accusation,
+    now: Now,
+) {
+    if take_warning(members, &accusation.node_id, config.gossip_interval, now) {
         io.send_part(members, &accusation.node_id, kind::ACCUSATION, accusation);
     }
 }

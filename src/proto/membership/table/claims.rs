@@ -292,7 +292,8 @@ impl Protocol {
             // No event, but the member can be queried and dialled.
             member.set_status(status, "already gone when first seen", now.time - origin.age());
             self.members.insert(member, now.time);
-            return plan_absent_dials(&mut self.io, now);
+            plan_absent_dials(&mut self.io, now);
+            return;
         }
         if let ClaimOrigin::Row(RowStatus::Suspect, age) = origin {
             member.notes_mut().suspected_since = Some(now.time - age);

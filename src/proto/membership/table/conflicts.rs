@@ -83,7 +83,8 @@ impl Protocol {
         let mine = &self.members.me().body;
         let check = ClaimCheck { body, signed, chain: &chain, cluster: &self.config.cluster };
         if !check.names_chain() || !check.is_signed(&*self.crypto) {
-            return self.unknown.count_refused_claim(&mut self.io, &*self.crypto, &check, now);
+            self.unknown.count_refused_claim(&mut self.io, &*self.crypto, &check, now);
+            return;
         }
         if body.left && body.epoch == mine.epoch && !mine.left {
             // An earlier run had the same epoch and left, which is final for that epoch.

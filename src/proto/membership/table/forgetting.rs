@@ -81,11 +81,9 @@ impl Protocol {
             self.io.outputs.push_back(Output::Forgotten(id.clone()));
             if member.linked {
                 // A new handshake readmits it.
-                let peer = id.clone();
-                let code = CloseCode::UNSPECIFIED;
                 self.io.outputs.push_back(Output::Close {
-                    peer,
-                    code,
+                    peer: id.clone(),
+                    code: CloseCode::UNSPECIFIED,
                     reason: "this node has forgotten you",
                 });
             }

@@ -163,7 +163,10 @@ impl Members {
         let id = member.body.node_id.clone();
         self.hash = self.hash.wrapping_add(self.row_hash(&id, &member));
         self.live += usize::from(member.is_live());
-        if let Some(ring) = self.ring.as_mut().filter(|_| id != self.me && member.is_live()) {
+        if id != self.me
+            && member.is_live()
+            && let Some(ring) = &mut self.ring
+        {
             let place = RingPlace::of(&member);
             let at = ring.partition_point(|other| *other < place);
             ring.insert(at, place);
@@ -184,10 +187,13 @@ impl Members {
 
     /// Counts a return from being declared dead: by this node or, for its own row, by a peer.
     pub(crate) fn note_return(&mut self, id: &NodeId) {
-        let count = |member: &mut Member| {
-            member.returns = member.returns.saturating_add(u32::from(!std::mem::take(&mut member.doubted)));
-        };
-        self.note(id, count);
+        self.note(id, |member| {
+            if member.doubted {
+                member.doubted = false;
+            } else {
+                member.returns = member.returns.saturating_add(1);
+            }
+        });
         self.touch();
     }
 
@@ -210,7 +216,10 @@ impl Members {
     fn discount(&mut self, id: &NodeId, member: &Member) {
         self.hash = self.hash.wrapping_sub(self.row_hash(id, member));
         self.live -= usize::from(member.is_live());
-        if let Some(ring) = self.ring.as_mut().filter(|_| *id != self.me && member.is_live()) {
+        if *id != self.me
+            && member.is_live()
+            && let Some(ring) = &mut self.ring
+        {
             let place = RingPlace::of(member);
             let at = ring.partition_point(|other| *other < place);
             if ring.get(at) == Some(&place) {
@@ -329,7 +338,8 @@ impl Members {
 
     pub(crate) fn sweep_forgotten(&mut self, age: Duration, now: Time) {
         self.forgotten.retain(|_, forgotten| now.since(forgotten.since) < age);
-        if std::mem::take(&mut self.has_shrunk) {
+        if self.has_shrunk {
+            self.has_shrunk = false;
             self.drop_unused_chains();
         }
     }

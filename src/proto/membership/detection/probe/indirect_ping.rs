@@ -78,14 +78,16 @@ impl Protocol {
         // Sequence numbers can be guessed, so only a chosen helper counts.
         let was_asked = |probe: &Probe| probe.helpers.contains_key(from) || probe.further.contains(from);
         if !self.swim.prober.probes.get(&reached.seq).is_some_and(was_asked) {
-            self.io.counters.answers_ignored += u64::from(!self.swim.indirect.add_helper(from, reached.seq));
+            let was_awaited = self.swim.indirect.add_helper(from, reached.seq);
+            if !was_awaited {
+                self.io.counters.answers_ignored += 1;
+            }
             return;
         }
         if let Some(probe) = self.swim.prober.take(&mut self.io, reached.seq) {
-            let Self { swim, io, members, .. } = self;
-            swim.disprove_refusal(io, members, &probe.target);
-            probe.report(io, members, ProbeOutcome::Reached, now);
-            swim.timeouts.awareness.improve();
+            self.swim.disprove_refusal(&mut self.io, &mut self.members, &probe.target);
+            probe.report(&mut self.io, &mut self.members, ProbeOutcome::Reached, now);
+            self.swim.timeouts.awareness.improve();
             self.swim.plan_dial(&mut self.io, &self.members, &self.config, &probe.target, now);
             // On a connection, one missed ping is more likely a lost packet.
             let member = self.members.get(&probe.target);

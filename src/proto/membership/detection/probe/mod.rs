@@ -143,19 +143,22 @@ impl Probe {
 
 impl Protocol {
     pub(in crate::proto) fn begin_period(&mut self, now: Now) {
-        let Self { swim, io, members, config, .. } = self;
-        swim.turns.plan_next_period(io, members, config, &swim.timeouts, now);
+        self.swim.turns.plan_next_period(
+            &mut self.io,
+            &mut self.members,
+            &self.config,
+            &self.swim.timeouts,
+            now,
+        );
         self.correct_epoch_if_alone(now);
         self.raise_deferred_epoch(now);
         let local = self.swim.turns.target(&mut self.members, &self.config, now);
         let period = turns::period(&self.config, now);
-        let remote = RemoteTurn::of(&mut self.members, period).and_then(|turn| {
-            if self.members.is_meshed(&self.config) {
-                turn.target_in_mesh(&mut self.members)
-            } else {
-                turn.target_among(self.members.remote_partners(&self.config))
-            }
-        });
+        let remote = match RemoteTurn::of(&mut self.members, period) {
+            Some(turn) if self.members.is_meshed(&self.config) => turn.target_in_mesh(&mut self.members),
+            Some(turn) => turn.target_among(self.members.remote_partners(&self.config)),
+            None => None,
+        };
         for target in [local, remote].into_iter().flatten() {
             if !self.swim.is_awaited(&self.io, &self.members, &self.config, &self.sync_state, &target, now) {
                 self.begin_probe(&target, now);
@@ -178,8 +181,13 @@ impl Protocol {
         self.io.counters.probes += 1;
         let (direct, whole) = self.swim.timeouts.for_probe(&self.members, &self.config, target);
         let seq = self.ping(target, PingPurpose::Probe, None, now);
-        let (helpers, further) = Default::default();
-        let probe = Probe { seq, target: target.clone(), since: now.time, helpers, further };
+        let probe = Probe {
+            seq,
+            target: target.clone(),
+            since: now.time,
+            helpers: BTreeMap::new(),
+            further: Vec::new(),
+        };
         self.swim.prober.probes.insert(seq, probe);
         self.io.timers.set(Timer::ProbeDirect(seq), now.time + direct);
         self.io.timers.set(Timer::ProbeEnd(seq), now.time + whole);
@@ -196,7 +204,8 @@ impl Protocol {
         if self.swim.ports.awaits_pings(target, seq) {
             // All members run this probe at once, so an accusation from each would flood the cluster.
             probe.report(&mut self.io, &mut self.members, ProbeOutcome::Failed, now);
-            return self.on_port_pings_failed(target, &probe.helpers, now);
+            self.on_port_pings_failed(target, &probe.helpers, now);
+            return;
         }
         if self.members.get(target).is_none_or(|member| member.heard <= Some(probe.since)) {
             self.io.redial(&self.members, target); // if it was heard, only the ack was lost
@@ -208,7 +217,8 @@ impl Protocol {
             else {
                 // The fault is probably local.
                 probe.report(&mut self.io, &mut self.members, ProbeOutcome::Void, now);
-                return self.swim.timeouts.awareness.degrade(1);
+                self.swim.timeouts.awareness.degrade(1);
+                return;
             };
             if !self.is_isolated() {
                 self.set_isolated(Some(cut_off), now);
@@ -218,7 +228,8 @@ impl Protocol {
         self.swim.indirect.end(&mut self.members, target);
         let excused = self.swim.lost.excused_until(&self.members, &self.config, target);
         if excused.is_some_and(|until| now.time < until) {
-            return self.suspect_for_zone(target, now);
+            self.suspect_for_zone(target, now);
+            return;
         }
         let signs = if probe.helpers.is_empty() { 1 } else { probe.missed_nacks() };
         self.swim.timeouts.awareness.degrade(u32::try_from(signs).unwrap_or(1));
@@ -249,12 +260,12 @@ impl Protocol {
 
     /// Discards the probes and checks that ran while this process was paused, and extends suspicions by the pause.
     pub(in crate::proto) fn on_late_wakeup(&mut self, late: Duration, now: Now) {
-        let Self { swim, io, config, .. } = self;
-        io.counters.late_wakeups += 1;
+        let swim = &mut self.swim;
+        self.io.counters.late_wakeups += 1;
         swim.timeouts.note_late_wakeup(late, now.time);
         swim.isolation.note_heard(swim.isolation.heard().max(now.time));
-        swim.prober.cancel_probes(io, |_| true);
-        swim.checks.postpone(io, &mut swim.prober, now.time + config.ping_interval);
-        io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
+        swim.prober.cancel_probes(&mut self.io, |_| true);
+        swim.checks.postpone(&mut self.io, &mut swim.prober, now.time + self.config.ping_interval);
+        self.io.timers.put_off(late, |timer| matches!(timer, Timer::Suspicion(_) | Timer::EarlyCheck(_)));
     }
 }

@@ -20,7 +20,7 @@ impl Protocol {
         // A mere sign of life must not cause a refutation, or a liar could flood the cluster with them.
         let may_refute = !matches!(why, PingPurpose::Sign);
         let is_buddy = member.status == NodeStatus::Suspect && may_refute;
-        let own = is_buddy.then(|| self.members.accusation(to, false)).flatten();
+        let own = if is_buddy { self.members.accusation(to, false) } else { None };
         let mut packet = Packet::new();
         packet.push(kind::PING, &Ping { seq, digests: self.digests(to, now) });
         // The suspicion goes before other updates (Lifeguard's buddy system).
@@ -90,7 +90,8 @@ impl Protocol {
             return;
         }
         if let Some(accusation) = zones::confirm_for_remote(&self.members, from, solicit) {
-            return self.io.send_part(&self.members, from, kind::ACCUSATION, &accusation);
+            self.io.send_part(&self.members, from, kind::ACCUSATION, &accusation);
+            return;
         }
         let accusation = Accusation {
             node_id: solicit.node_id.clone(),
@@ -120,7 +121,8 @@ impl Protocol {
         let until =
             ping.sent + self.swim.timeouts.before_confirmation(&self.members, &self.config, self.io.entered);
         if now.time < until {
-            return self.io.timers.set(Timer::SolicitEnd(seq), until);
+            self.io.timers.set(Timer::SolicitEnd(seq), until);
+            return;
         }
         let Some(ping) = self.swim.prober.pings.remove(&seq) else { return };
         if self.swim.isolation.heard() > ping.sent {

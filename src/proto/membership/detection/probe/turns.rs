@@ -48,11 +48,8 @@ impl Turns {
         timeouts: &Timeouts,
         now: Now,
     ) {
-        self.is_in_step = self.begun.replace(now).is_some_and(|before| {
-            let by_wall_clock = Duration::from_millis(now.wall_ms.saturating_sub(before.wall_ms));
-            let passed = now.time.since(before.time);
-            by_wall_clock.abs_diff(passed) <= passed / 8
-        });
+        self.is_in_step = self.begun.is_some_and(|before| has_kept_pace(before, now));
+        self.begun = Some(now);
         let periods = timeouts.awareness.period_factor();
         let period = period(config, now) + u64::from(periods);
         let next = match self.timed_turn(members, config, period) {
@@ -144,14 +141,26 @@ impl Protocol {
             self.io.counters.pings_missed += 1;
             self.probe_now(&prober, now);
         }
-        let Self { swim, io, members, config, .. } = self;
-        swim.turns.expect_next_ping(io, members, config, &swim.timeouts, now);
+        self.swim.turns.expect_next_ping(
+            &mut self.io,
+            &mut self.members,
+            &self.config,
+            &self.swim.timeouts,
+            now,
+        );
     }
 }
 
 /// The number of the current period, which is equal on all nodes.
 pub(super) fn period(config: &ProtocolConfig, now: Now) -> u64 {
     now.wall_ms / period_ms(config)
+}
+
+/// Whether the wall clock has advanced as much as the monotonic one, give or take an eighth.
+fn has_kept_pace(before: Now, after: Now) -> bool {
+    let by_wall_clock = Duration::from_millis(after.wall_ms.saturating_sub(before.wall_ms));
+    let passed = after.time.since(before.time);
+    by_wall_clock.abs_diff(passed) <= passed / 8
 }
 
 fn period_ms(config: &ProtocolConfig) -> u64 {
