@@ -181,12 +181,17 @@ impl Protocol {
             self.io.counters.messages_from_strangers += 1;
             return Ok(());
         }
-        let result = message_parts(&self.config, bytes).and_then(|parts| {
-            self.hear(from, now);
-            parts.into_iter().try_for_each(|part| self.handle_part(from, part, now))
-        });
+        let result = match message_parts(&self.config, bytes) {
+            Ok(parts) => {
+                self.hear(from, now);
+                parts.into_iter().try_for_each(|part| self.handle_part(from, part, now))
+            }
+            Err(fault) => Err(fault),
+        };
         self.spreader.acknowledge(&mut self.io, &self.members, from);
-        self.io.counters.malformed += u64::from(result.is_err());
+        if result.is_err() {
+            self.io.counters.malformed += 1;
+        }
         result
     }
 
@@ -243,8 +248,12 @@ impl Protocol {
     pub(super) fn deliver(&mut self, from: &NodeId, part: Part, now: Now) {
         match part {
             Part::Claim(signed) => {
-                if self.on_claim(from, &signed, ClaimOrigin::Relayed, now) == ClaimOutcome::News
-                    && (self.members.is_meshed(&self.config) || self.sync_state.is_synced()) // else a mass start fills pings for minutes
+                let outcome = self.on_claim(from, &signed, ClaimOrigin::Relayed, now);
+                // In a mass start of a large cluster, the claims would fill all pings for minutes.
+                let is_worth_piggybacking =
+                    self.members.is_meshed(&self.config) || self.sync_state.is_synced();
+                if outcome == ClaimOutcome::News
+                    && is_worth_piggybacking
                     && let Some(body) = signed.checked_body(now)
                 {
                     let signed = SignedClaim { chain: None, ..signed };
@@ -252,9 +261,13 @@ impl Protocol {
                 }
             }
             Part::Accusation(accusation) => self.on_accusation(from, &accusation, now),
-            Part::Records(batch) => drop(self.take_records(from, batch, now)),
+            Part::Records(batch) => {
+                self.take_records(from, batch, now);
+            }
             Part::Forget(_) if self.config.roles.is_enforcing() => {} // it has no signature
-            Part::Forget(forget) => drop(self.forget_member(&forget, now)),
+            Part::Forget(forget) => {
+                self.forget_member(&forget, now);
+            }
             Part::Conflict(conflict) => {
                 self.members.on_conflict(&mut self.io, &mut self.swim.report_limit, from, &conflict, now);
             }

@@ -195,8 +195,13 @@ impl Protocol {
             Timer::CheckEnd(id) => self.end_check(&id, now),
             Timer::PortCheck(id) => self.continue_port_check(&id, now),
             Timer::PortTest => {
-                let Self { swim, io, members, config, .. } = self;
-                swim.port_tests.test_next(io, members, config, &mut swim.ports, now);
+                self.swim.port_tests.test_next(
+                    &mut self.io,
+                    &self.members,
+                    &self.config,
+                    &mut self.swim.ports,
+                    now,
+                );
             }
             Timer::Settled(id) => self.members.forget_slow_start(&id),
             Timer::ReportDeath(id) => self.report_death(&id, now),
@@ -267,7 +272,8 @@ impl Protocol {
     fn enter(&mut self, now: Now) {
         let due = self.io.timers.next().map(|due| due.max(self.io.entered));
         self.io.entered = self.io.entered.max(now.time);
-        if let Some(late) = due.map(|due| now.time.since(due)).filter(|late| *late > LATE) {
+        let late = due.map_or(Duration::ZERO, |due| now.time.since(due));
+        if late > LATE {
             self.on_late_wakeup(late, now);
         }
     }

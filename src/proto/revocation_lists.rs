@@ -102,7 +102,8 @@ impl Protocol {
     /// Replaces the lists in force after a reload, and advertises them if any is newer.
     pub(crate) fn take_lists(&mut self, lists: Vec<List>, now: Now) {
         self.on_trust_changed(now);
-        if self.lists.replace(lists) && !self.swim.leave.has_begun() {
+        let is_news = self.lists.replace(lists);
+        if is_news && !self.swim.leave.has_begun() {
             self.lists.begin_advertising(&mut self.io, &mut self.members, now);
         }
     }
@@ -193,7 +194,9 @@ impl Lists {
             return;
         }
         self.served.insert(key, (age.clone(), index, now.time));
-        peer.io.counters.lists_served += u64::from(index == 0);
+        if index == 0 {
+            peer.io.counters.lists_served += 1;
+        }
         let mut pieces = list.chunks(PIECE_LEN);
         if !is_long {
             peer.send_part(kind::LIST, &TheList { issuer, list });
@@ -252,7 +255,7 @@ impl Lists {
             let is_arriving = asked.arriving.is_some_and(|at| now.time.since(at) < limits::FRAME);
             if is_lacking && !is_arriving && asked.times < TIMES_MAX && now.time.since(asked.last) >= wait {
                 asked.last = now.time;
-                asked.times = asked.times + 1;
+                asked.times += 1;
                 match asked.pieces {
                     0 => io.send_part(members, peer, kind::NEED_LIST, &NeedList { issuer }),
                     index => io.send_part(members, peer, kind::NEED_PIECE, &NeedPiece { issuer, index }),
@@ -274,12 +277,14 @@ impl Lists {
         let issuer = piece.issuer;
         let key = (piece.issuer, peer.id.clone());
         let is_next = self.asked.get(&key).is_some_and(|of| of.is_open(now) && of.pieces == piece.index);
-        let Some(mut asked) = is_next.then(|| self.asked.remove(&key)).flatten() else {
+        if !is_next {
             peer.io.counters.lists_unasked += 1;
             return;
-        };
+        }
+        let Some(mut asked) = self.asked.remove(&key) else { return };
         if piece.bytes.len() > PIECE_LEN || piece.index >= PIECES_MAX {
-            return self.distrust(peer, now);
+            self.distrust(peer, now);
+            return;
         }
         let mut downloads = self.asked.iter().filter(|(_, other)| other.pieces > 0);
         let is_busy =
@@ -287,13 +292,16 @@ impl Lists {
         let is_replaced = piece.age != asked.promised;
         if is_busy || is_replaced {
             // A busy node asks again. Otherwise the request lapses, so that the peer cannot start over at will.
-            asked.times = if is_replaced { TIMES_MAX } else { asked.times };
+            if is_replaced {
+                asked.times = TIMES_MAX;
+            }
             self.asked.insert(key, asked);
             return;
         }
         asked.bytes.extend_from_slice(&piece.bytes);
         if piece.last || !self.is_newer(issuer, &asked.promised) {
-            return self.pass_to_host(peer, issuer, asked.promised, asked.bytes.into());
+            self.pass_to_host(peer, issuer, asked.promised, asked.bytes.into());
+            return;
         }
         let index = piece.index + 1;
         self.asked
@@ -309,7 +317,8 @@ impl Lists {
             return;
         };
         if offer.list.len() > limits::LIST_LEN_MAX {
-            return self.distrust(peer, now);
+            self.distrust(peer, now);
+            return;
         }
         self.pass_to_host(peer, offer.issuer, promised, offer.list);
     }

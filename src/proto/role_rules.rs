@@ -45,7 +45,7 @@ impl RoleRules {
         self.is_on() && self.guarded().any(|guarded| guarded == name)
     }
 
-    /// Whether only signed records tell this node anything about a type: no peer's word on its dots counts.
+    /// Whether only signed records tell this node anything about a type: a peer's coverage of its dots does not count.
     #[inline]
     pub(crate) fn enforces(&self, name: &str) -> bool {
         self.is_enforcing() && self.guards(name)

@@ -58,7 +58,9 @@ impl Refused {
             // Peers would refuse records from before the type required signatures. Orders stay, to be adopted.
             batch.records.retain(|record| {
                 let fits = !record.proof.is_empty() || batch.source == config.node_id; // signed when sent
-                left.extend((!fits).then_some(record.seq));
+                if !fits {
+                    left.push(record.seq);
+                }
                 fits
             });
         }
@@ -109,8 +111,10 @@ impl Protocol {
     /// The addresses of members that left. Empty while this node is leaving: the whole cluster may be stopping, and its
     /// nodes must find each other again.
     pub(crate) fn left_addresses(&self) -> BTreeSet<SocketAddr> {
-        let left =
-            self.members.others().filter(|(_, member)| member.body.left && !self.swim.leave.has_begun());
+        if self.swim.leave.has_begun() {
+            return BTreeSet::new();
+        }
+        let left = self.members.others().filter(|(_, member)| member.body.left);
         left.map(|(_, member)| member.body.address).collect()
     }
 

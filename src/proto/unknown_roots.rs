@@ -114,10 +114,10 @@ impl Protocol {
         let is_lost = |id: &NodeId, hash: u64| {
             self.members.chain(hash).is_some_and(|chain| self.crypto.is_of_unknown_root(id, &chain))
         };
-        for id in self
+        let lost = self
             .members
-            .ids_where(|m| !m.is_live() && m.body.left && is_lost(&m.body.node_id, m.signed.chain_hash))
-        {
+            .ids_where(|m| !m.is_live() && m.body.left && is_lost(&m.body.node_id, m.signed.chain_hash));
+        for id in lost {
             self.remove_member(&id, now);
         }
     }

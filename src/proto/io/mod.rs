@@ -39,8 +39,14 @@ impl PeerIo<'_> {
 
 impl Io {
     pub(super) fn new(rng: fastrand::Rng, versions: (u16, u16), now: Time) -> Self {
-        let (outputs, timers, counters) = Default::default();
-        Self { outputs, timers, rng, counters, entered: now, versions }
+        Self {
+            outputs: VecDeque::new(),
+            timers: Timers::default(),
+            rng,
+            counters: ProtoCounters::default(),
+            entered: now,
+            versions,
+        }
     }
 
     pub(super) fn peer<'a>(&'a mut self, members: &'a Members, id: &'a NodeId) -> PeerIo<'a> {
