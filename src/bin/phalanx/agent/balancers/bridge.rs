@@ -63,10 +63,11 @@ pub(super) struct Bridge {
     /// The number of the balancer's servers.
     size: usize,
     pools: OwnPools,
-    /// From the last report: the pools that the balancer can use, the orders that it covered, and since when one of
-    /// those has needed another reading.
+    /// The pools that the balancer can use, by its last report.
     usable_pools: Option<BTreeSet<String>>,
+    /// The orders that the last report covered.
     reported_orders: BTreeSet<String>,
+    /// The time since which one of those orders has needed another reading.
     pending_since: Option<Instant>,
     /// The time that the last reading and its report took.
     took: Duration,
@@ -139,16 +140,21 @@ impl Bridge {
         }
         self.witness.keep_drains(|target| self.desired.is_ordered(target));
         let has_orders = self.targets().values().any(|it| it.has_drain || (it.is_listed && !it.is_leaving));
-        let is_intact = self.node.fleet.is_frozen()
-            || self.continuity.as_mut().is_none_or(|guard| guard.admit(&self.node.cluster, has_orders));
+        let is_intact = match &mut self.continuity {
+            Some(continuity) if !self.node.fleet.is_frozen() => {
+                continuity.admit(&self.node.cluster, has_orders)
+            }
+            _ => true,
+        };
         // A restart must not drop the backends whose first lookup is pending. Later lookups delay nothing.
         self.has_resolved |= self.desired.unresolved.is_empty();
         if !(is_intact && self.has_resolved) {
             return None;
         }
         self.known_at = clock::now();
+        let has_changed = std::mem::take(&mut self.desired.has_changed);
         // The floor may let a held order on a scope pass at any time.
-        Some(std::mem::take(&mut self.desired.has_changed) || !self.scopes.held.is_empty())
+        Some(has_changed || !self.scopes.held.is_empty())
     }
 
     /// The desired state as of the last [`Self::refresh`].
@@ -157,7 +163,7 @@ impl Bridge {
     }
 
     /// The desired state for a balancer that takes all its backends from the shared list: each backend once for each of its
-    /// pools. Those that the balancer `has` get the orders on their scopes.
+    /// pools. The backends that the balancer `has` get the orders on their scopes.
     pub(super) fn listed_targets(
         &mut self,
         has: impl Fn(&DesiredBackend) -> bool,
@@ -244,7 +250,8 @@ impl Bridge {
         }
         let since = self.pending_since.take().unwrap_or_else(clock::now);
         for (name, facts) in facts {
-            if self.testify(&mut view, name, facts) {
+            let is_pending = self.testify(&mut view, name, facts);
+            if is_pending {
                 self.pending_since = Some(since);
             }
         }
@@ -278,9 +285,9 @@ impl Bridge {
         facts.open += self.witness.ledger.open(&name);
         // A server may be closed for another reason than an order, and open again at any time.
         let is_ordered = self.desired.is_ordered(&name);
-        view.carried
-            .insert(name.clone(), Carried { open: facts.open, obeys: is_ordered && facts.gate.is_closed() });
-        if is_ordered && !facts.gate.is_closed() {
+        let obeys = is_ordered && facts.gate.is_closed();
+        view.carried.insert(name.clone(), Carried { open: facts.open, obeys });
+        if is_ordered && !obeys {
             view.unused.insert(name.clone(), vec![Unused::by_order()]);
         }
         if !is_ordered || !self.desired.draining.contains_key(&name) {
@@ -295,15 +302,20 @@ impl Bridge {
             Testimony::Open { why } => (&mut view.lingering, why),
             Testimony::Unknown { because } => (&mut view.unknown, Some(because)),
         };
-        notes.extend(text.map(|text| (name, text)));
+        if let Some(text) = text {
+            notes.insert(name, text);
+        }
         is_pending
     }
 
     fn save_ledger(&mut self) {
         let Some((path, written)) = &mut self.ledger_file else { return };
         let saved = self.witness.ledger.saved();
+        if saved == *written {
+            return;
+        }
         // A directory that cannot be written is reported for the balancer's own file.
-        if saved != *written && replace(path, &saved).is_ok() {
+        if replace(path, &saved).is_ok() {
             *written = saved;
         }
     }
@@ -334,13 +346,16 @@ impl Bridge {
         }
     }
 
-    /// Logs the driver's present fault or its end, unless that is no news.
+    /// Logs the driver's present fault or its end, unless that was logged last.
     pub(super) fn log(&mut self, fault: Option<String>) {
+        if fault == self.logged {
+            return;
+        }
         let balancer = self.balancer.name();
-        match &fault {
-            _ if fault == self.logged => {}
-            None => tracing::info!(balancer, "the balancer's fault has ended"),
-            Some(fault) => tracing::warn!(balancer, "{fault}"),
+        if let Some(fault) = &fault {
+            tracing::warn!(balancer, "{fault}");
+        } else {
+            tracing::info!(balancer, "the balancer's fault has ended");
         }
         self.logged = fault;
     }
@@ -357,7 +372,10 @@ impl Bridge {
             tokio::select! {
                 biased;
                 _ = self.node.ended.wait_for(|ended| *ended) => return false, // also if the sender was dropped
-                Some(query) = self.queries.recv() => break self.asked.push(query),
+                Some(query) = self.queries.recv() => {
+                    self.asked.push(query);
+                    break;
+                }
                 () = self.inbox.due(self.size) => break,
                 () = &mut pause => return true,
                 Ok(()) = self.node.resolved.changed() => self.inbox.note_lookup(),

@@ -41,15 +41,15 @@ impl Continuity {
         let is_recorded = cluster.get(&state_type, key).is_some();
         let is_marked = self.marker.exists();
         if self.is_inherited && is_marked {
-            let is_empty = !has_orders && !is_recorded;
-            if is_empty && !std::mem::replace(&mut self.was_empty, true) {
-                let marker = self.marker.display();
-                tracing::warn!(%marker, "the cluster lacks its backends and drains; the balancer stays as it is");
-            }
-            if is_empty
-                || self.was_empty && self.merging_since.get_or_insert_with(clock::now).elapsed() < MERGE
-            {
+            if !has_orders && !is_recorded {
+                self.note_empty_cluster();
                 return false;
+            }
+            if self.was_empty {
+                let merging_since = self.merging_since.get_or_insert_with(clock::now);
+                if merging_since.elapsed() < MERGE {
+                    return false;
+                }
             }
         }
         self.is_inherited = false;
@@ -57,9 +57,20 @@ impl Continuity {
         if has_orders && !is_recorded {
             let _ = cluster.broadcast(state_type, key, &true);
         }
-        if has_orders != is_marked {
-            let _ = if has_orders { fs::write(&self.marker, "") } else { fs::remove_file(&self.marker) };
+        if has_orders && !is_marked {
+            let _ = fs::write(&self.marker, "");
+        }
+        if !has_orders && is_marked {
+            let _ = fs::remove_file(&self.marker);
         }
         true
+    }
+
+    fn note_empty_cluster(&mut self) {
+        if !self.was_empty {
+            let marker = self.marker.display();
+            tracing::warn!(%marker, "the cluster lacks its backends and drains; the balancer stays as it is");
+        }
+        self.was_empty = true;
     }
 }

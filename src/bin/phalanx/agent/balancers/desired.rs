@@ -1,4 +1,4 @@
-//! Keeps the desired state of all backends for one driver, and reads only those again that have changed.
+//! Keeps the desired state of all backends for one driver, and rereads only the backends that have changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -51,7 +51,9 @@ impl DesiredState {
         let StaleBackends { mut names, is_all } = std::mem::take(&mut self.stale);
         if is_all || self.volatile_read_at.is_none() {
             self.has_changed = true;
-            names.extend(fleet.names().into_iter().chain(self.all.keys().chain(self.held.keys()).cloned()));
+            names.extend(fleet.names());
+            names.extend(self.all.keys().cloned());
+            names.extend(self.held.keys().cloned());
         }
         let pause = VOLATILE + times(VOLATILE_EACH, self.volatile.len());
         if self.volatile_read_at.is_none_or(|at| at.elapsed() >= pause) {
@@ -66,19 +68,16 @@ impl DesiredState {
         let name = &view.name;
         let (address, is_pending) = node.names.of(view);
         let mut new = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
-        new.is_closing = self.is_past_closing(view) && new.is_ordered();
-        for (set, is_in) in [
-            (&mut self.unresolved, is_pending),
-            (&mut self.volatile, new.host.is_some() || new.verdict.fails_for_fleet || view.health.fails_open),
-        ] {
-            _ = if is_in { set.insert(name.clone()) } else { set.remove(name) };
-        }
+        let is_past_closing = self.follow_closing(view);
+        new.is_closing = is_past_closing && new.is_ordered();
+        let is_volatile = new.host.is_some() || new.verdict.fails_for_fleet || view.health.fails_open;
+        set_member(&mut self.volatile, name, is_volatile);
+        set_member(&mut self.unresolved, name, is_pending);
         self.draining.remove(name);
-        self.draining.extend(order_id(view).map(|id| (name.clone(), id.clone())));
-        let held =
-            view.held.as_ref().filter(|held| held.cause != HoldCause::Health).map(|held| held.why.clone());
-        self.has_changed |= self.held.remove(name) != held;
-        self.held.extend(held.map(|why| (name.clone(), why)));
+        if let Some(id) = order_id(view) {
+            self.draining.insert(name.clone(), id.clone());
+        }
+        self.follow_hold(view);
 
         let blank = DesiredBackend::named(name);
         let old = self.all.get(name).map_or(&blank, Arc::as_ref);
@@ -86,16 +85,42 @@ impl DesiredState {
             return;
         }
         self.has_changed = true;
-        _ = if new == blank { self.all.remove(name) } else { self.all.insert(name.clone(), Arc::new(new)) };
+        if new == blank {
+            self.all.remove(name);
+        } else {
+            self.all.insert(name.clone(), Arc::new(new));
+        }
+    }
+
+    /// Keeps the reason for which this node holds the backend's order.
+    fn follow_hold(&mut self, view: &BackendView) {
+        let before = self.held.remove(&view.name);
+        if let Some(held) = &view.held
+            && held.cause != HoldCause::Health
+        {
+            self.held.insert(view.name.clone(), held.why.clone());
+        }
+        self.has_changed |= self.held.get(&view.name) != before.as_ref();
     }
 
     /// Follows the backend's `--then-close`, and returns whether its time is over.
-    fn is_past_closing(&mut self, view: &BackendView) -> bool {
+    fn follow_closing(&mut self, view: &BackendView) -> bool {
         let known = self.closing.remove(&view.name);
         let orders = view.drain.iter().flat_map(|drain| &drain.orders);
         let Some(after) = orders.filter_map(|order| order.drain.close_after).min() else { return false };
-        let since = known.filter(|(known, _)| *known == after).map_or_else(clock::now, |(_, since)| since);
+        let since = match known {
+            Some((known_after, since)) if known_after == after => since,
+            _ => clock::now(),
+        };
         self.closing.insert(view.name.clone(), (after, since));
         since.elapsed() >= after
+    }
+}
+
+fn set_member(set: &mut BTreeSet<String>, name: &str, is_member: bool) {
+    if is_member {
+        set.insert(name.into());
+    } else {
+        set.remove(name);
     }
 }

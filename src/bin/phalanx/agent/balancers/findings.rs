@@ -58,7 +58,7 @@ fn opinion(findings: &[(&str, &Finding)]) -> Option<Health> {
     let end = (0..=REASON_MAX.min(reason.len())).rev().find(|end| reason.is_char_boundary(*end));
     reason.truncate(end.unwrap_or_default());
     let mut health = Health::new(status, reason);
-    health.pool = finding.pool.clone();
+    health.pool.clone_from(&finding.pool);
     health.address = finding.address;
     health.is_unreachable = finding.is_unreachable;
     Some(health)
@@ -70,19 +70,21 @@ fn report(fleet: &Fleet, name: &str, opinion: Option<Health>) {
     if reported.as_ref().is_some_and(|health| !health.reason.starts_with(MARK)) {
         return;
     }
-    let is_same = |old: &Health, new: &Health| {
-        (old.status, &old.pool, old.address, old.is_unreachable)
-            == (new.status, &new.pool, new.address, new.is_unreachable)
-    };
-    match opinion {
+    if let Some(new) = opinion {
         // A repeated report is written only if it must answer another node's. HAProxy's wording alone is no news.
-        Some(new) => {
-            let report = reported.filter(|old| is_same(old, &new)).unwrap_or(new);
-            let _ = table.report(name, report); // a name that is too long has no record
-        }
-        None if reported.is_some() => _ = table.withdraw(name),
-        None => {}
+        let report = reported.filter(|old| is_same_result(old, &new)).unwrap_or(new);
+        let _ = table.report(name, report); // a name that is too long has no record
+    } else if reported.is_some() {
+        let _ = table.withdraw(name);
     }
+}
+
+/// Whether two reports are equal apart from their wording.
+fn is_same_result(old: &Health, new: &Health) -> bool {
+    old.status == new.status
+        && old.pool == new.pool
+        && old.address == new.address
+        && old.is_unreachable == new.is_unreachable
 }
 
 #[cfg(test)]

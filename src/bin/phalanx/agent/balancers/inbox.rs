@@ -31,7 +31,8 @@ pub(super) struct StaleBackends {
 #[derive(Default)]
 pub(super) struct ChangeInbox {
     unread: Mutex<Unread>,
-    is_sooner: Notify,
+    /// Wakes [`Self::due`] when changes may be due sooner than it has computed.
+    sooner: Notify,
 }
 
 #[derive(Default)]
@@ -42,14 +43,24 @@ struct Unread {
     span: Option<(Instant, Instant)>,
 }
 
+impl Unread {
+    /// The time at which the changes are due, if the list must be at `rest` for that long. `None` without a change.
+    fn due_at(&self, rest: Duration) -> Option<Instant> {
+        let (first, last) = self.span?;
+        if self.has_order {
+            return Some(first);
+        }
+        Some((last + rest).min(first + DELAY_MAX))
+    }
+}
+
 impl ChangeInbox {
     pub(super) fn note(&self, change: &Change<BackendView>) {
         let Change::Changed { key, old, new, .. } = change else {
-            return self.add(None, true);
+            self.add(None, true);
+            return;
         };
-        let [old, new] = [old, new]
-            .map(|view| view.as_ref().map_or((false, None), |it| (is_order(it.state), order_id(it))));
-        self.add(Some(key), old != new);
+        self.add(Some(key), order_of(old.as_deref()) != order_of(new.as_deref()));
     }
 
     pub(super) fn note_lookup(&self) {
@@ -60,30 +71,31 @@ impl ChangeInbox {
     fn add(&self, name: Option<&String>, is_order: bool) {
         let mut unread = lock(&self.unread);
         let now = clock::now();
-        unread.stale.is_all |= name.is_none();
-        unread.stale.names.extend(name.cloned());
+        if let Some(name) = name {
+            unread.stale.names.insert(name.clone());
+        } else {
+            unread.stale.is_all = true;
+        }
         if is_order || unread.span.is_none() {
-            self.is_sooner.notify_one();
+            self.sooner.notify_one();
         }
         unread.has_order |= is_order;
-        unread.span = Some((unread.span.map_or(now, |(first, _)| first), now));
+        let first = unread.span.map_or(now, |(first, _)| first);
+        unread.span = Some((first, now));
     }
 
     /// Waits until changes are due at a balancer with this many backends.
     pub(super) async fn due(&self, backends: usize) {
         let rest = REST + times(REST_EACH, backends);
         loop {
-            let due = {
-                let Unread { has_order, span, .. } = *lock(&self.unread);
-                span.map(|(first, last)| if has_order { first } else { (last + rest).min(first + DELAY_MAX) })
-            };
+            let due = lock(&self.unread).due_at(rest);
             match due {
                 Some(due) if due <= clock::now() => return,
                 Some(due) => tokio::select! {
                     () = sleep_until(due) => {}
-                    () = self.is_sooner.notified() => {}
+                    () = self.sooner.notified() => {}
                 },
-                None => self.is_sooner.notified().await,
+                None => self.sooner.notified().await,
             }
         }
     }
@@ -94,6 +106,12 @@ impl ChangeInbox {
         stale.names.extend(new.names);
         stale.is_all |= new.is_all;
     }
+}
+
+/// Whether an order excludes a backend, and the id of its latest drain.
+fn order_of(view: Option<&BackendView>) -> (bool, Option<&String>) {
+    let Some(view) = view else { return (false, None) };
+    (is_order(view.state), order_id(view))
 }
 
 pub(super) fn times(each: Duration, count: usize) -> Duration {

@@ -1,4 +1,4 @@
-//! Tells whose a connection is: that of each backend that a process may know at its address. Does no I/O.
+//! Assigns each connection to every backend that a balancer's processes may know at its address. Does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,13 +24,13 @@ pub(super) struct AddressLedger {
     listed: Addresses,
     /// The listed addresses, and the former ones that a process may still use.
     pub(super) known: Addresses,
-    /// The backends of each connection. They stay its own when another backend gets the address.
+    /// The backends of each connection. They do not change when another backend gets the address.
     owners: BTreeMap<Upstream, BTreeSet<String>>,
     open: BTreeMap<String, u64>,
 }
 
 impl AddressLedger {
-    /// Reads what an earlier run of the agent has saved.
+    /// Reads the addresses that an earlier run of the agent has saved.
     pub(super) fn restored(saved: &[u8]) -> Self {
         match serde_json::from_slice(saved) {
             Ok((FORMAT, known)) => Self { known, ..Self::default() },
@@ -95,8 +95,11 @@ impl AddressLedger {
     /// The connections of a backend or a scope. A connection does not show its pool, so `pool/name` has all of that name.
     pub(super) fn open(&self, target: &str) -> u64 {
         let by_name = self.open.get(target).or_else(|| self.open.get(target.split_once('/')?.1));
-        let at = |remote| self.owners.range(Upstream { remote, id: 0 }..=Upstream { remote, id: u64::MAX });
-        let by_address = target.parse().map_or(0, |remote| at(remote).count() as u64);
+        let by_address = target.parse().map_or(0, |remote| self.open_at(remote));
         by_name.copied().unwrap_or_default().max(by_address)
+    }
+
+    fn open_at(&self, remote: SocketAddr) -> u64 {
+        self.owners.range(Upstream { remote, id: 0 }..=Upstream { remote, id: u64::MAX }).count() as u64
     }
 }

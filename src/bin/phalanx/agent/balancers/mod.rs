@@ -68,38 +68,48 @@ impl BalancerSettings {
     /// Tries what the agent will do with each balancer, and changes nothing. Returns a warning for each thing that fails.
     pub(super) async fn examine(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let mut add =
-            |name: &str, found: Vec<String>| warnings.extend(found.iter().map(|it| format!("{name}: {it}")));
         for settings in &self.haproxy {
-            add(&settings.name, haproxy::examine(settings).await);
+            let found = haproxy::examine(settings).await;
+            warnings.extend(with_name(&settings.name, &found));
         }
         for settings in &self.envoy {
-            add(&settings.name, envoy::examine(settings).await);
+            let found = envoy::examine(settings).await;
+            warnings.extend(with_name(&settings.name, &found));
         }
         for settings in &self.template {
-            add(&settings.name, settings.examine().await);
+            let found = settings.examine().await;
+            warnings.extend(with_name(&settings.name, &found));
         }
         let state_files = self.haproxy.iter().filter_map(|settings| settings.state_file.as_ref());
+        let targets = self.template.iter().map(|settings| &settings.target);
         let mut seen = BTreeSet::new();
-        let twice = state_files
-            .chain(self.template.iter().map(|settings| &settings.target))
-            .filter(|path| !seen.insert(*path));
-        warnings.extend(
-            twice.map(|path| format!("{}: two tables write this file; give each its own", path.display())),
-        );
+        for path in state_files.chain(targets) {
+            if !seen.insert(path) {
+                warnings.push(format!("{}: two tables write this file; give each its own", path.display()));
+            }
+        }
         warnings
     }
 
     /// A file that the agent writes for one of the balancers.
     pub(super) fn first_file(&self) -> Option<PathBuf> {
-        let state_file = self.haproxy.iter().find_map(|settings| settings.state_file.clone());
-        let endpoints = || Some(self.envoy.first()?.endpoints.join("endpoints"));
-        state_file.or_else(endpoints).or_else(|| Some(self.template.first()?.target.clone()))
+        if let Some(state_file) = self.haproxy.iter().find_map(|settings| settings.state_file.clone()) {
+            return Some(state_file);
+        }
+        if let Some(settings) = self.envoy.first() {
+            return Some(settings.endpoints.join("endpoints"));
+        }
+        self.template.first().map(|settings| settings.target.clone())
     }
 
     pub(super) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
+}
+
+/// Puts a balancer's name before each of its warnings.
+fn with_name(name: &str, warnings: &[String]) -> Vec<String> {
+    warnings.iter().map(|warning| format!("{name}: {warning}")).collect()
 }
 
 /// The parts of the agent's configuration that concern its balancers.
@@ -141,8 +151,14 @@ impl Balancers {
         let inboxes = Arc::clone(&node.inboxes);
         let health_changes = Arc::clone(&node.health_changes);
         let following = [
-            fleet.on_change(move |change| lock(&inboxes).iter().for_each(|inbox| inbox.note(change))),
-            fleet.health().on_change(move |_| _ = health_changes.fetch_add(1, SeqCst)),
+            fleet.on_change(move |change| {
+                for inbox in &*lock(&inboxes) {
+                    inbox.note(change);
+                }
+            }),
+            fleet.health().on_change(move |_| {
+                health_changes.fetch_add(1, SeqCst);
+            }),
         ];
         let mut all = Self { drivers: Vec::new(), following };
         for (number, settings) in settings.haproxy.iter().cloned().enumerate() {
@@ -156,8 +172,8 @@ impl Balancers {
         }
         for settings in settings.envoy.iter().cloned() {
             let bridge = Bridge::new(&node, &settings.name, Some(&settings.endpoints.join("endpoints")));
-            all.drivers
-                .push(DriverThread::prepare(ready(bridge), |bridge| envoy::run(bridge, settings)).await);
+            let driver = DriverThread::prepare(ready(bridge), |bridge| envoy::run(bridge, settings)).await;
+            all.drivers.push(driver);
         }
         for settings in settings.template.iter().cloned() {
             let bridge = Bridge::new(&node, &settings.name, Some(&settings.target));
@@ -171,6 +187,8 @@ impl Balancers {
     pub(super) async fn run(self) {
         let mut all: JoinSet<()> = self.drivers.into_iter().map(DriverThread::run).collect();
         while all.join_next().await.is_some() {}
-        self.following.into_iter().for_each(Subscription::unsubscribe);
+        for subscription in self.following {
+            subscription.unsubscribe();
+        }
     }
 }

@@ -20,9 +20,9 @@ pub(super) struct LocalNode {
     pub(super) checks: Arc<[CheckSettings]>,
     /// The pools with `shared-health`.
     pub(super) shared_pools: Arc<BTreeSet<String>>,
-    /// Each of these gets every change of the fleet.
+    /// The drivers' inboxes. Each gets every change of the fleet.
     pub(super) inboxes: Arc<Mutex<Vec<Arc<ChangeInbox>>>>,
-    /// Counts the changes of the health table. Those of a service, which is no backend, reach no inbox.
+    /// Counts the changes of the health table. A change of a service that is no backend reaches no inbox.
     pub(super) health_changes: Arc<AtomicU64>,
     pub(super) resolved: watch::Receiver<()>,
     pub(super) ended: watch::Receiver<bool>,

@@ -8,7 +8,7 @@ const PARENT: usize = 1;
 const GROUP: usize = 2;
 const STARTED: usize = 19;
 
-/// A running process, in the order of their starts. That time tells it from a later one with the same id.
+/// A running process. Its start time orders it, and distinguishes it from a later one with the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct HostProcess {
     started: u64,

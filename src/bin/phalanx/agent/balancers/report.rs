@@ -57,20 +57,28 @@ impl BalancerReport {
 
     /// Takes `why` as the balancer's fault, unless the report has one already.
     pub(super) fn add_fault(&mut self, condition: BalancerCondition, why: Option<String>) {
-        self.view.fault = self.view.fault.take().or(why.map(|why| BalancerStatus::new(condition, why)));
+        if self.view.fault.is_none() {
+            self.view.fault = why.map(|why| BalancerStatus::new(condition, why));
+        }
     }
 }
 
 /// Counts how often each key occurs.
 pub(super) fn tally<K: Ord>(keys: impl Iterator<Item = K>) -> BTreeMap<K, u64> {
     let mut counts = BTreeMap::new();
-    keys.for_each(|key| *counts.entry(key).or_default() += 1);
+    for key in keys {
+        *counts.entry(key).or_default() += 1;
+    }
     counts
 }
 
 /// Appends a text to a backend's notes.
 pub(super) fn note(notes: &mut BTreeMap<String, String>, backend: &str, text: &str) {
-    notes.entry(backend.into()).and_modify(|all| all.extend(["; ", text])).or_insert_with(|| text.into());
+    if let Some(all) = notes.get_mut(backend) {
+        all.extend(["; ", text]);
+    } else {
+        notes.insert(backend.into(), text.into());
+    }
 }
 
 /// Marks the unused backends that have a further server, which gets requests.

@@ -1,7 +1,7 @@
 //! Applies the orders that name a backend in one pool (`api/web-1`) or by its address.
 //!
-//! The fleet knows such a scope only as a backend that is in no pool. So this keeps the floor for it, and tells the fleet
-//! which servers it has taken out.
+//! The fleet knows such a scope only as a backend that is in no pool. So this module keeps the floor for it, and tells
+//! the fleet which servers it has taken out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,9 +12,17 @@ use super::target::{DesiredBackend, DesiredBackends};
 /// A pool, and the name of a backend in it.
 pub(super) type InPool = (String, String);
 
-/// Whether the target of an order may be a scope.
-fn is_scope(name: &str) -> bool {
-    name.contains(['/', ':'])
+/// Whether a target is named like a scope, and has an order or a weight.
+fn is_scope_with_order(target: &DesiredBackend) -> bool {
+    target.name.contains(['/', ':']) && (target.has_drain || target.is_ordered() || target.weight.is_some())
+}
+
+/// Whether the server's pool would cross its floor without the server and those that are `taken_out` already.
+fn crosses_floor(fleet: &Fleet, taken_out: &[&PoolServer], server: &PoolServer) -> bool {
+    let mut all: Vec<_> = taken_out.iter().map(|out| (out.name.clone(), Some(out.pool.clone()))).collect();
+    all.push((server.name.clone(), Some(server.pool.clone())));
+    let margins = fleet.margins_of(&all, &[]);
+    margins.iter().any(|margin| margin.pool == server.pool && margin.crosses_floor)
 }
 
 #[derive(Default)]
@@ -25,48 +33,43 @@ pub(super) struct Scopes {
     pub(super) obeyed: BTreeSet<InPool>,
     /// The scopes that the floor holds, each with the reason.
     pub(super) held: BTreeMap<String, String>,
-    /// The orders that a restarted agent finds count as obeyed: someone may be rebooting those machines.
+    /// False until the first call of `follow`. Its orders count as obeyed: someone may be rebooting those machines.
     has_begun: bool,
 }
 
 impl Scopes {
     pub(super) fn follow(&mut self, fleet: &Fleet, servers: &[PoolServer], targets: &DesiredBackends) {
-        let has_order = |target: &&DesiredBackend| {
-            is_scope(&target.name) && (target.has_drain || target.is_ordered() || target.weight.is_some())
-        };
-        let scopes: BTreeMap<_, _> = targets
-            .values()
-            .map(AsRef::as_ref)
-            .filter(has_order)
-            .map(|target| (&target.name, target))
-            .collect();
+        let ordered = targets.values().filter(|target| is_scope_with_order(target));
+        let scopes: BTreeMap<&String, &DesiredBackend> =
+            ordered.map(|target| (&target.name, &**target)).collect();
         let before = std::mem::take(self);
-        let mut taken = Vec::new();
         self.has_begun = true;
-        for server in servers.iter().filter(|_| !scopes.is_empty()) {
+        if scopes.is_empty() {
+            return;
+        }
+        let mut taken_out = Vec::new();
+        for server in servers {
             let own = server.scopes().filter(|scope| *scope != server.name);
             let orders: Vec<_> = own.filter_map(|scope| scopes.get(&scope).copied().cloned()).collect();
+            if orders.is_empty() {
+                continue;
+            }
             let place = (server.pool.clone(), server.name.clone());
-            let ordered = || orders.iter().filter(|order| order.is_ordered());
-            if ordered().next().is_some() {
+            let excluding: Vec<_> = orders.iter().filter(|order| order.is_ordered()).collect();
+            if !excluding.is_empty() {
                 let is_new = before.has_begun && !before.obeyed.contains(&place);
-                let own = (server.name.clone(), Some(server.pool.clone()));
-                let is_full = || {
-                    let all = [taken.as_slice(), std::slice::from_ref(&own)].concat();
-                    let margins = fleet.margins_of(&all, &[]);
-                    margins.iter().any(|margin| margin.pool == server.pool && margin.crosses_floor)
-                };
-                if is_new && !ordered().any(|order| order.below_floor) && is_full() {
+                let is_forced = excluding.iter().any(|order| order.below_floor);
+                if is_new && !is_forced && crosses_floor(fleet, &taken_out, server) {
                     let why = format!("the order is held, because pool {} is at its floor", server.pool);
-                    self.held.extend(ordered().map(|order| (order.name.clone(), why.clone())));
+                    self.held.extend(excluding.iter().map(|order| (order.name.clone(), why.clone())));
                 } else {
-                    taken.extend(is_new.then_some(own));
+                    if is_new {
+                        taken_out.push(server);
+                    }
                     self.obeyed.insert(place.clone());
                 }
             }
-            if !orders.is_empty() {
-                self.orders.insert(place, orders);
-            }
+            self.orders.insert(place, orders);
         }
     }
 
@@ -81,12 +84,13 @@ impl Scopes {
         let mut backend = backend.cloned().unwrap_or_else(|| DesiredBackend::named(&place.1));
         for order in orders {
             // An entry with an address is a backend of its own that is named like a scope, and keeps its weight to itself.
-            backend.scope_weight =
-                order.weight.filter(|weight| *weight > 0 && order.address.is_none()).or(backend.scope_weight);
+            if order.address.is_none() && order.weight.is_some_and(|weight| weight > 0) {
+                backend.scope_weight = order.weight;
+            }
             if order.is_ordered() && self.obeyed.contains(place) {
                 if !backend.is_ordered() || order.state == BackendState::Disabled {
                     backend.state = order.state;
-                    backend.why = order.why.clone();
+                    backend.why.clone_from(&order.why);
                 }
                 backend.is_closing |= order.is_closing;
             }

@@ -45,7 +45,9 @@ fn tables(processes: &[HostProcess]) -> io::Result<BTreeSet<Upstream>> {
             continue;
         }
         match read_namespace(*process, &mut open) {
-            Ok(()) => _ = seen.insert(namespace),
+            Ok(()) => {
+                seen.insert(namespace);
+            }
             // Workers come and go, and one that has ended has no connections.
             Err(_) if process.words().is_empty() => {}
             Err(error) => return Err(error),
@@ -68,8 +70,11 @@ fn read_namespace(process: HostProcess, open: &mut BTreeSet<Upstream>) -> io::Re
 fn upstream(line: &str) -> Option<Upstream> {
     let mut fields = line.split_ascii_whitespace();
     let remote = fields.nth(2)?;
+    let state = fields.next()?;
     // ESTABLISHED, SYN_SENT, and half closed: FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT. Most rows of a balancer are none of them.
-    fields.next().filter(|state| ["01", "02", "04", "05", "08"].contains(state))?;
+    if !matches!(state, "01" | "02" | "04" | "05" | "08") {
+        return None;
+    }
     let id = fields.nth(5)?.parse().ok().filter(|inode| *inode != 0)?; // a closed socket has none
     Some(Upstream { remote: address(remote)?, id })
 }

@@ -53,7 +53,7 @@ pub(super) struct DesiredBackend {
 pub(super) struct Verdict {
     pub(super) fails_for_fleet: bool,
     pub(super) fails_here: bool,
-    /// This node cannot connect to the backend, or that has never passed a check.
+    /// This node cannot connect to the backend, or the backend has never passed a check.
     pub(super) is_unreachable: bool,
     /// A `[[check]]` of this agent selects the backend.
     pub(super) is_selected: bool,
@@ -112,7 +112,7 @@ impl DesiredBackend {
         }
     }
 
-    /// A backend of which the fleet wants nothing.
+    /// A backend without an entry, an order or a verdict.
     pub(super) fn named(name: &str) -> Self {
         Self { name: name.into(), ..Self::default() }
     }
@@ -127,26 +127,30 @@ impl DesiredBackend {
     }
 
     /// The backend once for each of its pools, with that one as `pool` and the state that it has there.
-    pub(super) fn in_each_pool(self: &Arc<Self>) -> impl Iterator<Item = Arc<Self>> {
-        let in_pool = |pool: &str| {
-            let other_pools = self.pools().filter(|other| *other != pool).map(Into::into).collect();
-            let mut own = Self { pool: Some(pool.into()), other_pools, ..Self::clone(self) };
-            if self.is_ready() && self.down_in.iter().any(|down| down == pool) {
-                own.state = BackendState::Down;
-                own.why = "it fails, and only another pool needs it".into();
-            }
-            Arc::new(own)
-        };
-        let has_several = !self.other_pools.is_empty();
-        self.pools().filter(move |_| has_several).map(in_pool).chain((!has_several).then(|| Arc::clone(self)))
+    pub(super) fn in_each_pool(self: &Arc<Self>) -> Vec<Arc<Self>> {
+        if self.other_pools.is_empty() {
+            return vec![Arc::clone(self)];
+        }
+        self.pools().map(|pool| Arc::new(self.seen_from(pool))).collect()
+    }
+
+    fn seen_from(&self, pool: &str) -> Self {
+        let other_pools = self.pools().filter(|other| *other != pool).map(Into::into).collect();
+        let mut own = Self { pool: Some(pool.into()), other_pools, ..self.clone() };
+        if self.is_ready() && self.down_in.iter().any(|down| down == pool) {
+            own.state = BackendState::Down;
+            own.why = "it fails, and only another pool needs it".into();
+        }
+        own
     }
 
     /// The backend as a server of its listed pool.
     pub(super) fn server(&self) -> PoolServer {
         let mut server = PoolServer::default();
-        (server.pool, server.name) = self.in_pool();
+        server.pool = self.pool.clone().unwrap_or_default();
+        server.name.clone_from(&self.name);
         server.address = self.address;
-        server.host = self.host.clone();
+        server.host.clone_from(&self.host);
         server.weight = self.weight;
         server
     }

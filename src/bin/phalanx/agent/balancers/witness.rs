@@ -3,7 +3,7 @@
 //! A backend is drained once three facts hold. The drivers only gather them.
 //!
 //! 1. The process that serves has the order: the [`Gate`].
-//! 2. Nothing is open to any address of the backend. `ledger` tells whose each connection is.
+//! 2. Nothing is open to any address of the backend. `ledger` assigns each connection to its backends.
 //! 3. No process lives that began before the order and could not be told. Such an *old worker* can always send one more
 //!    request: a retry, or an upload that it has buffered.
 
@@ -101,7 +101,7 @@ pub(super) fn decide(facts: DrainFacts) -> Testimony {
     }
 }
 
-/// Remembers from one census to the next what the facts need.
+/// Remembers the connections and old workers from one census to the next.
 #[derive(Default)]
 pub(super) struct Witness {
     pub(super) ledger: AddressLedger,
@@ -110,7 +110,7 @@ pub(super) struct Witness {
     drains: BTreeMap<String, DrainWorkers>,
 }
 
-/// The standing of a balancer's processes with one drain.
+/// The processes of a balancer that have one drain's order, and those that lack it.
 #[derive(Default)]
 struct DrainWorkers {
     /// The processes that had the order when they were last read back.
@@ -122,7 +122,8 @@ struct DrainWorkers {
 impl Witness {
     /// Takes a census. `is_loaded` if the serving processes have none but the ledger's listed addresses.
     pub(super) fn count(&mut self, mut census: Census, is_loaded: bool, now: Instant) {
-        let has_gap = self.counted_at.replace(now).is_some_and(|before| now - before > GAP_MAX);
+        let has_gap = self.counted_at.is_some_and(|before| now - before > GAP_MAX);
+        self.counted_at = Some(now);
         if has_gap || census.fault.is_some() {
             for workers in self.drains.values_mut() {
                 workers.quiet_since.clear();
