@@ -26,7 +26,7 @@ pub(super) enum ServerChange {
 
 impl ServerChange {
     /// Returns the command for a server, and changes its row as the command will.
-    pub(super) fn to(self, row: &mut Row) -> SetServer {
+    pub(super) fn apply_to(self, row: &mut Row) -> SetServer {
         match self {
             Self::State(order) => row.set_order(order),
             Self::Weight(weight) => row.weight = weight,
@@ -41,7 +41,7 @@ impl ServerChange {
 impl SetServer {
     pub(super) fn is_in_effect(&self, row: &Row) -> bool {
         let mut changed = row.clone();
-        self.change.to(&mut changed);
+        self.change.apply_to(&mut changed);
         changed == *row
     }
 }

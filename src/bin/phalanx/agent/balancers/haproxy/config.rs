@@ -28,9 +28,11 @@ impl ServerLine {
     fn read(address: &str) -> Option<Self> {
         let address = address.strip_prefix("ipv4@").or(address.strip_prefix("ipv6@")).unwrap_or(address);
         let (host, port) = address.rsplit_once(':')?;
-        // `+80` is an offset from the client's port.
-        let port = port.parse().ok().filter(|_| !port.starts_with('+'))?;
-        (!host.contains(['$', '@'])).then(|| Self { host: host.trim_matches(['[', ']']).into(), port })
+        // `+80` is an offset from the client's port, `$` begins a variable, and `@` ends another address family.
+        if port.starts_with('+') || host.contains(['$', '@']) {
+            return None;
+        }
+        Some(Self { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? })
     }
 
     pub(super) fn ip(&self) -> Option<IpAddr> {
@@ -39,7 +41,10 @@ impl ServerLine {
 
     /// Whether the running server has this line's host.
     pub(super) fn has_host_of(&self, row: &Row) -> bool {
-        row.host_name().map_or_else(|| self.ip() == row.address().map(|at| at.ip()), |name| name == self.host)
+        match row.host_name() {
+            Some(name) => name == self.host,
+            None => self.ip() == row.address().map(|at| at.ip()),
+        }
     }
 
     /// The configured address. A host name is taken to have the IP address of `resolved`.
@@ -91,8 +96,10 @@ pub(super) struct ConfigFiles {
 impl ConfigFiles {
     /// Takes the paths from the setting, or else from the command line of the worker.
     pub(super) fn locate(&mut self, setting: Option<&Path>, worker: Option<HostProcess>) {
-        if let Some(paths) = setting.map(|path| vec![path.into()]).or_else(|| worker.map(paths_of)) {
-            self.paths = paths;
+        if let Some(path) = setting {
+            self.paths = vec![path.into()];
+        } else if let Some(worker) = worker {
+            self.paths = paths_of(worker);
         }
         self.has_flag_against_warnings = worker.is_some_and(|it| it.words().iter().any(|word| word == "-dW"));
         self.stamps.clear();
@@ -101,26 +108,28 @@ impl ConfigFiles {
 
     /// Reads the files again if they have changed, and returns whether they have.
     pub(super) fn refresh(&mut self) -> bool {
-        let files = self.paths.iter().flat_map(|path| match fs::read_dir(path) {
-            Ok(dir) => {
-                let files = dir.flatten().map(|entry| entry.path());
-                let mut files: Vec<_> =
-                    files.filter(|file| file.extension().is_some_and(|it| it == "cfg")).collect();
-                files.sort();
-                files
-            }
-            Err(_) => vec![path.clone()],
-        });
-        let stamps: Vec<_> =
-            files.filter_map(|file| FileStamp::of(&file).map(|stamp| (file, stamp))).collect();
-        let is_changed = stamps != self.stamps;
-        if is_changed {
-            let texts = stamps.iter().filter_map(|(file, ..)| fs::read(file).ok());
-            let text: String = texts.map(|text| String::from_utf8_lossy(&text).into_owned() + "\n").collect();
-            self.parse(&text);
-            self.stamps = stamps;
+        let stamps = self.current_stamps();
+        if stamps == self.stamps {
+            return false;
         }
-        is_changed
+        self.stamps = stamps;
+        self.read_files();
+        true
+    }
+
+    fn current_stamps(&self) -> Vec<(PathBuf, FileStamp)> {
+        let files = self.paths.iter().map(PathBuf::as_path).flat_map(files_at);
+        files.filter_map(|file| FileStamp::of(&file).map(|stamp| (file, stamp))).collect()
+    }
+
+    fn read_files(&mut self) {
+        let mut text = String::new();
+        for (file, _) in &self.stamps {
+            let Ok(contents) = fs::read(file) else { continue };
+            text.push_str(&String::from_utf8_lossy(&contents));
+            text.push('\n');
+        }
+        self.parse(&text);
     }
 
     /// The server's line, as the next start of HAProxy will read it.
@@ -155,11 +164,7 @@ impl ConfigFiles {
         self.sections.clear();
         self.servers.clear();
         let mut defaults = BTreeMap::<&str, Section>::new();
-        // `peers` and `ring` have `server` lines too.
-        let is_head = |words: &[&str]| {
-            matches!(words, ["defaults" | "backend" | "listen" | "frontend" | "peers" | "ring", ..])
-        };
-        for lines in lines.chunk_by(|_, next| !is_head(next)) {
+        for lines in lines.chunk_by(|_, next| !begins_section(next)) {
             let from = match lines[0][..] {
                 [.., "from", name] => defaults.get(name),
                 ["defaults", ..] => None,
@@ -172,7 +177,9 @@ impl ConfigFiles {
             match lines[0][..] {
                 // The latest `defaults` applies to the sections that name none.
                 ["defaults", ..] => {
-                    defaults.extend(["", lines[0].get(1).unwrap_or(&"")].map(|it| (it, section.clone())));
+                    let name = lines[0].get(1).copied().unwrap_or_default();
+                    defaults.insert(name, section.clone());
+                    defaults.insert("", section);
                 }
                 ["backend" | "listen", pool, ..] => {
                     self.sections.insert(pool.into(), section);
@@ -187,17 +194,13 @@ impl ConfigFiles {
         for words in lines {
             let (names, address) = match words[..] {
                 ["server", name, address, ..] => (vec![name.to_owned()], address),
-                ["server-template", prefix, range, address, ..] => {
-                    let (first, last) = range.split_once('-').unwrap_or(("1", range));
-                    let numbers =
-                        first.parse::<u16>().ok().zip(last.parse().ok()).into_iter().flat_map(|(a, b)| a..=b);
-                    (numbers.map(|number| format!("{prefix}{number}")).collect(), address)
-                }
+                ["server-template", prefix, range, address, ..] => (template_names(prefix, range), address),
                 _ => continue,
             };
             for name in names {
-                let known = self.servers.entry((pool.into(), name.into()));
-                known.and_modify(|line| *line = None).or_insert_with(|| ServerLine::read(address));
+                let place: ServerId = (pool.into(), name.into());
+                let line = if self.servers.contains_key(&place) { None } else { ServerLine::read(address) };
+                self.servers.insert(place, line);
             }
         }
     }
@@ -208,6 +211,15 @@ impl ConfigFiles {
         config.parse(text);
         config
     }
+}
+
+/// The `.cfg` files of a directory in the order in which HAProxy reads them, or else the path itself.
+fn files_at(path: &Path) -> Vec<PathBuf> {
+    let Ok(dir) = fs::read_dir(path) else { return vec![path.into()] };
+    let mut files: Vec<_> = dir.flatten().map(|entry| entry.path()).collect();
+    files.retain(|file| file.extension().is_some_and(|it| it == "cfg"));
+    files.sort();
+    files
 }
 
 /// The time since a file was last modified.
@@ -228,6 +240,19 @@ fn files_in(arguments: &str) -> impl Iterator<Item = &str> {
     let all = || arguments.split('\0');
     let flagged = all().zip(all().skip(1)).filter(|(flag, _)| *flag == "-f").map(|(_, file)| file);
     flagged.chain(all().skip_while(|argument| *argument != "--").skip(1)).filter(|file| !file.is_empty())
+}
+
+/// Whether a line begins a section. `peers` and `ring` count, because they have `server` lines too.
+fn begins_section(words: &[&str]) -> bool {
+    matches!(words, ["defaults" | "backend" | "listen" | "frontend" | "peers" | "ring", ..])
+}
+
+/// The names of the servers of a `server-template`, whose range is `FIRST-LAST` or a count.
+fn template_names(prefix: &str, range: &str) -> Vec<String> {
+    let (first, last) = range.split_once('-').unwrap_or(("1", range));
+    let Ok(first) = first.parse::<u16>() else { return Vec::new() };
+    let Ok(last) = last.parse::<u16>() else { return Vec::new() };
+    (first..=last).map(|number| format!("{prefix}{number}")).collect()
 }
 
 /// The words of a line, without its comment and their quotes.

@@ -33,7 +33,9 @@ impl HaProxy {
         self.count_current(&mut report);
         self.add_unused(&mut report);
         if let Some(why) = self.refusal() {
-            report.view.differs.values_mut().for_each(|text| text.clone_from(&why));
+            for text in report.view.differs.values_mut() {
+                text.clone_from(&why);
+            }
             report.view.is_silent = true;
             report.view.fault = Some(BalancerStatus::new(BalancerCondition::Refusing, why));
         }
@@ -59,32 +61,30 @@ impl HaProxy {
         for (row, backend) in self.backends() {
             let place = row.place();
             let traffic = self.last.traffic_of(row);
-            let is_disobeyed = row.order() == AdminState::Ready && self.reconciler.wanted(&place).is_some();
-            let refusal = self.refused.get(&place).cloned();
-            if let Some(refusal) = &refusal {
+            if let Some(refusal) = self.refused.get(&place) {
                 report.view.differs.insert(backend.1.clone(), refusal.clone());
             }
-            let trouble = refusal.or_else(|| {
-                is_disobeyed.then(|| format!("{}/{} takes requests in spite of an order", place.0, place.1))
-            });
+            let trouble = self.trouble(row);
             let gate = match (self.sticky.gate(row, traffic, self.settings.sticky_timeout()), &trouble) {
                 (Gate::Open(_), Some(cause)) => Gate::Unknown(cause.clone()),
                 (gate, _) => gate,
             };
             report.add_fault(BalancerCondition::Refusing, trouble);
             self.bridge.count(report, &backend, traffic.open, &gate);
-            // A server that DNS has given another address keeps the connections to its previous one.
             let mut own: BTreeSet<String> = self.bridge.scopes.of(&backend).map(Into::into).collect();
-            for former in self.scopes.get(&place).into_iter().flatten().filter(|_| traffic.open > 0) {
-                if self.bridge.targets().get(former).is_some_and(|target| target.has_drain)
-                    && own.insert(former.clone())
-                {
-                    report.count(former, traffic.open, &Gate::Closed);
+            if traffic.open > 0 {
+                // A server that DNS has given another address keeps the connections to its previous one.
+                for former in self.former_scopes(&place, &own) {
+                    report.count(&former, traffic.open, &Gate::Closed);
+                    own.insert(former);
                 }
             }
-            scopes.extend((!own.is_empty()).then_some((place, own)));
-            report.view.members.entry(backend.0).or_default().push(backend.1.clone());
-            *fails_everywhere.entry(backend.1).or_insert(true) &= traffic.is_down;
+            if !own.is_empty() {
+                scopes.insert(place, own);
+            }
+            let (pool, name) = backend;
+            report.view.members.entry(pool).or_default().push(name.clone());
+            *fails_everywhere.entry(name).or_insert(true) &= traffic.is_down;
         }
         self.scopes = scopes;
         for (name, fails) in fails_everywhere {
@@ -92,6 +92,22 @@ impl HaProxy {
                 note(&mut report.view.unusable, &name, "HAProxy's own checks fail");
             }
         }
+    }
+
+    /// The reason why a server is not as the fleet wants it: HAProxy has refused a command, or the server is ready again.
+    fn trouble(&self, row: &Row) -> Option<String> {
+        if let Some(refusal) = self.refused.get(&row.id) {
+            return Some(refusal.clone());
+        }
+        let is_disobeyed = row.order() == AdminState::Ready && self.reconciler.wanted(&row.id).is_some();
+        is_disobeyed.then(|| format!("{}/{} takes requests in spite of an order", row.pool(), row.name()))
+    }
+
+    /// The draining scopes for which a server was last counted, and which are no longer among its `own`.
+    fn former_scopes(&self, place: &ServerId, own: &BTreeSet<String>) -> Vec<String> {
+        let Some(counted) = self.scopes.get(place) else { return Vec::new() };
+        let has_drain = |scope: &&String| self.bridge.targets().get(*scope).is_some_and(|it| it.has_drain);
+        counted.difference(own).filter(has_drain).cloned().collect()
     }
 
     /// Takes a census, unless nothing depends on it. The current worker counts its own connections.
@@ -108,7 +124,7 @@ impl HaProxy {
     }
 
     /// Ends the old workers' connections to the backends that are past `--then-close`. A reload may have renamed a server,
-    /// and a slot may have had another backend, so the section and the address tell them.
+    /// and a slot may have had another backend, so the section and the address identify them.
     async fn close_in(&mut self, workers: &BTreeSet<u32>) {
         let rows =
             self.last.rows.iter().filter(|row| matches!(self.reconciler.wanted(&row.id), Some((_, true))));

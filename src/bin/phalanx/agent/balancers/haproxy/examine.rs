@@ -32,8 +32,9 @@ pub(in crate::agent::balancers) async fn examine(settings: &HaProxySettings) -> 
     {
         warnings.push(format!("no master answers at {}; drains wait until one does", master.display()));
     }
-    let state_file = settings.state_file.as_deref().and_then(unwritable);
-    warnings.extend(state_file.map(|fault| format!("{fault}, or a restarted HAProxy forgets drains")));
+    if let Some(fault) = settings.state_file.as_deref().and_then(unwritable) {
+        warnings.push(format!("{fault}, or a restarted HAProxy forgets drains"));
+    }
     if let Some(path) = &settings.config
         && let Err(error) = std::fs::File::open(path)
     {

@@ -10,7 +10,7 @@ use std::{
     fs,
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use phalanx::for_command::files::replace;
@@ -61,7 +61,8 @@ pub(super) struct StateFiles {
     state: Option<PathBuf>,
     notes: PathBuf,
     /// The hashes of the notes and the state file as they were last written; `None` if they may have been overwritten.
-    written: [Option<u64>; 2],
+    notes_hash: Option<u64>,
+    state_hash: Option<u64>,
     /// The servers that have had a row since HAProxy started, or before.
     pub(super) pinned: BTreeSet<ServerId>,
 }
@@ -75,15 +76,15 @@ impl StateFiles {
         let of_state = state.as_ref().and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
         // An earlier version may have run since the notes were written.
         let is_format_1 = of_state.contains(NOTES) || of_state.contains(UNMODIFIED);
-        let own = fs::read_to_string(&notes).ok().filter(|_| !is_format_1);
+        let own = if is_format_1 { None } else { fs::read_to_string(&notes).ok() };
         let (rows, saved) = read(own.as_ref().unwrap_or(&of_state));
         let pinned = of_state.lines().filter_map(Row::read).map(|row| row.place()).collect();
-        (Self { state, notes, written: [None, None], pinned }, rows, saved)
+        (Self { state, notes, notes_hash: None, state_hash: None, pinned }, rows, saved)
     }
 
     /// Has the state file written again. An operator's dump for a reload stays until the new process has read it.
     pub(super) fn on_new_process(&mut self) {
-        self.written[1] = None;
+        self.state_hash = None;
     }
 
     pub(super) fn save(
@@ -93,20 +94,29 @@ impl StateFiles {
         config: &ConfigFiles,
     ) -> Result<(), String> {
         let rows = state_rows(report, notes, config);
-        let state = rows.values().fold(STATE_HEAD.to_owned(), |text, row| text + row + "\n");
-        self.pinned.extend(rows.into_keys());
-        let files = [(Some(&self.notes), notes_file(&report.rows, notes)), (self.state.as_ref(), state)];
-        let mut result = Ok(());
-        for ((path, text), written) in files.into_iter().zip(&mut self.written) {
-            let hash = Some(BuildHasherDefault::<DefaultHasher>::default().hash_one(&text));
-            let Some(path) = path.filter(|path| *written != hash || !path.exists()) else { continue };
-            match replace(path, text.as_bytes()) {
-                Ok(_) => *written = hash,
-                Err(error) => result = Err(format!("{UNSAVED} ({}: {error})", path.display())),
-            }
+        let mut state = STATE_HEAD.to_owned();
+        for (place, row) in rows {
+            let _ = writeln!(state, "{row}");
+            self.pinned.insert(place);
         }
-        result
+        let notes_saved =
+            write_if_changed(&self.notes, &notes_file(&report.rows, notes), &mut self.notes_hash);
+        if let Some(path) = &self.state {
+            write_if_changed(path, &state, &mut self.state_hash)?;
+        }
+        notes_saved
     }
+}
+
+/// Replaces a file, unless it exists and `written` is the hash of `text`.
+fn write_if_changed(path: &Path, text: &str, written: &mut Option<u64>) -> Result<(), String> {
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
+    if *written == Some(hash) && path.exists() {
+        return Ok(());
+    }
+    replace(path, text.as_bytes()).map_err(|error| format!("{UNSAVED} ({}: {error})", path.display()))?;
+    *written = Some(hash);
+    Ok(())
 }
 
 /// Parses a notes file, a state file of format 1, or a dump of HAProxy.
@@ -151,26 +161,25 @@ fn state_rows(
         let weight = notes.weight.filter(|weight| *weight == row.weight && *weight != row.initial_weight);
         // HAProxy's own finding is kept only for the same address, and only if the section has something better to use.
         // HAProxy warns of such a row.
-        let is_unedited = || {
-            config.line(&row.id).is_some_and(|line| {
-                line.has_host_of(row) && Some(line.port) == row.address().map(|at| at.port())
-            })
-        };
         let is_down = report.traffic_of(row).is_down
             && !config.forbids_warnings
             && row.has_checks()
             && serving.contains(&row.id.0)
-            && (is_unedited() || (moved.is_some() && !config.sections.is_empty()));
+            && (is_unedited(row, config) || (moved.is_some() && !config.sections.is_empty()));
         let configured = if row.is_disabled() { AdminState::Maint } else { AdminState::Ready };
         if state != configured || moved.is_some() || weight.is_some() || is_down {
             let port = moved.map(|address| address.port()).or(config.line(&row.id).map(|line| line.port));
-            rows.insert(
-                row.place(),
-                row.saved(state, weight, moved.map(|address| address.ip()), port, is_down),
-            );
+            let ip = moved.map(|address| address.ip());
+            rows.insert(row.place(), row.saved(state, weight, ip, port, is_down));
         }
     }
     rows
+}
+
+/// Whether the server's line has the host and the port with which it runs.
+fn is_unedited(row: &Row, config: &ConfigFiles) -> bool {
+    let Some(line) = config.line(&row.id) else { return false };
+    line.has_host_of(row) && Some(line.port) == row.address().map(|at| at.port())
 }
 
 #[cfg(test)]

@@ -28,6 +28,28 @@ pub(super) struct SectionServer<'a> {
 }
 
 impl SectionServer<'_> {
+    /// The results of HAProxy's own checks, and those of the fleet where they apply.
+    fn evidence(&self, fleet: &Fleet, is_shared: bool) -> Evidence {
+        let mut evidence = Evidence::default();
+        evidence.is_ordered = self.is_ordered;
+        evidence.fails_for_fleet = self.traffic.is_down;
+        evidence.fails_here = self.traffic.is_down;
+        evidence.is_unreachable = self.traffic.is_down;
+        let verdict = self.target.filter(|target| self.is_meant_by(target)).map(|target| &target.verdict);
+        let is_selected = verdict.is_some_and(|verdict| verdict.is_selected);
+        let follows_fleet = is_shared || is_selected || !self.traffic.is_judged(self.row);
+        if !follows_fleet {
+            return evidence;
+        }
+        evidence.fails_for_fleet |= fails_by_address(fleet, self.row);
+        if let Some(verdict) = verdict {
+            evidence.fails_for_fleet |= verdict.fails_for_fleet;
+            evidence.fails_here |= verdict.fails_here;
+            evidence.is_unreachable |= verdict.is_unreachable;
+        }
+        evidence
+    }
+
     /// Whether the verdict on the backend of the server's name is about this service.
     fn is_meant_by(&self, target: &DesiredBackend) -> bool {
         let pool = self.row.pool();
@@ -49,23 +71,7 @@ impl SectionServer<'_> {
 /// Returns which servers of a section the fleet's verdicts take out. HAProxy is the judge of the servers that it checks,
 /// unless the section `is_shared` or a `[[check]]` selects them.
 pub(super) fn excluded(fleet: &Fleet, is_shared: bool, services: &[SectionServer<'_>]) -> Vec<bool> {
-    let evidence = |service: &SectionServer<'_>| {
-        let SectionServer { row, traffic, is_ordered, .. } = *service;
-        let verdict =
-            service.target.filter(|target| service.is_meant_by(target)).map(|target| &target.verdict);
-        let is_steered =
-            is_shared || !traffic.is_judged(row) || verdict.is_some_and(|verdict| verdict.is_selected);
-        let verdict = verdict.filter(|_| is_steered);
-        let fails_by_address = is_steered && fails_by_address(fleet, row);
-        let mut evidence = Evidence::default();
-        evidence.is_ordered = is_ordered;
-        evidence.fails_for_fleet =
-            traffic.is_down || fails_by_address || verdict.is_some_and(|it| it.fails_for_fleet);
-        evidence.fails_here = traffic.is_down || verdict.is_some_and(|verdict| verdict.fails_here);
-        evidence.is_unreachable = traffic.is_down || verdict.is_some_and(|verdict| verdict.is_unreachable);
-        evidence
-    };
-    let evidence: Vec<_> = services.iter().map(evidence).collect();
+    let evidence: Vec<_> = services.iter().map(|service| service.evidence(fleet, is_shared)).collect();
     let pool = services.first().map_or("", |service| service.row.pool());
     let excluded = fleet.excluded_by_health(pool, &evidence).into_iter().zip(services);
     excluded
@@ -84,22 +90,24 @@ pub(super) fn pools(
     settings: &HaProxySettings,
     is_slot: impl Fn(&Row) -> bool,
 ) -> BTreeMap<String, BTreeMap<String, PoolMember>> {
-    let member = |row: &Row| {
-        let traffic = report.traffic_of(row);
-        let state = match (traffic.is_judged(row), traffic.is_down) {
-            (false, _) => PoolMember::Unchecked,
-            (true, false) => PoolMember::Passing,
-            (true, true) => PoolMember::Failing,
-        };
-        (row.name().to_owned(), state)
-    };
-    let section = |(pool, rows): (&str, Vec<&Row>)| {
-        (
-            pool.to_owned(),
-            rows.into_iter().filter(|row| !row.is_dormant() && !is_slot(row)).map(member).collect(),
-        )
-    };
-    report.sections(settings).into_iter().map(section).collect()
+    let mut pools = BTreeMap::new();
+    for (pool, rows) in report.sections(settings) {
+        let members = rows.into_iter().filter(|row| !row.is_dormant() && !is_slot(row));
+        let members: BTreeMap<_, _> =
+            members.map(|row| (row.name().to_owned(), member(row, report.traffic_of(row)))).collect();
+        pools.insert(pool.to_owned(), members);
+    }
+    pools
+}
+
+fn member(row: &Row, traffic: &Traffic) -> PoolMember {
+    if !traffic.is_judged(row) {
+        PoolMember::Unchecked
+    } else if traffic.is_down {
+        PoolMember::Failing
+    } else {
+        PoolMember::Passing
+    }
 }
 
 /// The last result of HAProxy's checks of each server. It stays while a new process has not checked yet.
@@ -125,23 +133,26 @@ impl CheckResults {
         for row in checked().filter(|row| row.order() != AdminState::Maint && !row.is_unresolved()) {
             let place = row.place();
             let pool = row.pool();
-            let (Some(name), Some(address)) = (slots.backend_at(&place), row.address()) else { continue };
-            let earlier = || before.remove(&place).filter(|finding| finding.address == Some(address));
-            let Some(mut finding) = report.traffic_of(row).finding().or_else(earlier) else { continue };
+            let Some(name) = slots.backend_at(&place) else { continue };
+            let Some(address) = row.address() else { continue };
+            let earlier = before.remove(&place).filter(|finding| finding.address == Some(address));
+            let Some(mut finding) = report.traffic_of(row).finding().or(earlier) else { continue };
             let target = targets.get(name);
-            let (listed_pool, listed_at) = target.map_or((None, None), |it| (it.pool.as_deref(), it.address));
+            let listed_pool = target.and_then(|it| it.pool.as_deref());
+            let listed_at = target.and_then(|it| it.address);
+            let is_in_its_pool = listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool);
+            let is_at_its_address = listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address);
             // Each pool of a backend may check it in another way.
-            let is_named = target.is_none_or(|it| it.other_pools.is_empty())
-                && (slots.has(&place)
-                    || (listed_pool.map_or(sections[row.name()] == 1, |listed| listed == pool)
-                        && listed_at.map_or(!row.is_dynamic(&hosts), |listed| listed == address)));
+            let has_one_pool = target.is_none_or(|it| it.other_pools.is_empty());
+            let is_named = has_one_pool && (slots.has(&place) || (is_in_its_pool && is_at_its_address));
             finding.pool = (!is_named || listed_at.is_none()).then(|| pool.into());
             finding.address = Some(address);
             let key = if is_named { name.into() } else { service_target(pool, address) };
             self.0.insert(place.clone(), finding.clone());
-            // Two servers of one section at one address, with different checks.
-            if findings.insert(key.clone(), finding.clone()).is_some_and(|other| other.is_up != finding.is_up)
-            {
+            let is_up = finding.is_up;
+            let other = findings.insert(key.clone(), finding);
+            // Two servers of one section at one address may have different checks.
+            if other.is_some_and(|other| other.is_up != is_up) {
                 ambiguous.insert(key);
             }
         }

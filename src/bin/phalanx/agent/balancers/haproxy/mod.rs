@@ -96,9 +96,13 @@ pub(super) struct HaProxy {
 impl HaProxy {
     /// Reports HAProxy's sections to the fleet, which needs them for the floor before it has any order.
     pub(super) async fn new(bridge: Bridge, settings: HaProxySettings, notes: PathBuf) -> Self {
-        let (files, rows, notes) = StateFiles::open(settings.state_file.clone(), notes);
+        let (files, mut rows, notes) = StateFiles::open(settings.state_file.clone(), notes);
         let answer = runtime_state(&settings.socket, &rows).await;
-        let rows = answer.ok().filter(|report| report.process.is_some()).map_or(rows, |report| report.rows);
+        if let Ok(report) = answer
+            && report.process.is_some()
+        {
+            rows = report.rows;
+        }
         let mut haproxy = Self {
             bridge,
             reconciler: Reconciler::new(notes),
@@ -174,7 +178,8 @@ impl HaProxy {
         let has_changed = self.bridge.refresh();
         self.is_steerable = has_changed.is_some();
         let LocalNode { cluster, fleet, .. } = &self.bridge.node;
-        let have_slots_changed = !fleet.is_frozen() && self.reconciler.slots.tables.refresh(cluster);
+        let have_slots_changed =
+            if fleet.is_frozen() { false } else { self.reconciler.slots.tables.refresh(cluster) };
         let was_edited = self.config.refresh();
         has_changed != Some(false) || have_slots_changed || was_edited
     }
@@ -204,11 +209,11 @@ impl HaProxy {
         let commands = self.settle();
         if !commands.is_empty() {
             let error = self.order(&commands).await;
-            // Only HAProxy's own word shows that it obeys, and counts the requests that arrived until it did.
+            // Only a fresh reading shows that HAProxy obeys, and counts the requests that arrived until it did.
             let after = runtime_state(&self.settings.socket, &self.last.rows).await;
-            match after.ok().filter(|after| after.continues(&self.last)) {
-                Some(after) => self.last = after,
-                None => self.is_settled = false,
+            match after {
+                Ok(after) if after.continues(&self.last) => self.last = after,
+                _ => self.is_settled = false,
             }
             if let Some(error) = error {
                 self.note_refusals(commands, &error);
@@ -237,8 +242,8 @@ impl HaProxy {
         self.config.locate(self.settings.config.as_deref(), worker);
         let is_loaded = self.config.are_older_than(uptime);
         self.sticky.sections = if is_loaded { self.config.sections.clone() } else { BTreeMap::new() };
-        self.sticky.has_tables =
-            !ask(&self.settings.socket, "show table").await.is_ok_and(|tables| tables.trim().is_empty());
+        let tables = ask(&self.settings.socket, "show table").await;
+        self.sticky.has_tables = !tables.is_ok_and(|tables| tables.trim().is_empty());
     }
 
     /// Keeps the commands that HAProxy has not carried out, with its error.
@@ -261,7 +266,7 @@ impl HaProxy {
         !self.bridge.is_observing() && self.last.low_level.is_none()
     }
 
-    /// Says that HAProxy takes no orders, unless the agent gives none.
+    /// The reason why HAProxy takes no orders; `None` if it does, or if the agent only observes.
     fn refusal(&self) -> Option<String> {
         if self.bridge.is_observing() { None } else { self.last.refusal() }
     }
@@ -278,7 +283,8 @@ impl HaProxy {
         if !self.is_steerable {
             return Vec::new();
         }
-        let is_new = !std::mem::replace(&mut self.is_settled, true);
+        let is_new = !self.is_settled;
+        self.is_settled = true;
         let steers = self.steers();
         let mut commands = if is_new && steers { self.restore_ports() } else { Vec::new() };
         self.reconciler.fill_slots(&self.last, self.bridge.targets(), &self.settings);
@@ -287,7 +293,7 @@ impl HaProxy {
         }
         self.bridge.follow_scopes(&self.reconciler.pool_servers(&self.last, &self.settings));
         let is_ours = |place: &ServerId| self.reconciler.ordered(place) == Some(AdminState::Maint);
-        let sealed = &self.sticky.sealed(&self.last, self.settings.sticky_timeout(), is_ours);
+        let sealed = self.sticky.update_sealed(&self.last, self.settings.sticky_timeout(), is_ours);
         let Bridge { node, scopes, .. } = &self.bridge;
         let judge = |servers: &[SectionServer<'_>]| {
             let is_shared =
@@ -297,7 +303,7 @@ impl HaProxy {
         let inputs = Inputs {
             targets: self.bridge.targets(),
             scopes,
-            sealed,
+            sealed: &sealed,
             settings: &self.settings,
             config: &self.config,
             may_cut: self.sticky.may_maintenance_cut(),
@@ -323,12 +329,13 @@ impl HaProxy {
             return Vec::new(); // an edit must not take effect before its reload
         }
         let pinned = std::mem::take(&mut self.files.pinned);
-        let restore = |row: &mut Row| {
-            let line = self.config.line(&row.place())?;
-            let is_pinned = pinned.contains(&row.place()) && !self.reconciler.is_slot(row, &self.settings);
-            self.reconciler.on_start(row, line, is_pinned)
-        };
-        self.last.rows.iter_mut().filter_map(restore).collect()
+        let mut commands = Vec::new();
+        for row in &mut self.last.rows {
+            let Some(line) = self.config.line(&row.id) else { continue };
+            let is_pinned = pinned.contains(&row.id) && !self.reconciler.is_slot(row, &self.settings);
+            commands.extend(self.reconciler.on_start(row, line, is_pinned));
+        }
+        commands
     }
 
     /// Sends the commands, and returns HAProxy's first error.
@@ -338,16 +345,18 @@ impl HaProxy {
         for text in commands.iter().map(SetServer::to_string) {
             self.planned_for = None;
             tracing::info!(%socket, "sending to HAProxy: {text}");
-            match lines.last_mut().filter(|line| line.len() + text.len() < LINE_MAX) {
-                Some(line) => line.extend([";", &text]),
-                None => lines.push(text),
+            match lines.last_mut() {
+                Some(line) if line.len() + text.len() < LINE_MAX => line.extend([";", &text]),
+                _ => lines.push(text),
             }
         }
         let mut first = None;
         for line in lines {
-            let answer = ask(&self.settings.socket, &line).await;
-            self.is_settled &= answer.is_ok(); // or everything is reconciled once it answers
-            for error in answer.unwrap_or_default().lines() {
+            let Ok(answer) = ask(&self.settings.socket, &line).await else {
+                self.is_settled = false; // everything is reconciled once HAProxy answers
+                continue;
+            };
+            for error in answer.lines() {
                 if !error.is_empty() && !CONFIRMATIONS.iter().any(|text| error.contains(text)) {
                     tracing::warn!(%socket, "HAProxy says: {error}");
                     first.get_or_insert_with(|| error.to_owned());
@@ -380,7 +389,8 @@ impl HaProxy {
             self.is_stopped = self.processes.are_gone();
         }
         if !self.is_stopped {
-            return self.on_unreachable(error);
+            self.on_unreachable(error);
+            return;
         }
         // Unless its state file is current, the next HAProxy may lack a drain.
         match saved {

@@ -40,8 +40,21 @@ pub(super) struct HaProxyProcesses {
     program: Option<(String, Vec<PathBuf>)>,
     /// The replaced workers that the agent cannot see. Only a master can tell of their exit.
     hidden: BTreeSet<u32>,
-    /// Each old worker's last answer, and when it may be asked again: never, if it has let the master wait.
-    answers: BTreeMap<u32, (Option<BusyServers>, Option<Instant>)>,
+    answers: BTreeMap<u32, WorkerAnswer>,
+}
+
+/// An old worker's last answer through the master.
+struct WorkerAnswer {
+    /// `None` if the worker did not answer.
+    busy: Option<BusyServers>,
+    /// `None` if the question timed out. Such a worker is never asked again.
+    ask_again_at: Option<Instant>,
+}
+
+impl WorkerAnswer {
+    fn is_outdated(&self) -> bool {
+        self.ask_again_at.is_some_and(|at| at <= clock::now())
+    }
 }
 
 /// Whether a process has a configuration on its command line, as HAProxy has under any name.
@@ -65,10 +78,13 @@ impl HaProxyProcesses {
         settings: &HaProxySettings,
     ) -> Option<HostProcess> {
         self.master.clone_from(&settings.master);
-        if old.is_none() {
-            self.hidden.clear();
+        match old {
+            None => self.hidden.clear(),
+            Some(id) if self.visible.contains_key(&id) => {}
+            Some(id) => {
+                self.hidden.insert(id);
+            }
         }
-        self.hidden.extend(old.filter(|id| !self.visible.contains_key(id)));
         self.hidden.remove(&new); // during a reload both answer in turn
         // In a container HAProxy has other ids, but the kernel tells who has opened its sockets.
         let mut ids = vec![new];
@@ -81,7 +97,7 @@ impl HaProxyProcesses {
         worker
     }
 
-    /// Adds the processes of these ids, and then the kin of all known ones.
+    /// Adds the processes of these ids, and then the masters, workers, predecessors and successors of the known ones.
     fn search(&mut self, ids: Vec<u32>, current: u32) {
         let found = ids.into_iter().filter_map(HostProcess::of).filter(is_haproxy);
         let mut family: BTreeSet<_> =
@@ -162,16 +178,15 @@ impl HaProxyProcesses {
                 "the old worker {worker} may still run, and only a `master` socket could count it"
             ));
         };
-        if self.answers.get(&worker).is_none_or(|(_, next)| next.is_some_and(|at| at <= clock::now())) {
+        if self.answers.get(&worker).is_none_or(WorkerAnswer::is_outdated) {
             let answer = ask(master, &format!("@!{worker} show stat -1 5 -1")).await;
             let is_stuck = answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
-            let next = (!is_stuck).then(|| clock::now() + ASKED_APART);
-            self.answers.insert(worker, (busy_in(&answer.unwrap_or_default()), next));
+            let ask_again_at = (!is_stuck).then(|| clock::now() + ASKED_APART);
+            let busy = busy_in(&answer.unwrap_or_default());
+            self.answers.insert(worker, WorkerAnswer { busy, ask_again_at });
         }
-        self.answers[&worker]
-            .0
-            .clone()
-            .ok_or_else(|| format!("the old worker {worker} does not answer through the master"))
+        let busy = self.answers[&worker].busy.clone();
+        busy.ok_or_else(|| format!("the old worker {worker} does not answer through the master"))
     }
 
     /// Ends the connections of the old workers' servers that `is_closing`, one by one: they refuse `shutdown sessions`.
@@ -201,7 +216,10 @@ impl HaProxyProcesses {
 
 /// Reads the statistics of a worker's frontends and servers. A master that is reloading answers with nothing.
 fn busy_in(answer: &str) -> Option<BusyServers> {
-    let all = Some(RuntimeState::read(answer).traffic).filter(|all| !all.is_empty())?;
+    let all = RuntimeState::read(answer).traffic;
+    if all.is_empty() {
+        return None;
+    }
     let busy = all.into_iter().filter(|(_, traffic)| traffic.open > 0);
     Some(busy.filter_map(|(place, traffic)| Some((place, traffic.address?, traffic.open))).collect())
 }
@@ -213,12 +231,17 @@ pub(super) async fn listed_workers(master: &Path) -> Option<[BTreeSet<u32>; 2]> 
 
 /// Parses the output of `show proc`; `None` if it is not that of a master.
 fn workers_in(processes: &str) -> Option<[BTreeSet<u32>; 2]> {
-    let under = |title: &str| {
-        let lines = processes.lines().skip_while(|line| !line.starts_with(title)).skip(1);
-        let lines = lines.take_while(|line| !line.starts_with('#'));
-        lines.filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
-    };
-    processes.contains("# workers").then(|| ["# workers", "# old workers"].map(under))
+    if !processes.contains("# workers") {
+        return None;
+    }
+    Some([ids_under(processes, "# workers"), ids_under(processes, "# old workers")])
+}
+
+/// The process ids between a title of `show proc` and the next.
+fn ids_under(processes: &str, title: &str) -> BTreeSet<u32> {
+    let lines = processes.lines().skip_while(|line| !line.starts_with(title)).skip(1);
+    let lines = lines.take_while(|line| !line.starts_with('#'));
+    lines.filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect()
 }
 
 #[cfg(test)]

@@ -51,9 +51,9 @@ impl<'a> ReplyReader<'a> {
             text = rest;
         }
         let mut line = Vec::new();
-        while let Some(columns) = &self.columns
-            && read_csv_line(&mut text, &mut line).is_some()
-        {
+        let Some(columns) = &self.columns else { return text };
+        while let Some(rest) = read_csv_line(text, &mut line) {
+            text = rest;
             let (name, traffic) = traffic(&line, columns);
             let RuntimeState { rows, traffic: all, .. } = &mut self.state;
             all.insert(shared_id(rows.get(all.len()), line[0], name), traffic);
@@ -84,14 +84,19 @@ impl<'a> ReplyReader<'a> {
             state.traffic.reserve(state.rows.len());
         } else if !self.has_rows {
             self.has_rows = line.starts_with(ROWS_TITLE);
-            state.process = state.process.or(number("Pid: "));
-            state.uptime = number("Uptime_sec: ").map_or(state.uptime, |it| Duration::from_secs(it.into()));
+            if state.process.is_none() {
+                state.process = number("Pid: ");
+            }
+            if let Some(seconds) = number("Uptime_sec: ") {
+                state.uptime = Duration::from_secs(seconds.into());
+            }
             state.parses_in_master |= line.starts_with("Version: 2.") || line.starts_with("Version: 3.0");
-            state.low_level =
-                state.low_level.or(["operator", "user"].into_iter().find(|level| *level == line));
+            if state.low_level.is_none() {
+                state.low_level = ["operator", "user"].into_iter().find(|level| *level == line);
+            }
         } else if let Some(mut row) = Row::read(line) {
-            row.id =
-                shared_id(self.known.get(state.rows.len()).or(state.rows.last()), row.pool(), row.name());
+            let model = self.known.get(state.rows.len()).or(state.rows.last());
+            row.id = shared_id(model, row.pool(), row.name());
             state.rows.push(row);
         }
     }
@@ -99,10 +104,12 @@ impl<'a> ReplyReader<'a> {
 
 /// Makes an id, from the texts of a row where they are equal.
 fn shared_id(like: Option<&Row>, pool: &str, name: &str) -> ServerId {
-    let share = |known: Option<&Arc<str>>, text: &str| {
-        known.filter(|it| ***it == *text).map_or_else(|| text.into(), Arc::clone)
-    };
-    (share(like.map(|row| &row.id.0), pool), share(like.map(|row| &row.id.1), name))
+    let Some(like) = like else { return (pool.into(), name.into()) };
+    (shared_text(&like.id.0, pool), shared_text(&like.id.1, name))
+}
+
+fn shared_text(known: &Arc<str>, text: &str) -> Arc<str> {
+    if **known == *text { Arc::clone(known) } else { text.into() }
 }
 
 /// Reads a line of `show stat`, with the server's name.
@@ -138,23 +145,22 @@ fn traffic<'t>(line: &[&'t str], (texts, numbers): &Columns) -> (&'t str, Traffi
     (name, traffic)
 }
 
-/// Moves the next whole line of several comma-separated values from `text` to `line`. Quotes inside a value stay doubled.
-fn read_csv_line<'a>(text: &mut &'a str, line: &mut Vec<&'a str>) -> Option<()> {
-    let all = *text;
+/// Reads the next line of several comma-separated values into `line`, and returns the rest of the text; `None` if the line
+/// is incomplete. Quotes inside a value stay doubled.
+fn read_csv_line<'a>(text: &'a str, line: &mut Vec<&'a str>) -> Option<&'a str> {
     let mut start = 0;
     let mut is_quoted = false;
     line.clear();
-    for (at, byte) in all.bytes().enumerate() {
+    for (at, byte) in text.bytes().enumerate() {
         match byte {
             b'"' => is_quoted = !is_quoted,
             b'\n' if !is_quoted && line.is_empty() => start = at + 1,
             b',' | b'\n' if !is_quoted => {
-                let value = &all[start..at];
+                let value = &text[start..at];
                 line.push(value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value));
                 start = at + 1;
                 if byte == b'\n' {
-                    *text = &all[start..];
-                    return Some(());
+                    return Some(&text[start..]);
                 }
             }
             _ => {}

@@ -73,6 +73,9 @@ mod admin {
 
 impl Row {
     pub(super) fn read(line: &str) -> Option<Self> {
+        if line.starts_with('#') {
+            return None;
+        }
         let mut words = line.split_ascii_whitespace();
         let mut fields = [""; FIELDS];
         for field in &mut fields {
@@ -80,7 +83,7 @@ impl Row {
         }
         let number = |at: usize| fields[at].parse::<u32>().unwrap_or_default();
         let text = |at: usize| (fields[at] != "-").then(|| fields[at].into());
-        (!line.starts_with('#')).then(|| Self {
+        Some(Self {
             id: (fields[1].into(), fields[3].into()),
             numbers: [number(0), number(2)],
             ip: fields[4].parse().ok(),
@@ -171,8 +174,11 @@ impl Row {
     }
 
     pub(super) fn set_agent_check(&mut self, is_on: bool) {
-        let state = self.agent & !ENABLED;
-        self.agent = state | if is_on { ENABLED } else { 0 };
+        if is_on {
+            self.agent |= ENABLED;
+        } else {
+            self.agent &= !ENABLED;
+        }
     }
 
     /// The row without the fields that change with every check.
@@ -303,7 +309,8 @@ impl RuntimeState {
             (it.is_open, it.is_down, it.checked.is_some(), it.is_busy() && row.order() != AdminState::Ready)
         };
         self.continues(earlier)
-            && (self.low_level, &self.rows) == (earlier.low_level, &earlier.rows)
+            && self.low_level == earlier.low_level
+            && self.rows == earlier.rows
             && self.rows.iter().all(|row| decisive(self, row) == decisive(earlier, row))
     }
 

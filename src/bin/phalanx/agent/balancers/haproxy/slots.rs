@@ -42,7 +42,11 @@ impl<'a> Slot<'a> {
         by_address: &BTreeMap<Option<SocketAddr>, &String>,
     ) -> Self {
         let is_closed = row.order() == AdminState::Maint;
-        let given = notes.map_or(if is_closed { None } else { row.address() }, |notes| notes.address);
+        let given = match notes {
+            Some(notes) => notes.address,
+            None if is_closed => None,
+            None => row.address(),
+        };
         let tenant = notes.and_then(|notes| notes.tenant.as_ref()).or(by_address.get(&given).copied());
         // Until the slot is closed, a request may have begun since the report was read.
         let is_over = given.is_none() && is_closed && traffic.open == 0;
@@ -101,7 +105,8 @@ impl SpareServers {
         let only = if sections.len() == 1 { sections.keys().next().copied() } else { None };
         let mut listed: BTreeMap<&str, Vec<_>> = BTreeMap::new();
         for target in targets.values().filter(|target| target.address.is_some()) {
-            for pool in target.pools().chain(only.filter(|_| target.pool.is_none())) {
+            let implied = if target.pool.is_none() { only } else { None };
+            for pool in target.pools().chain(implied) {
                 listed.entry(pool).or_default().push(target.as_ref());
             }
         }
@@ -147,15 +152,16 @@ impl SpareServers {
         for name in &*table {
             missing.remove(name);
         }
-        // By the shared list and not by this HAProxy's needs, or two agents could overwrite each other for ever.
+        // The shared list decides, and not this HAProxy's needs. Otherwise two agents could overwrite each other for ever.
         let is_vacant = |name| targets.get(name).is_none_or(|it| !it.is_listed || !it.applies_in(pool));
         let mut vacant: Vec<_> = (0..slots.len()).filter(|at| is_vacant(&table[*at])).collect();
         // A backend stays where it is. The others get unused slots first, which have no connection left.
         let stays = |at: usize| slots[at].tenant.as_ref().is_some_and(|name| missing.contains(name));
         vacant.sort_by_key(|at| (!stays(*at), !slots[*at].is_free(), !table[*at].is_empty()));
         for at in vacant {
-            let tenant = slots[at].tenant.as_ref().and_then(|name| missing.take(name));
-            let Some(name) = tenant.or_else(|| missing.pop_first()) else { break };
+            let tenant = slots[at].tenant.as_ref().and_then(|name| missing.get(name));
+            let Some(name) = tenant.or(missing.first()).copied() else { break };
+            missing.remove(name);
             table[at].clone_from(name);
             self.tables.edited.insert(pool.into());
         }

@@ -18,7 +18,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 const REPLY_MAX: Duration = Duration::from_secs(10);
 const BUFFER: usize = 64 << 10;
 
-/// `known` are the rows of the previous state.
+/// Reads HAProxy's state. `known` are the rows of the previous state.
 pub(super) async fn runtime_state(socket: &Path, known: &[Row]) -> io::Result<RuntimeState> {
     let mut reader = ReplyReader::after(known);
     let mut unread = String::new();
@@ -27,13 +27,15 @@ pub(super) async fn runtime_state(socket: &Path, known: &[Row]) -> io::Result<Ru
         let rest = reader.read(&unread).len();
         unread.drain(..unread.len() - rest);
     };
-    within(REPLY_MAX, exchange(socket, QUERY, read)).await.map(|()| reader.finish())
+    within(REPLY_MAX, exchange(socket, QUERY, read)).await?;
+    Ok(reader.finish())
 }
 
 /// Sends one command line and returns the whole reply.
 pub(super) async fn ask(socket: &Path, question: &str) -> io::Result<String> {
     let mut answer = String::new();
-    within(REPLY_MAX, exchange(socket, question, |lines| answer.push_str(lines))).await.map(|()| answer)
+    within(REPLY_MAX, exchange(socket, question, |lines| answer.push_str(lines))).await?;
+    Ok(answer)
 }
 
 /// The id of the process that has opened a socket, if the agent can see that.
@@ -44,12 +46,13 @@ pub(super) async fn listener(socket: &Path) -> Option<u32> {
 /// Sends one command line, and passes the reply on as its lines arrive.
 async fn exchange(socket: &Path, question: &str, mut read: impl FnMut(&str)) -> io::Result<()> {
     let mut stream = UnixStream::connect(socket).await?;
-    let mut bytes = Vec::with_capacity(BUFFER);
+    let mut bytes: Vec<u8> = Vec::with_capacity(BUFFER);
     stream.write_all(format!("{question}\n").as_bytes()).await?;
     stream.shutdown().await?; // the master process waits for end of input
     while within(SILENCE_MAX, stream.read_buf(&mut bytes)).await? > 0 {
         let end = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        read(&String::from_utf8_lossy(bytes.drain(..end).as_slice())); // check results quote arbitrary bytes
+        read(&String::from_utf8_lossy(&bytes[..end])); // check results quote arbitrary bytes
+        bytes.drain(..end);
     }
     read(&String::from_utf8_lossy(&bytes));
     Ok(())

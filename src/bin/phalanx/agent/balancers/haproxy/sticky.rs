@@ -35,8 +35,9 @@ impl StickyClients {
         self.sections.is_empty() || self.sections.values().any(|section| section.shuts_sessions_down)
     }
 
-    /// Returns the servers for which a drain means maintenance. `is_ours` if phalanx has put the server there.
-    pub(super) fn sealed(
+    /// Notes which draining servers have had requests, and returns those for which a drain now means maintenance.
+    /// `is_ours` tells whether phalanx has put a server into maintenance.
+    pub(super) fn update_sealed(
         &mut self,
         report: &RuntimeState,
         timeout: Duration,
@@ -50,7 +51,9 @@ impl StickyClients {
                 continue;
             }
             if row.order() == AdminState::Maint {
-                sealed.extend(is_ours(&place).then_some(place));
+                if is_ours(&place) {
+                    sealed.insert(place);
+                }
                 continue;
             }
             let Some(traffic) = report.traffic.get(&place) else { continue };

@@ -97,21 +97,20 @@ impl Reconciler {
     /// The managed servers that have a backend, under its name.
     pub(super) fn pool_servers(&self, report: &RuntimeState, settings: &HaProxySettings) -> Vec<PoolServer> {
         let hosts = tally(report.rows.iter().map(|row| (row.pool(), row.host_name())));
-        let server = |row: &Row| {
-            let place = row.place();
+        let mut servers = Vec::with_capacity(report.rows.len());
+        for row in report.rows.iter().filter(|row| settings.has_pool(row.pool())) {
+            let Some(name) = self.slots.backend_at(&row.id) else { continue };
             let mut server = PoolServer::default();
             server.pool = row.pool().into();
-            server.name = self.slots.backend_at(&place)?.into();
-            server.address = row.address().filter(|_| !row.is_unresolved());
+            server.name = name.into();
+            server.address = if row.is_unresolved() { None } else { row.address() };
             server.weight = Some(row.weight);
-            if !self.slots.has(&place) {
+            if !self.slots.has(&row.id) {
                 server.is_dynamic = row.is_dynamic(&hosts);
-                server.host = row.host_name().filter(|_| !server.is_dynamic).map(Into::into);
+                server.host = if server.is_dynamic { None } else { row.host_name().map(Into::into) };
             }
-            Some(server)
-        };
-        let mut servers = Vec::with_capacity(report.rows.len());
-        servers.extend(report.rows.iter().filter(|row| settings.has_pool(row.pool())).filter_map(server));
+            servers.push(server);
+        }
         servers
     }
 
@@ -145,20 +144,28 @@ impl Reconciler {
             return None;
         }
         let address = SocketAddr::new(has.ip(), line.port);
-        (is_pinned && has != address && line.has_host_of(row)).then(|| ServerChange::Address(address).to(row))
+        if !is_pinned || has == address || !line.has_host_of(row) {
+            return None;
+        }
+        Some(ServerChange::Address(address).apply_to(row))
     }
 
     /// Takes back the states that were set for reasons of health.
     pub(super) fn lift_verdicts(&mut self, report: &mut RuntimeState) -> Vec<SetServer> {
-        let lift = |row: &mut Row| {
-            let server = self.servers.get_mut(&row.place()).filter(|server| server.gave.is_verdict)?;
-            let is_in_force = server.gave.order == Some(row.order());
+        let mut commands = Vec::new();
+        for row in &mut report.rows {
+            let Some(server) = self.servers.get_mut(&row.id) else { continue };
+            if !server.gave.is_verdict {
+                continue;
+            }
+            if server.gave.order == Some(row.order()) {
+                commands.push(ServerChange::State(AdminState::Ready).apply_to(row));
+            }
             server.gave.order = Some(AdminState::Ready);
             server.gave.is_verdict = false;
             server.wish = None;
-            is_in_force.then(|| ServerChange::State(AdminState::Ready).to(row))
-        };
-        report.rows.iter_mut().filter_map(lift).collect()
+        }
+        commands
     }
 
     /// Compares `report` with the targets, and updates its rows as if the commands had succeeded.
@@ -176,21 +183,18 @@ impl Reconciler {
                 server.wish = None;
             }
             let traffic = report.traffic.get(&place);
-            let differences = server.settle(
-                row,
-                traffic.map_or(0, |it| it.total),
-                &wish,
-                inputs.is_new,
-                &mut plan.commands,
-            );
+            let total = traffic.map_or(0, |it| it.total);
+            let differences = server.settle(row, total, &wish, inputs.is_new, &mut plan.commands);
             let has = row.order();
             server.gave.avoids_warning =
                 server.gave.order == Some(has) && inputs.config.start_for(row, has) != has;
-            server.gave.tenant = self.slots.backend_at(&place).filter(|_| wish.is_slot).map(Into::into);
+            let backend = self.slots.backend_at(&place);
+            server.gave.tenant = if wish.is_slot { backend.map(Into::into) } else { None };
             if wish.is_closing && traffic.is_some_and(|traffic| traffic.open > 0) {
-                plan.commands.push(ServerChange::Close.to(row));
+                plan.commands.push(ServerChange::Close.apply_to(row));
             }
-            let (Some(name), (pool, server)) = (self.slots.backend_at(&place), &place) else { continue };
+            let Some(name) = backend else { continue };
+            let (pool, server) = &place;
             if wish.is_slot && row.is_unresolved() {
                 note(&mut plan.unusable, name, &format!("{pool} {UNRESOLVED}"));
             } else if !differences.is_empty() {
@@ -220,35 +224,28 @@ impl Reconciler {
         let sections = tally(report.rows.iter().map(Row::name));
         let mut wishes = BTreeMap::new();
         for (pool, rows) in report.sections(inputs.settings) {
-            let target = |row: &&Row| {
-                let name = self.slots.backend_at(&row.id)?;
-                let target = inputs.targets.get(name).map(AsRef::as_ref);
-                let scoped = inputs.scopes.applied(&(pool.into(), name.into()), target);
-                scoped.map(Cow::Owned).or(target.map(Cow::Borrowed))
-            };
-            let scoped: Vec<_> = rows.iter().map(target).collect();
+            let scoped: Vec<_> = rows.iter().map(|row| self.target_of(row, inputs)).collect();
             let targets: Vec<_> = scoped.iter().map(Option::as_deref).collect();
-            // An order applies in every section that has the backend's name, its address and weight only in its pool.
-            let is_listed = |target: &&DesiredBackend| target.applies_in(pool);
-            let weight_of = |target: &DesiredBackend| {
-                target.scope_weight.or(target.weight.filter(|_| is_listed(&target)))
-            };
-            let weight = weights_up_to(WEIGHT_MAX, targets.iter().flatten().copied().filter_map(weight_of));
+            let weights = targets.iter().flatten().filter_map(|target| weight_in(pool, target));
+            let scaled = weights_up_to(WEIGHT_MAX, weights);
             let mut services = Vec::new();
             for (row, target) in rows.iter().copied().zip(targets.iter().copied()) {
                 let place = row.place();
-                let listed = target.filter(is_listed);
+                // An order applies in every section that has the backend's name, its address and weight only in its pool.
+                let listed = target.filter(|target| target.applies_in(pool));
                 let is_slot = self.slots.has(&place);
                 let address = self.slots.address_for(&place, listed.and_then(|target| target.address));
                 let is_closing = target.is_some_and(|target| target.is_closing);
-                let order = target
-                    .and_then(|target| order_for(target.state, is_closing || inputs.sealed.contains(&place)));
+                let is_sealed = is_closing || inputs.sealed.contains(&place);
+                let order = target.and_then(|target| order_for(target.state, is_sealed));
                 // A slot without a backend is off, and one with a backend is on.
                 let is_free = is_slot && address.is_none();
                 let order = if is_free {
                     Some(AdminState::Maint)
+                } else if is_slot {
+                    order.or(Some(AdminState::Ready))
                 } else {
-                    order.or(is_slot.then_some(AdminState::Ready))
+                    order
                 };
                 let gave = self.servers.get(&place).and_then(|server| server.gave.order);
                 let is_by_hand = !is_slot && row.order() != AdminState::Ready && gave != Some(row.order());
@@ -264,19 +261,34 @@ impl Reconciler {
                         is_ordered,
                     });
                 }
-                let weight = target.and_then(weight_of).map(&weight);
+                let weight = target.and_then(|target| weight_in(pool, target)).map(&scaled);
                 wishes.insert(
                     place,
                     DesiredServer { is_slot, order, is_verdict: false, is_closing, weight, address },
                 );
             }
-            apply_health(&services, &(inputs.judge)(&services), &mut wishes);
+            let excluded = (inputs.judge)(&services);
+            apply_health(&services, &excluded, &mut wishes);
             if inputs.may_cut {
                 spare_connections(report, &rows, &mut wishes);
             }
         }
         wishes
     }
+
+    /// The backend at a server, with the orders on its scopes applied.
+    fn target_of<'a>(&self, row: &Row, inputs: &Inputs<'a>) -> Option<Cow<'a, DesiredBackend>> {
+        let name = self.slots.backend_at(&row.id)?;
+        let target = inputs.targets.get(name).map(|target| &**target);
+        let scoped = inputs.scopes.applied(&(row.pool().into(), name.into()), target);
+        scoped.map(Cow::Owned).or(target.map(Cow::Borrowed))
+    }
+}
+
+/// A backend's weight in a section. The listed weight applies only in the listed pools, and that of a scope in any.
+fn weight_in(pool: &str, target: &DesiredBackend) -> Option<u32> {
+    let listed = if target.applies_in(pool) { target.weight } else { None };
+    target.scope_weight.or(listed)
 }
 
 /// Takes the `excluded` servers of a section out.
@@ -303,9 +315,8 @@ fn spare_connections(report: &RuntimeState, rows: &[&Row], wishes: &mut BTreeMap
             AdminState::Drain => report.traffic_of(row).is_busy(),
             AdminState::Maint => false,
         };
-        let wish =
-            wishes.get_mut(&row.id).filter(|wish| wish.order == Some(AdminState::Maint) && !wish.is_closing);
-        if may_have_connections && let Some(wish) = wish {
+        let Some(wish) = wishes.get_mut(&row.id) else { continue };
+        if may_have_connections && wish.order == Some(AdminState::Maint) && !wish.is_closing {
             wish.order = Some(AdminState::Drain);
         }
     }

@@ -73,22 +73,23 @@ fn step<T: Copy + PartialEq + fmt::Debug>(
     gave: &mut Option<T>,
     is_news: bool,
 ) -> Step<T> {
-    match wants {
-        Some(wants) if wants == has => {
-            *gave = wants.into();
-            Step::Keep
-        }
-        Some(wants) if is_news => {
-            if gave.is_some_and(|gave| gave != has) {
-                tracing::info!(?has, ?wants, "replacing a value in HAProxy that phalanx did not set");
-            }
-            *gave = wants.into();
-            Step::Give(wants)
-        }
-        Some(_) => Step::Differ,
-        None if gave.take().is_some_and(|gave| gave == has) && own != has => Step::Give(own),
-        None => Step::Keep,
+    let Some(wants) = wants else {
+        let is_ours = *gave == Some(has);
+        *gave = None;
+        return if is_ours && own != has { Step::Give(own) } else { Step::Keep };
+    };
+    if wants == has {
+        *gave = Some(wants);
+        return Step::Keep;
     }
+    if !is_news {
+        return Step::Differ;
+    }
+    if gave.is_some_and(|gave| gave != has) {
+        tracing::info!(?has, ?wants, "replacing a value in HAProxy that phalanx did not set");
+    }
+    *gave = Some(wants);
+    Step::Give(wants)
 }
 
 impl ManagedServer {
@@ -114,11 +115,11 @@ impl ManagedServer {
             gave.address = Some(has);
         }
         // A free slot is in maintenance, wherever it points.
-        let own = gave.configured.filter(|_| !wish.is_slot).unwrap_or(has);
+        let own = if wish.is_slot { has } else { gave.configured.unwrap_or(has) };
         let difference = match step(has, wish.address, own, &mut gave.address, is_news) {
             Step::Keep => None,
             Step::Give(address) => {
-                out.push(ServerChange::Address(address).to(row));
+                out.push(ServerChange::Address(address).apply_to(row));
                 gave.configured.get_or_insert(has);
                 None
             }
@@ -127,7 +128,9 @@ impl ManagedServer {
         if wish.is_slot && gave.address.is_some() && row.host_name().is_some() {
             gave.configured = Some((Ipv4Addr::UNSPECIFIED, 0).into()); // a slot needs its row, wherever it pointed before
         }
-        gave.configured = gave.configured.filter(|_| gave.address.is_some() || wish.is_slot);
+        if gave.address.is_none() && !wish.is_slot {
+            gave.configured = None;
+        }
         difference
     }
 
@@ -140,7 +143,7 @@ impl ManagedServer {
         let is_on = row.is_agent_check_on();
         let was_paused = self.gave.pauses_agent_check;
         if (is_paused && is_on) || (!is_paused && was_paused && !is_on && row.has_agent_check()) {
-            out.push(ServerChange::AgentCheck(!is_paused).to(row));
+            out.push(ServerChange::AgentCheck(!is_paused).apply_to(row));
         }
         self.gave.pauses_agent_check = is_paused && (is_on || was_paused);
         is_paused
@@ -155,8 +158,10 @@ impl ManagedServer {
         is_new: bool,
         out: &mut Vec<SetServer>,
     ) -> Vec<String> {
-        let is_added_again = total < std::mem::replace(&mut self.total, total);
-        let has_new_wish = self.wish.replace(wish.clone()).as_ref() != Some(wish);
+        let is_added_again = total < self.total;
+        let has_new_wish = self.wish.as_ref() != Some(wish);
+        self.total = total;
+        self.wish = Some(wish.clone());
         let is_news = has_new_wish || is_new || is_added_again;
         let owner = self.owner(row, wish, is_new);
         // HAProxy has just started, and would take the server for healthy if only it had been able to restore it.
@@ -168,14 +173,16 @@ impl ManagedServer {
         let weight = row.weight;
         match step(weight, wish.weight, row.initial_weight, &mut self.gave.weight, is_news) {
             Step::Keep => {}
-            Step::Give(weight) => out.push(ServerChange::Weight(weight).to(row)),
+            Step::Give(weight) => out.push(ServerChange::Weight(weight).apply_to(row)),
             Step::Differ => differences.push(format!("has the weight {weight}")),
         }
         match owner {
             StateOwner::Line => {}
             StateOwner::StrictOperator => {
-                // The agent's state has not been undone when the operator's ends.
-                self.gave.order = self.gave.order.and(Some(AdminState::Ready));
+                // Otherwise the end of the operator's state would look as if the operator had undone the agent's.
+                if self.gave.order.is_some() {
+                    self.gave.order = Some(AdminState::Ready);
+                }
                 self.replaced = None;
                 differences.push(by_hand(row.order()).into());
             }
@@ -232,13 +239,13 @@ impl ManagedServer {
             return;
         }
         self.replaced = Some((row.order(), clock::now()));
-        // HAProxy takes a server that leaves maintenance for healthy, be it a replica among primaries.
+        // HAProxy takes a server that leaves maintenance for healthy, even a replica in a section of primaries.
         if row.order() == AdminState::Maint && row.has_checks() && !is_restored {
-            out.push(ServerChange::State(AdminState::Drain).to(row));
-            out.push(ServerChange::Unchecked.to(row));
+            out.push(ServerChange::State(AdminState::Drain).apply_to(row));
+            out.push(ServerChange::Unchecked.apply_to(row));
         }
         if row.order() != wants {
-            out.push(ServerChange::State(wants).to(row));
+            out.push(ServerChange::State(wants).apply_to(row));
         }
     }
 }
