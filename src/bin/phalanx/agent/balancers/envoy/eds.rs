@@ -18,7 +18,9 @@ pub(super) fn file_name(pool: &str) -> String {
         match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' => name.push(byte.into()),
             b'.' if !name.is_empty() => name.push('.'),
-            byte => _ = write!(name, "%{byte:02X}"),
+            byte => {
+                let _ = write!(name, "%{byte:02X}");
+            }
         }
     }
     name + ".json"
@@ -30,12 +32,6 @@ pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parti
     let limit = u32::MAX / u32::try_from(serving.len() + parting.len()).unwrap_or(u32::MAX).max(1);
     let weight = weights_up_to(limit, serving.iter().filter_map(|target| target.weight));
     let mut localities: BTreeMap<Option<&str>, String> = BTreeMap::new();
-    let mut add = |zone, address: SocketAddr, rest: &str| {
-        let lines = localities.entry(zone).or_default();
-        lines.push_str(if lines.is_empty() { "\n" } else { ",\n" });
-        let address = format!(r#"{{"address": "{}", "port_value": {}}}"#, address.ip(), address.port());
-        let _ = write!(lines, r#"{{"endpoint": {{"address": {{"socket_address": {address}}}}}, {rest}}}"#);
-    };
     for target in serving {
         let Some(address) = target.address else { continue };
         let weight = target.weight.map(|given| format!(r#""load_balancing_weight": {}, "#, weight(given)));
@@ -43,21 +39,33 @@ pub(super) fn endpoints(pool: &str, serving: &[&DesiredBackend], parting: &Parti
             format!(r#"{{"filter_metadata": {{"phalanx": {{"backend": {}}}}}}}"#, json!(target.name));
         let rest =
             format!(r#""health_status": "HEALTHY", {}"metadata": {metadata}"#, weight.unwrap_or_default());
-        add(target.zone.as_deref(), address, &rest);
+        add_endpoint(localities.entry(target.zone.as_deref()).or_default(), address, &rest);
     }
     for (address, zone) in parting {
-        add(zone.as_deref(), *address, r#""health_status": "DRAINING""#);
+        add_endpoint(
+            localities.entry(zone.as_deref()).or_default(),
+            *address,
+            r#""health_status": "DRAINING""#,
+        );
     }
-    let locality = |(zone, lines): (Option<&str>, String)| {
-        let zone =
-            zone.map(|zone| format!(r#""locality": {{"zone": {}}}, "#, json!(zone))).unwrap_or_default();
-        format!("{{{zone}\"lb_endpoints\": [{lines}\n]}}")
-    };
     let pool = json!(pool);
-    let localities = localities.into_iter().map(locality).collect::<Vec<_>>().join(", ");
+    let localities =
+        localities.iter().map(|(zone, lines)| locality(*zone, lines)).collect::<Vec<_>>().join(", ");
     format!(
         r#"{{"resources": [{{"@type": "{TYPE}", "cluster_name": {pool}, "endpoints": [{localities}]}}]}}"#
     ) + "\n"
+}
+
+/// Appends an endpoint to the lines of its locality. `rest` has its fields besides the address.
+fn add_endpoint(lines: &mut String, address: SocketAddr, rest: &str) {
+    lines.push_str(if lines.is_empty() { "\n" } else { ",\n" });
+    let address = format!(r#"{{"address": "{}", "port_value": {}}}"#, address.ip(), address.port());
+    let _ = write!(lines, r#"{{"endpoint": {{"address": {{"socket_address": {address}}}}}, {rest}}}"#);
+}
+
+fn locality(zone: Option<&str>, lines: &str) -> String {
+    let zone = zone.map(|zone| format!(r#""locality": {{"zone": {}}}, "#, json!(zone))).unwrap_or_default();
+    format!("{{{zone}\"lb_endpoints\": [{lines}\n]}}")
 }
 
 #[cfg(test)]

@@ -26,10 +26,11 @@ pub(super) const BY_COUNTERS: &str = "only Envoy's own counters were read, which
     connection or began before a change of its cluster or zone";
 
 impl Envoy {
-    /// `fault` says why the files cannot be written.
+    /// Reports the facts on each backend. `fault` says why the files cannot be written.
     pub(super) fn report(&mut self, fault: Option<&str>) {
         if !self.is_steered {
-            return self.bridge.report_unsteered();
+            self.bridge.report_unsteered();
+            return;
         }
         if self.bridge.awaited_after().is_some() || self.bridge.witness.ledger.has_history() {
             self.take_census();
@@ -57,10 +58,11 @@ impl Envoy {
         if self.bridge.is_observing() || (pool.listed.is_empty() && difference.is_some()) {
             return None;
         }
+        if difference.is_some() {
+            return difference.clone();
+        }
         let is_late = !pool.is_loaded() && self.changed_at.elapsed() >= LOADS_WITHIN;
-        difference
-            .clone()
-            .or_else(|| is_late.then(|| format!("Envoy has not loaded {}", file.path().display())))
+        is_late.then(|| format!("Envoy has not loaded {}", file.path().display()))
     }
 
     /// Envoy keeps idle connections to the endpoints that it has, so its own counters stand for the sockets of those.
@@ -95,10 +97,8 @@ impl Envoy {
         report.view.servers.push(target.server());
         add_unused(report, file, target);
         let Some(address) = target.address else {
-            report
-                .view
-                .differs
-                .insert(backend(), format!("{} lacks it: its address is not known", file.name));
+            let text = format!("{} lacks it: its address is not known", file.name);
+            report.view.differs.insert(backend(), text);
             return;
         };
         if let Some(difference) = file.difference.as_ref().or(trouble) {
@@ -110,9 +110,8 @@ impl Envoy {
         // The result is shared for all pools of the backend, so it fails only if it does in each.
         if is_up || !report.findings.contains_key(&target.name) {
             let reason = if is_up { "its health checks pass" } else { "its health checks fail" }.into();
-            report
-                .findings
-                .insert(backend(), Finding { is_up, reason, address: Some(address), ..Finding::default() });
+            let finding = Finding { is_up, reason, address: Some(address), ..Finding::default() };
+            report.findings.insert(backend(), finding);
         }
         if !is_up && target.is_ready() {
             report.view.unusable.insert(backend(), format!("Envoy's own checks fail in {}", file.name));
@@ -125,7 +124,11 @@ impl Envoy {
         if !sees_sockets && self.gauges.may_have_parent() {
             return Gate::Unknown("the old process of a hot restart may still serve".into());
         }
-        if !target.map_or(file.pool.is_loaded(), |target| file.pool.is_closed(target)) {
+        let is_closed = match target {
+            Some(target) => file.pool.is_closed(target),
+            None => file.pool.is_loaded(),
+        };
+        if !is_closed {
             return trouble.cloned().map_or(Gate::Open(None), Gate::Unknown);
         }
         let address = target.and_then(|target| target.address);
@@ -138,15 +141,20 @@ impl Envoy {
 }
 
 fn add_unused(report: &mut BalancerReport, file: &PoolFile, target: &DesiredBackend) {
+    if target.is_ordered() {
+        return;
+    }
     let pool = target.pool.as_deref().unwrap_or_default();
     let endpoint = target.address.and_then(|address| file.pool.loaded.endpoints.get(&address));
     let why = match endpoint.filter(|endpoint| !endpoint.is_draining) {
-        _ if target.is_ordered() => return,
         Some(endpoint) if endpoint.is_up == Some(false) => "its checks fail".into(),
         Some(_) => return,
         None if target.address.is_none() => "its address is not known".into(),
         None if !file.pool.loaded.is_read => unread(&file.name),
-        None => return report.add_left_out(target, pool),
+        None => {
+            report.add_left_out(target, pool);
+            return;
+        }
     };
     report.add_unused(&target.name, Unused::new(pool, UnusedCause::Failing, why));
 }

@@ -23,7 +23,9 @@ pub(in crate::agent::balancers) async fn examine(settings: &EnvoySettings) -> Ve
         Ok(clusters) => {
             for pool in &settings.pools {
                 let readers: Vec<_> = clusters.iter().filter(|cluster| pool_of(cluster) == pool).collect();
-                warnings.extend(readers.is_empty().then(|| unread(pool)));
+                if readers.is_empty() {
+                    warnings.push(unread(pool));
+                }
                 warnings.extend(readers.into_iter().flat_map(|cluster| unmet(cluster, pool)));
             }
             let mut processes = EnvoyProcesses::default();

@@ -52,8 +52,11 @@ fn name() -> String {
 impl EnvoySettings {
     /// The pool of a listed backend. A backend that names none has one only if there is a single pool.
     fn pool_of<'a>(&'a self, target: &'a DesiredBackend) -> Option<&'a String> {
-        let only = self.pools.first().filter(|_| self.pools.len() == 1);
-        target.pool.as_ref().or(only).filter(|_| target.is_listed)
+        if !target.is_listed {
+            return None;
+        }
+        let only = if self.pools.len() == 1 { self.pools.first() } else { None };
+        target.pool.as_ref().or(only)
     }
 }
 
@@ -99,7 +102,7 @@ pub(super) async fn run(bridge: Bridge, settings: EnvoySettings) {
     };
     let fault = envoy.make_files().err().map(unwritable);
     envoy.bridge.log(fault);
-    // Before the first write, or a restart of the agent would lift the verdicts for a moment.
+    // Envoy is read before the first write. Otherwise a restart of the agent would lift the verdicts for a moment.
     envoy.has_answered = envoy.read(false).await.is_ok(); // the first poll reports a fault
     for file in envoy.pools.values_mut() {
         file.pool.adopt_loaded();
@@ -187,12 +190,20 @@ impl Envoy {
             |it: &DesiredBackend| self.settings.pool_of(it).is_some_and(|pool| self.pools.contains_key(pool));
         let mut targets = self.bridge.listed_targets(has);
         targets.retain(|target| has(target));
-        let addresses = || targets.iter().filter_map(|target| Some((target.address?, target)));
-        self.bridge.witness.ledger.set_listed(addresses().map(|(at, it)| (at, it.name.clone())).collect());
-        let [ordered, others]: [BTreeSet<_>; 2] = [true, false].map(|is_ordered| {
-            addresses().filter(|(_, it)| it.is_ordered() == is_ordered).map(|(at, _)| at).collect()
-        });
-        self.shared = &ordered & &others;
+        let mut listed = BTreeSet::new();
+        let mut ordered = BTreeSet::new();
+        let mut others = BTreeSet::new();
+        for target in &targets {
+            let Some(address) = target.address else { continue };
+            listed.insert((address, target.name.clone()));
+            if target.is_ordered() {
+                ordered.insert(address);
+            } else {
+                others.insert(address);
+            }
+        }
+        self.bridge.witness.ledger.set_listed(listed);
+        self.shared = ordered.intersection(&others).copied().collect();
         for file in self.pools.values_mut() {
             file.pool.listed.clear();
         }
@@ -208,14 +219,20 @@ impl Envoy {
     /// Reports an Envoy that has not answered, and returns the text for the log. `fault` says why the files cannot be written.
     fn on_silence(&mut self, error: &io::Error, fault: Option<&str>) -> String {
         self.read_at = None;
-        if !self.processes.are_gone(&self.settings.endpoints) {
+        if !self.processes.is_any_alive() {
+            self.processes.search(&self.settings.endpoints);
+        }
+        if self.processes != EnvoyProcesses::Gone {
             let why = format!("Envoy does not answer at {}: {error}", self.settings.admin);
             self.bridge.report_silence(BalancerCondition::Unreachable, why);
             return format!("Envoy does not answer, and drains wait for it: {error}");
         }
         // A stopped Envoy has no connections and reads the files when it starts.
-        if std::mem::take(&mut self.has_answered) {
-            self.pools.values_mut().for_each(|file| file.pool.forget_endpoints());
+        if self.has_answered {
+            self.has_answered = false;
+            for file in self.pools.values_mut() {
+                file.pool.forget_endpoints();
+            }
             self.is_stale = true;
         }
         match fault {
@@ -230,6 +247,9 @@ impl Envoy {
         if self.bridge.is_observing() {
             return Ok(());
         }
-        self.pools.values_mut().try_for_each(PoolFile::lift_verdicts)
+        for file in self.pools.values_mut() {
+            file.lift_verdicts()?;
+        }
+        Ok(())
     }
 }

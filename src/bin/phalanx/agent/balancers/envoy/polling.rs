@@ -17,7 +17,7 @@ use crate::agent::{
 /// The pause between two reads of the gauges: a base, and an increment per cluster. They cost Envoy 0.3 % of a core.
 const GAUGES: Duration = Duration::from_millis(500);
 const GAUGES_EACH: Duration = Duration::from_millis(5);
-/// The pause between two reads of the endpoints: a base, and increments per endpoint and per cluster. They cost as much.
+/// The pause between two reads of the endpoints: a base, and increments per endpoint and per cluster. Those cost 0.3 % too.
 const ALL: Duration = Duration::from_secs(3);
 const ALL_EACH_ENDPOINT: Duration = Duration::from_millis(8);
 const ALL_EACH_CLUSTER: Duration = Duration::from_millis(100);
@@ -28,11 +28,13 @@ impl Envoy {
     /// Reads the gauges, and the endpoints if they are due. Returns whether they were.
     pub(super) async fn read(&mut self, is_asked: bool) -> io::Result<bool> {
         let admin = &self.settings.admin;
-        let before = std::mem::replace(&mut self.gauges, ClusterGauges::read(admin).await?);
+        let gauges = ClusterGauges::read(admin).await?;
+        let is_same_process = gauges.continues(&self.gauges);
+        self.gauges = gauges;
         if is_asked {
             self.members_read.clear();
         }
-        if self.read_at.is_none() || !self.gauges.continues(&before) {
+        if self.read_at.is_none() || !is_same_process {
             self.processes.search(&self.settings.endpoints);
             self.changed_at = clock::now();
         } else if self.read_at.is_some_and(|at| at.elapsed() < self.read_pause()) {

@@ -28,20 +28,22 @@ pub(super) struct EnvoyPool {
 impl EnvoyPool {
     /// The backends that take requests. `is_shared` if the fleet's verdicts apply although Envoy has checks of its own.
     pub(super) fn serving(&self, is_shared: bool) -> Vec<&DesiredBackend> {
-        // An Envoy that checks a cluster itself is its judge, and so is one that has not said whether it does.
-        let is_excluded = |target: &DesiredBackend| {
-            let own = target.address.and_then(|address| self.loaded.endpoints.get(&address)?.is_up);
-            // Envoy leaves out what fails its checks, and would end those without the endpoint.
-            let follows_fleet =
-                (self.loaded.is_read && !self.loaded.is_checked) || (is_shared && own != Some(false));
-            target.is_unhealthy() && (follows_fleet || target.verdict.is_selected)
-        };
         let mut serving = self.unordered();
         // Like Envoy's own checks, verdicts never empty a cluster.
-        if !serving.iter().all(|target| is_excluded(target)) {
-            serving.retain(|target| !is_excluded(target));
+        if !serving.iter().all(|target| self.is_excluded(target, is_shared)) {
+            serving.retain(|target| !self.is_excluded(target, is_shared));
         }
         serving
+    }
+
+    /// Whether the fleet's verdict takes a backend out of the file.
+    fn is_excluded(&self, target: &DesiredBackend, is_shared: bool) -> bool {
+        // An Envoy that checks a cluster itself is its judge, and so is one that has not said whether it does.
+        let is_unchecked = self.loaded.is_read && !self.loaded.is_checked;
+        // Envoy leaves out an endpoint that fails its checks, and would stop checking it if the file lacked it.
+        let is_up = target.address.and_then(|address| self.loaded.endpoints.get(&address)?.is_up);
+        let follows_fleet = is_unchecked || (is_shared && is_up != Some(false));
+        target.is_unhealthy() && (follows_fleet || target.verdict.is_selected)
     }
 
     /// The backends that would take requests without any verdict.
@@ -81,11 +83,12 @@ impl EnvoyPool {
             self.agreements = 0;
         }
         let before = std::mem::take(&mut self.left_out);
-        for target in
-            self.listed.iter().filter(|it| it.address.is_none_or(|at| !self.written.contains_key(&at)))
-        {
-            self.left_out
-                .insert(target.name.clone(), before.get(&target.name) == Some(&true) || self.is_loaded());
+        for target in &self.listed {
+            if target.address.is_some_and(|at| self.written.contains_key(&at)) {
+                continue;
+            }
+            let is_unloaded = before.get(&target.name) == Some(&true) || self.is_loaded();
+            self.left_out.insert(target.name.clone(), is_unloaded);
         }
     }
 
@@ -114,7 +117,9 @@ impl EnvoyPool {
         let agrees = has_all && has_no_other && self.loaded.is_read;
         self.agreements = if agrees { self.agreements.saturating_add(1) } else { 0 };
         if self.is_loaded() {
-            self.left_out.values_mut().for_each(|is_unloaded| *is_unloaded = true);
+            for is_unloaded in self.left_out.values_mut() {
+                *is_unloaded = true;
+            }
         }
     }
 

@@ -8,17 +8,17 @@ use crate::agent::balancers::{
     witness::Census,
 };
 
-/// How the agent knows of an Envoy's processes.
+/// The result of the agent's search for an Envoy's processes.
 #[derive(Default, PartialEq, Eq)]
 pub(super) enum EnvoyProcesses {
-    /// It has seen none: they may be in another container, or have another name.
+    /// The agent has seen none: they may be in another container, or have another name.
     #[default]
     Unseen,
     /// An Envoy runs whose open files the agent may not read, so it may be another.
     Hidden,
-    /// These watch the directory, the oldest first.
+    /// These processes watch the directory, the oldest first.
     Seen(Vec<HostProcess>),
-    /// All that it has seen have ended.
+    /// All processes that the agent has seen have ended.
     Gone,
 }
 
@@ -51,14 +51,13 @@ impl EnvoyProcesses {
         };
     }
 
-    pub(super) fn are_gone(&mut self, dir: &Path) -> bool {
-        if !matches!(self, Self::Seen(all) if all.iter().any(|process| process.is_alive())) {
-            self.search(dir);
-        }
-        *self == Self::Gone
+    /// Whether a process that the last search has found still runs.
+    pub(super) fn is_any_alive(&self) -> bool {
+        let Self::Seen(all) = self else { return false };
+        all.iter().any(|process| process.is_alive())
     }
 
-    /// `None` unless the agent can see their sockets. Only the newest process has the admin port.
+    /// Counts the processes; `None` unless the agent can see their sockets. Only the newest has the admin port.
     pub(super) fn census(&self) -> Option<Census> {
         let Self::Seen(all) = self else { return None };
         let (newest, older) = all.split_last()?;
