@@ -35,17 +35,23 @@ pub(super) struct Aggregator {
 struct Shared {
     table: LocalTable,
     sessions: BTreeSet<u64>,
-    /// The time of the last change to `sessions`, until its consequence is drawn.
+    /// The time of the last change to `sessions`, until `review_sessions` has acted on it.
     changed: Option<Millis>,
     was_full: bool,
 }
 
 impl Aggregator {
     pub(super) fn new(node: NodeId, run: u64, max_keys: usize) -> Self {
-        let sessions = BTreeMap::new();
-        let tables = BTreeMap::new();
         let replicas = TableReplicas::new(node.clone());
-        Self { node, run, max_keys, sessions, tables, replicas, next_clock: Millis::MIN }
+        Self {
+            node,
+            run,
+            max_keys,
+            sessions: BTreeMap::new(),
+            tables: BTreeMap::new(),
+            replicas,
+            next_clock: Millis::MIN,
+        }
     }
 
     /// Consumes bytes from a connection. After an error the connection must be closed.
@@ -86,7 +92,8 @@ impl Aggregator {
 
     /// Returns the next bytes for a connection; none if nothing is due.
     pub(super) fn transmit(&mut self, id: u64, now: Millis) -> Vec<u8> {
-        self.sessions.get_mut(&id).map(|session| session.transmit(&self.replicas, now)).unwrap_or_default()
+        let Some(session) = self.sessions.get_mut(&id) else { return Vec::new() };
+        session.transmit(&self.replicas, now)
     }
 
     pub(super) fn close(&mut self, id: u64, now: Millis) {
@@ -98,7 +105,7 @@ impl Aggregator {
         }
     }
 
-    /// Applies a record from the cluster, or its removal. This node's own are known already, or of an earlier run.
+    /// Applies a record from the cluster, or its removal. This node's own records are known, or of an earlier run.
     pub(super) fn apply(&mut self, node: NodeId, key: String, record: Option<StickRecord>, now: Millis) {
         if node != self.node {
             self.replicate(node, key, record, now);
@@ -116,7 +123,9 @@ impl Aggregator {
             self.replicate(self.node.clone(), key, record, now);
         }
         self.replicas.tick(is_member, now, |table, key| {
-            self.sessions.values_mut().for_each(|session| session.queue(table, key, now));
+            for session in self.sessions.values_mut() {
+                session.queue(table, key, now);
+            }
         });
         records
     }
@@ -143,8 +152,10 @@ impl Aggregator {
     }
 
     fn replicate(&mut self, node: NodeId, key: String, record: Option<StickRecord>, now: Millis) {
-        self.replicas.apply((node, key), record, now, |table, key| {
-            self.sessions.values_mut().for_each(|session| session.queue(table, key, now - HEAD_START));
+        self.replicas.apply(node, key, record, now, |table, key| {
+            for session in self.sessions.values_mut() {
+                session.queue(table, key, now - HEAD_START);
+            }
         });
     }
 }
@@ -172,14 +183,16 @@ impl Shared {
         if self.sessions.last() == Some(&session) {
             self.table.update(session, update, now);
         }
-        if self.table.is_full() && !std::mem::replace(&mut self.was_full, true) {
+        if self.table.is_full() && !self.was_full {
+            self.was_full = true;
             tracing::warn!(table = self.table.layout().name, "a stick table has reached max-keys");
         }
     }
 
     fn review_sessions(&mut self, balancer: &str, now: Millis) {
         let patience = if self.sessions.is_empty() { RECONNECT } else { OVERLAP_MAX };
-        if self.changed.take_if(|changed| now - *changed >= patience).is_some() {
+        if self.changed.is_some_and(|changed| now - changed >= patience) {
+            self.changed = None;
             match self.sessions.len() {
                 0 => self.table.clear(now),
                 1 => {}

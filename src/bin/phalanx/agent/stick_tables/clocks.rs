@@ -26,6 +26,12 @@ struct Estimate {
     is_corrected: bool,
 }
 
+impl Estimate {
+    fn is_heard(&self, now: Millis) -> bool {
+        now - self.heard < SILENCE_MAX
+    }
+}
+
 impl AgentClocks {
     /// Takes the reading of a clock record, which also names the node's current run.
     pub(super) fn renew(&mut self, node: &NodeId, reading: ClockReading, now: Millis) {
@@ -36,12 +42,10 @@ impl AgentClocks {
             known.heard = now;
             self.refine(node, reading, now);
         } else {
-            let run = reading.run;
             let offset = now.saturating_sub(reading.time);
-            self.0.insert(
-                node.clone(),
-                Estimate { run, offset, heard: now, counts: false, is_corrected: true },
-            );
+            let estimate =
+                Estimate { run: reading.run, offset, heard: now, counts: false, is_corrected: true };
+            self.0.insert(node.clone(), estimate);
         }
     }
 
@@ -63,16 +67,15 @@ impl AgentClocks {
     /// Returns the nodes whose entries must be added up again.
     pub(super) fn review(&mut self, is_member: impl Fn(&NodeId) -> bool, now: Millis) -> Vec<NodeId> {
         let mut changed = Vec::new();
-        self.0.retain(|node, known| {
-            let is_heard = now - known.heard < SILENCE_MAX;
-            let counts = is_heard && is_member(node);
+        for (node, known) in &mut self.0 {
+            let counts = known.is_heard(now) && is_member(node);
             if known.is_corrected || known.counts != counts {
                 changed.push(node.clone());
             }
             known.counts = counts;
             known.is_corrected = false;
-            is_heard
-        });
+        }
+        self.0.retain(|_, known| known.is_heard(now));
         changed
     }
 }

@@ -119,7 +119,10 @@ pub(super) fn decode(
 
 fn name(bytes: &[u8]) -> Result<String, PeerFault> {
     let is_valid = (1..=NAME_MAX).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_graphic);
-    is_valid.then(|| String::from_utf8_lossy(bytes).into()).ok_or(PeerFault::Name)
+    if !is_valid {
+        return Err(PeerFault::Name);
+    }
+    Ok(String::from_utf8_lossy(bytes).into())
 }
 
 struct Reader<'a>(&'a [u8]);
@@ -140,23 +143,30 @@ impl<'a> Reader<'a> {
         let key_len = self.number()?;
         let bits = self.number::<u64>()?;
         let expire = self.number()?;
-        let types = (0..DATA_TYPES).filter(|id| bits & (1 << id) != 0).map(|id| self.stored_type(id));
-        Ok(TableLayout { name, key_type, key_len, expire, types: types.collect::<Result<_, _>>()? })
+        let mut types = Vec::new();
+        for id in 0..DATA_TYPES {
+            if bits & (1 << id) != 0 {
+                types.push(self.stored_type(id)?);
+            }
+        }
+        Ok(TableLayout { name, key_type, key_len, expire, types })
     }
 
     fn stored_type(&mut self, id: u8) -> Result<StoredType, PeerFault> {
         let plain = StoredType { id, elements: 1, period: 0 };
-        let repeated_id = if plain.is_array() || plain.is_rate() { self.number()? } else { id };
-        let elements = if plain.is_array() { self.number()? } else { 1 };
+        let repeated_id: u8 = if plain.is_array() || plain.is_rate() { self.number()? } else { id };
+        let elements: u8 = if plain.is_array() { self.number()? } else { 1 };
         let period = if plain.is_rate() { self.number()? } else { 0 };
-        let is_valid = repeated_id == id && elements <= ELEMENTS_MAX;
-        is_valid.then_some(StoredType { id, elements, period }).ok_or(PeerFault::Invalid)
+        if repeated_id != id || elements > ELEMENTS_MAX {
+            return Err(PeerFault::Invalid);
+        }
+        Ok(StoredType { id, elements, period })
     }
 
     fn update(&mut self, kind: u8, table: &TableLayout) -> Result<EntryUpdate, PeerFault> {
-        let mut word = || self.array().map(u32::from_be_bytes);
-        let id = matches!(kind, UPDATE | TIMED_UPDATE).then(&mut word).transpose()?;
-        let lifetime = matches!(kind, TIMED_UPDATE | NEXT_TIMED_UPDATE).then(word).transpose()?;
+        let id = if matches!(kind, UPDATE | TIMED_UPDATE) { Some(self.word()?) } else { None };
+        let lifetime =
+            if matches!(kind, TIMED_UPDATE | NEXT_TIMED_UPDATE) { Some(self.word()?) } else { None };
         let key = if table.key_type == STRING { self.string()? } else { self.bytes(table.key_len)? };
         if key.len() > table.key_len {
             return Err(PeerFault::Invalid);
@@ -164,10 +174,13 @@ impl<'a> Reader<'a> {
         let mut numbers = Vec::with_capacity(table.types.iter().map(|stored| stored.width()).sum());
         for stored in &table.types {
             for _ in 0..stored.width() {
-                match stored.id {
-                    SERVER_KEY => _ = self.string()?,
-                    _ if stored.is_summed() => numbers.push(self.number()?),
-                    _ => _ = self.number::<u64>()?,
+                if stored.id == SERVER_KEY {
+                    self.string()?;
+                    continue;
+                }
+                let number = self.number::<u64>()?;
+                if stored.is_summed() {
+                    numbers.push(number);
                 }
             }
         }
@@ -180,11 +193,16 @@ impl<'a> Reader<'a> {
         for shift in [0, 4, 11, 18, 25, 32, 39, 46, 53, 60] {
             let [byte] = self.array()?;
             number += u128::from(byte) << shift;
-            if byte < if shift == 0 { 240 } else { 128 } {
+            let mark = if shift == 0 { 240 } else { 128 };
+            if byte < mark {
                 return T::try_from(number).map_err(|_| PeerFault::Invalid);
             }
         }
         Err(PeerFault::Invalid)
+    }
+
+    fn word(&mut self) -> Result<u32, PeerFault> {
+        self.array().map(u32::from_be_bytes)
     }
 
     fn string(&mut self) -> Result<&'a [u8], PeerFault> {

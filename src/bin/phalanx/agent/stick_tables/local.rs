@@ -48,7 +48,7 @@ struct Slot {
 #[derive(Default)]
 struct Page {
     keys: BTreeSet<StickKey>,
-    /// `None` if the page has no record.
+    /// The time by which the page is to be written again; `None` if it has no record.
     rewrite: Option<Millis>,
 }
 
@@ -60,8 +60,15 @@ impl Page {
 
 impl LocalTable {
     pub(super) fn new(layout: &TableLayout, max_keys: usize) -> Self {
-        let (slots, expiry, changed, pages) = Default::default();
-        Self { layout: layout.clone(), types: layout.summed_types(), max_keys, slots, expiry, changed, pages }
+        Self {
+            layout: layout.clone(),
+            types: layout.summed_types(),
+            max_keys,
+            slots: HashMap::new(),
+            expiry: BTreeSet::new(),
+            changed: KeyQueue::default(),
+            pages: Vec::new(),
+        }
     }
 
     pub(super) fn layout(&self) -> &TableLayout {
@@ -97,13 +104,16 @@ impl LocalTable {
             page = old.page;
             self.expiry.remove(&(old.entry.expires, key.clone()));
             // The published copy must not outlive its successor, or a node that joins later would count it.
-            if let Some(page) = page.filter(|_| old.entry.expires > expires) {
+            if old.entry.expires > expires
+                && let Some(page) = page
+            {
                 self.pages[page].rewrite_by(now + CLEANUP);
             }
         } else if self.is_full() {
             self.remove_first(now);
         }
-        self.changed.push(&key, if update.lifetime.is_some() { now } else { now - HEAD_START });
+        let is_resync = update.lifetime.is_some();
+        self.changed.push(&key, if is_resync { now } else { now - HEAD_START });
         self.expiry.insert((expires, key.clone()));
         let entry = StickEntry { key: key.clone(), received: now, expires, numbers: update.numbers.into() };
         self.slots.insert(key, Slot { entry: entry.into(), page, origin });
@@ -117,7 +127,9 @@ impl LocalTable {
         }
         if !stale.is_empty() {
             // Any page may have an older copy of a dropped entry.
-            self.pages.iter_mut().for_each(|page| page.rewrite_by(now));
+            for page in &mut self.pages {
+                page.rewrite_by(now);
+            }
         }
     }
 
@@ -133,12 +145,14 @@ impl LocalTable {
         let mut numbers = self.place_changes(now);
         let is_due = |number: &usize| self.pages[*number].rewrite.is_some_and(|due| due <= now);
         numbers.extend((0..self.pages.len()).filter(is_due).take(REWRITES_PER_FLUSH));
-        let write = |number: usize| {
+        let mut written = Vec::with_capacity(numbers.len());
+        for number in numbers {
             let page = &mut self.pages[number];
             page.rewrite = (!page.keys.is_empty()).then_some(now + PAGE_RENEWAL);
-            (number, page.keys.iter().filter_map(|key| Some(self.slots.get(key)?.entry.clone())).collect())
-        };
-        numbers.into_iter().map(write).collect()
+            let entries = page.keys.iter().filter_map(|key| Some(self.slots.get(key)?.entry.clone()));
+            written.push((number, entries.collect::<Vec<_>>()));
+        }
+        written
     }
 
     fn expiry_of(&self, session: u64, update: &EntryUpdate, now: Millis) -> Millis {
@@ -157,8 +171,12 @@ impl LocalTable {
 
     /// Moves changed entries to the emptiest pages, and returns the numbers of those.
     fn place_changes(&mut self, now: Millis) -> BTreeSet<usize> {
-        let mut keys: Vec<_> =
-            std::iter::from_fn(|| self.changed.pop_due(now)).take(CHANGES_PER_FLUSH).collect();
+        let mut keys = Vec::new();
+        while keys.len() < CHANGES_PER_FLUSH
+            && let Some(key) = self.changed.pop_due(now)
+        {
+            keys.push(key);
+        }
         for key in &keys {
             if let Some(page) = self.slots.get(key).and_then(|slot| slot.page) {
                 self.leave_page(page, key, now);
@@ -169,8 +187,11 @@ impl LocalTable {
         while !keys.is_empty() {
             let number = self.emptiest_page(capacity);
             let page = &mut self.pages[number];
-            for key in keys.drain(keys.len().saturating_sub(capacity - page.keys.len())..) {
-                self.slots.entry(key.clone()).and_modify(|slot| slot.page = Some(number));
+            let room = capacity - page.keys.len();
+            for key in keys.drain(keys.len().saturating_sub(room)..) {
+                if let Some(slot) = self.slots.get_mut(&key) {
+                    slot.page = Some(number);
+                }
                 page.keys.insert(key);
             }
             numbers.insert(number);
@@ -198,7 +219,8 @@ impl LocalTable {
     }
 
     fn remove_first(&mut self, now: Millis) {
-        if let Some(slot) = self.expiry.pop_first().and_then(|(_, key)| self.slots.remove(&key)) {
+        let Some((_, key)) = self.expiry.pop_first() else { return };
+        if let Some(slot) = self.slots.remove(&key) {
             self.unlink(&slot, now);
         }
     }

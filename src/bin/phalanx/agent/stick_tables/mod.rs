@@ -104,14 +104,22 @@ impl StickTables {
         let is_member =
             |node: &NodeId| cluster.is_alive(node) || cluster.is_suspected(node) || !cluster.is_running();
         loop {
-            unsent.extend(self.shared.with(|aggregator, now| aggregator.tick(is_member, now)));
+            let records = self.shared.with(|aggregator, now| aggregator.tick(is_member, now));
+            unsent.extend(records);
             self.shared.ticked.notify_waiters();
-            let mut is_overloaded = false;
-            unsent.retain(|key, record| {
-                is_overloaded = is_overloaded || !self.write(key, record.as_ref());
-                is_overloaded
-            });
+            self.write_unsent(&mut unsent);
             sleep(TICK).await;
+        }
+    }
+
+    /// Writes records in the order of their keys, until the node's send queue is full. The rest stays in `unsent`.
+    fn write_unsent(&self, unsent: &mut BTreeMap<String, Option<StickRecord>>) {
+        while let Some(first) = unsent.first_entry() {
+            let has_room = self.write(first.key(), first.get().as_ref());
+            if !has_room {
+                return;
+            }
+            first.remove();
         }
     }
 
@@ -124,8 +132,9 @@ impl StickTables {
         } else {
             self.cluster.remove(&state_type, key)
         };
-        let written = written.inspect_err(|error| tracing::debug!(%error, key, "a record was not written"));
-        !matches!(written, Err(Error::Overloaded { .. }))
+        let Err(error) = written else { return true };
+        tracing::debug!(%error, key, "a record was not written");
+        !matches!(error, Error::Overloaded { .. })
     }
 
     async fn accept(&self) {
@@ -135,11 +144,13 @@ impl StickTables {
         for id in 0.. {
             tokio::select! {
                 accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((stream, _)) => _ = connections.spawn(self.shared.clone().serve(id, stream)),
+                    Ok((stream, _)) => {
+                        connections.spawn(self.shared.clone().serve(id, stream));
+                    }
                     Err(_) => sleep(TICK).await, // probably out of file descriptors
                 },
                 Some(closed) = connections.join_next() => {
-                    // Once for each kind: a client can repeat a fault at will.
+                    // Each kind of fault is logged once: a client can repeat a fault at will.
                     if let Ok(Some(fault)) = closed && !logged.contains(&fault) {
                         tracing::warn!(%fault, "a connection to [haproxy-peer] was refused");
                         logged.push(fault);
@@ -154,7 +165,8 @@ impl Shared {
     /// Reads the clock under the lock, so that the aggregator never sees time go back.
     fn with<T>(&self, call: impl FnOnce(&mut Aggregator, Millis) -> T) -> T {
         let mut aggregator = lock(&self.aggregator);
-        call(&mut aggregator, (clock::now() - self.started).as_millis().try_into().unwrap_or(Millis::MAX))
+        let elapsed = clock::now() - self.started;
+        call(&mut aggregator, elapsed.as_millis().try_into().unwrap_or(Millis::MAX))
     }
 
     async fn serve(self: Arc<Self>, id: u64, mut stream: TcpStream) -> Option<PeerFault> {

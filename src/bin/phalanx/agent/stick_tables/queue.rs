@@ -34,7 +34,10 @@ impl KeyQueue {
     }
 
     pub(super) fn pop_due(&mut self, now: Millis) -> Option<StickKey> {
-        self.order.first().filter(|(due, _)| *due <= now)?;
+        let (due, _) = self.order.first()?;
+        if *due > now {
+            return None;
+        }
         let (_, key) = self.order.pop_first()?;
         self.times.remove(&key);
         Some(key)

@@ -33,20 +33,29 @@ pub(super) struct TableReplicas {
 
 impl TableReplicas {
     pub(super) fn new(local: NodeId) -> Self {
-        let (clocks, pages, replaced, tables) = Default::default();
-        Self { local, clocks, pages, replaced, tables }
+        Self {
+            local,
+            clocks: AgentClocks::default(),
+            pages: BTreeMap::new(),
+            replaced: VecDeque::new(),
+            tables: BTreeMap::new(),
+        }
     }
 
     /// Applies a record or its removal, and reports the keys whose sums may have changed.
     pub(super) fn apply(
         &mut self,
-        (node, key): (NodeId, String),
+        node: NodeId,
+        key: String,
         record: Option<StickRecord>,
         now: Millis,
         changed: impl FnMut(&TableFamily, &StickKey),
     ) {
         let old = match record {
-            Some(StickRecord::Clock(reading)) => return self.clocks.renew(&node, reading, now),
+            Some(StickRecord::Clock(reading)) => {
+                self.clocks.renew(&node, reading, now);
+                return;
+            }
             Some(StickRecord::Page(page)) => {
                 let page = Arc::new(page);
                 self.clocks.refine(&node, page.written, now);
@@ -55,7 +64,9 @@ impl TableReplicas {
             }
             None => self.pages.remove(&(node.clone(), key)),
         };
-        self.replaced.extend(old.map(|page| (now + GRACE, node, page)));
+        if let Some(page) = old {
+            self.replaced.push_back((now + GRACE, node, page));
+        }
     }
 
     /// Drops replaced pages and follows the membership. Reports keys like [`Self::apply`].
@@ -72,7 +83,9 @@ impl TableReplicas {
         }
         for node in self.clocks.review(is_member, now) {
             for (_, page) in self.pages.iter().filter(|((writer, _), _)| *writer == node) {
-                page.entries.iter().for_each(|entry| changed(&page.table, &entry.key));
+                for entry in &page.entries {
+                    changed(&page.table, &entry.key);
+                }
             }
         }
     }
@@ -90,21 +103,24 @@ impl TableReplicas {
         except: Option<&str>,
         now: Millis,
     ) -> Vec<Summand<'_>> {
-        let sources = self.tables.get(table).into_iter().flatten();
-        let sources =
-            sources.filter(|((node, _, balancer), _)| *node != self.local || except != Some(balancer));
-        let summands = sources.filter_map(|((node, run, _), index)| {
-            let (page, position) = index.get(key)?;
+        let mut summands = Vec::new();
+        for ((node, run, balancer), index) in self.tables.get(table).into_iter().flatten() {
+            if *node == self.local && except == Some(balancer.as_str()) {
+                continue;
+            }
+            let Some((page, position)) = index.get(key) else { continue };
+            let Some(time) = self.clocks.time_at(node, *run, now) else { continue };
             let entry = &page.entries[*position];
-            let time = self.clocks.time_at(node, *run, now)?;
-            (entry.expires > time).then(|| Summand {
-                types: &page.types,
-                numbers: &entry.numbers,
-                age: time.saturating_sub(entry.received).try_into().unwrap_or(0),
-                lifetime: entry.expires.abs_diff(time),
-            })
-        });
-        summands.collect()
+            if entry.expires > time {
+                summands.push(Summand {
+                    types: &page.types,
+                    numbers: &entry.numbers,
+                    age: time.saturating_sub(entry.received).try_into().unwrap_or(0),
+                    lifetime: entry.expires.abs_diff(time),
+                });
+            }
+        }
+        summands
     }
 
     fn index(

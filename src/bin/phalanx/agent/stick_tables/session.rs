@@ -39,7 +39,9 @@ pub(super) struct PeerSession {
     /// By HAProxy's id, which the agent uses for its own messages too.
     tables: BTreeMap<u64, Table>,
     current: u64,
+    /// The time at which the next request for a resync is due.
     resync: Option<Millis>,
+    /// The time at which the next heartbeat is due.
     heartbeat: Millis,
     is_resynced: bool,
     /// More is known about HAProxy's tables than when `gpt0` was last assigned.
@@ -99,7 +101,9 @@ impl PeerSession {
                     }
                     PeerMessage::Other => None,
                 };
-                event.map_or(Ok(()), |event| handle(&name, event))?;
+                if let Some(event) = event {
+                    handle(&name, event)?;
+                }
             }
         }
         self.unread = input.into();
@@ -119,7 +123,9 @@ impl PeerSession {
         self.assign_gpt0(replicas, now);
         let Some(name) = &self.name else { return Vec::new() };
         let mut out = std::mem::take(&mut self.unsent);
-        self.replies.drain(..).for_each(|signal| out.signal(signal));
+        for signal in self.replies.drain(..) {
+            out.signal(signal);
+        }
         for (id, table) in &mut self.tables {
             if let Some(update) = table.unacknowledged.take() {
                 out.ack(*id, update);
@@ -128,7 +134,8 @@ impl PeerSession {
                 sums.write_due(*id, name, replicas, now, &mut out);
             }
         }
-        if self.resync.take_if(|due| *due <= now).is_some() {
+        if self.resync.is_some_and(|due| due <= now) {
+            self.resync = None;
             out.signal(PeerSignal::ResyncRequest);
         }
         if self.heartbeat <= now {
@@ -141,9 +148,10 @@ impl PeerSession {
     /// Lets the sum of `conn_cur` use a table's `gpt0`, unless the counting table has a `gpt0` of its own: the receiving
     /// table is then a copy of its line, and rules read that field as a flag.
     fn assign_gpt0(&mut self, replicas: &TableReplicas, now: Millis) {
-        if !std::mem::take(&mut self.has_new_tables) {
+        if !self.has_new_tables {
             return;
         }
+        self.has_new_tables = false;
         let sources: Vec<_> = self.layouts().filter(|layout| !layout.receives_sums()).cloned().collect();
         for table in self.tables.values_mut() {
             let Some(sums) = &mut table.sums else { continue };
@@ -206,7 +214,8 @@ impl PeerSession {
 
     fn on_update(&mut self, mut update: EntryUpdate, now: Millis) -> Option<SessionEvent<'_>> {
         let table = self.tables.get_mut(&self.current)?;
-        table.last_update = *update.id.get_or_insert(table.last_update.wrapping_add(1));
+        table.last_update = update.id.unwrap_or(table.last_update.wrapping_add(1));
+        update.id = Some(table.last_update);
         // The ids in a resync are not in order, and HAProxy would resume from an acknowledged one.
         if update.lifetime.is_none() {
             table.unacknowledged = update.id;
@@ -234,7 +243,10 @@ impl Sums {
     fn fill(&mut self, mut layout: TableLayout, uses_gpt0: bool, replicas: &TableReplicas, now: Millis) {
         layout.types.retain(|stored| stored.is_summed() || (stored.id == GPT0 && uses_gpt0));
         self.layout = layout;
-        replicas.keys(&self.family.clone()).for_each(|key| self.queue(key, now));
+        let family = self.family.clone();
+        for key in replicas.keys(&family) {
+            self.queue(key, now);
+        }
     }
 
     fn queue(&mut self, key: &StickKey, due: Millis) {

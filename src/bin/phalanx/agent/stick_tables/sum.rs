@@ -66,7 +66,8 @@ impl EntrySum {
         let mut current = 0;
         let mut previous = 0;
         for rate in rates {
-            let (from, to) = (u128::from(rate.period), u128::from(period));
+            let from = u128::from(rate.period);
+            let to = u128::from(period);
             let at_end = rate.current * from + rate.previous * u128::from(rate.remaining - remaining);
             current += FRACTIONS * at_end * to / (from * from);
             previous += FRACTIONS * rate.previous * to * to / (from * from);
