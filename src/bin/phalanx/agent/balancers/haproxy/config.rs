@@ -102,8 +102,8 @@ impl ConfigFiles {
             self.paths = paths_of(worker);
         }
         self.has_flag_against_warnings = worker.is_some_and(|it| it.words().iter().any(|word| word == "-dW"));
-        self.stamps.clear();
-        self.refresh();
+        self.stamps = self.current_stamps();
+        self.read_files();
     }
 
     /// Reads the files again if they have changed, and returns whether they have.
@@ -331,6 +331,20 @@ mod tests {
         let known = config.servers.iter().filter_map(|((_, name), line)| Some((name, line.as_ref()?)));
         let known: Vec<_> = known.map(|(name, line)| format!("{name} {} {}", line.host, line.port)).collect();
         assert_eq!(known, ["a 10.0.0.1 80", "b ::1 81", "t2 web.example 84", "t3 web.example 84"]);
+    }
+
+    #[test]
+    fn a_process_whose_files_cannot_be_read_does_not_inherit_the_previous_configuration() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("haproxy.cfg");
+        fs::write(&file, "backend web\n server a 10.0.0.1:80\n").unwrap();
+        let place: ServerId = ("web".into(), "a".into());
+        let mut config = ConfigFiles::default();
+        config.locate(Some(file.as_path()), None);
+        assert!(config.line(&place).is_some());
+        config.locate(Some(dir.path().join("missing.cfg").as_path()), None);
+        assert!(config.sections.is_empty());
+        assert_eq!(config.line(&place), None);
     }
 
     #[test]
