@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use phalanx::{Config, Issuer, control::ControlSocket};
+use phalanx::{Config, control::ControlSocket};
 
 use super::{notify::ReadyFile, read_config, settings::AgentSettings};
 use crate::client::{self, protocol::default_sockets};
@@ -45,40 +45,59 @@ pub(crate) fn examine(config: &Path) -> AgentDiagnosis {
     found.is_running = client::runs_by(config, &socket)
         || default_sockets(0).iter().any(|other| *other != socket && client::runs_by(config, other));
     // The node's own faults are reported with its settings.
-    found.faults.extend(Config::load(config).ok().and_then(|_| read_config(config, &settings).err()));
-    let issuer = settings.issuer.as_ref().zip(Config::load(config).ok());
-    let issuer = issuer.and_then(|(own, config)| own.load(&config).ok());
-    if let Some(info) = issuer.as_ref().map(Issuer::info) {
-        let now = super::clock::wall_now();
-        let findings = if now > info.not_after { &mut found.faults } else { &mut found.warnings };
-        findings.extend(info.warning(now));
+    if let Ok(of_node) = Config::load(config) {
+        if let Err(fault) = read_config(config, &settings) {
+            found.faults.push(fault);
+        }
+        if let Some(own) = &settings.issuer
+            && let Ok(issuer) = own.load(&of_node)
+        {
+            let info = issuer.info();
+            let now = super::clock::wall_now();
+            let findings = if now > info.not_after { &mut found.faults } else { &mut found.warnings };
+            findings.extend(info.warning(now));
+        }
     }
     // Opening the socket creates its directory.
-    let ready_file = settings.ready_file().filter(|path| path.parent() != socket.parent());
-    found.faults.extend(ready_file.and_then(|path| ReadyFile::check(path).err()));
+    if let Some(path) = settings.ready_file()
+        && path.parent() != socket.parent()
+        && let Err(fault) = ReadyFile::check(path)
+    {
+        found.faults.push(fault);
+    }
     found.faults.extend(settings.port_used_twice());
     found.faults.extend(settings.socket_readers().err());
     if !found.is_running {
-        found.faults.extend(ControlSocket::check(&socket).err().map(|error| error.to_string()));
+        if let Err(error) = ControlSocket::check(&socket) {
+            found.faults.push(error.to_string());
+        }
         for (setting, address) in settings.ports() {
-            let taken = std::net::TcpListener::bind(address).err();
-            found.faults.extend(taken.map(|error| {
-                format!("{setting}: cannot listen at {address} ({error}); choose another port, or stop the program that has it")
-            }));
+            if let Err(error) = std::net::TcpListener::bind(address) {
+                found.faults.push(format!(
+                    "{setting}: cannot listen at {address} ({error}); choose another port, or stop the program that has it"
+                ));
+            }
         }
     }
     found
 }
 
-/// None of the agent's TCP ports has a password or TLS.
-fn open_ports(settings: &AgentSettings) -> impl Iterator<Item = String> {
-    settings.ports().filter(|(_, address)| !address.ip().to_canonical().is_loopback()).map(|(setting, address)| {
+/// A warning for each TCP port that other hosts can reach. None of them has a password or TLS.
+fn open_ports(settings: &AgentSettings) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (setting, address) in settings.ports() {
+        if address.ip().to_canonical().is_loopback() {
+            continue;
+        }
         let what = match setting {
             "metrics" => "read the metrics",
             "ui" => "read all shared state",
             "haproxy-peer" => "read and write the fleet's stick tables",
             _ => "use up any client's rate limit",
         };
-        format!("{setting}: {address} is open without authentication, so whoever reaches it can {what}; use localhost or a firewall")
-    })
+        warnings.push(format!(
+            "{setting}: {address} is open without authentication, so whoever reaches it can {what}; use localhost or a firewall"
+        ));
+    }
+    warnings
 }

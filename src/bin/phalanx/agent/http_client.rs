@@ -95,22 +95,23 @@ pub(super) async fn send(
         spawner.execute(connection);
         response.await
     };
-    Ok(HttpReply { response: response.await.map_err(|error| cause(&error, mode))?, _tasks: tasks })
+    let response = response.await.map_err(|error| cause(&error, mode))?;
+    Ok(HttpReply { response, _tasks: tasks })
 }
 
 /// The target of a request for a path that begins with `/`. Encodes the characters that hyper refuses.
 pub(super) fn target(path: &str) -> io::Result<PathAndQuery> {
-    let encoded = |_| {
-        let mut encoded = String::new();
-        for c in path.chars() {
-            match c {
-                '"' | '<' | '>' | '`' => _ = write!(encoded, "%{:02X}", u32::from(c)),
-                c => encoded.push(c),
-            }
+    if let Ok(target) = path.parse() {
+        return Ok(target);
+    }
+    let mut encoded = String::new();
+    for c in path.chars() {
+        match c {
+            '"' | '<' | '>' | '`' => _ = write!(encoded, "%{:02X}", u32::from(c)),
+            c => encoded.push(c),
         }
-        encoded.parse()
-    };
-    path.parse().or_else(encoded).map_err(io::Error::other)
+    }
+    encoded.parse::<PathAndQuery>().map_err(io::Error::other)
 }
 
 /// The error of the socket or of TLS behind one of hyper's, or else a text that does not depend on timing.

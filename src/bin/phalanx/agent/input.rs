@@ -32,16 +32,18 @@ pub(super) struct GivenDuration {
 impl<'de> Deserialize<'de> for GivenDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = text(deserializer)?;
-        let bare = || Duration::try_from_secs_f64(text.trim().parse().ok()?).ok();
-        let read = duration(&text)
-            .map(|span| Self { span, is_bare: false })
-            .or_else(|| Some(Self { span: bare()?, is_bare: true }));
-        read.ok_or_else(|| {
-            D::Error::custom(format!(
-                "{} is no duration: use seconds, or a unit as in \"2s\" and \"500ms\"",
-                shown::bare(&text)
-            ))
-        })
+        if let Some(span) = duration(&text) {
+            return Ok(Self { span, is_bare: false });
+        }
+        if let Ok(seconds) = text.trim().parse::<f64>()
+            && let Ok(span) = Duration::try_from_secs_f64(seconds)
+        {
+            return Ok(Self { span, is_bare: true });
+        }
+        Err(D::Error::custom(format!(
+            "{} is no duration: use seconds, or a unit as in \"2s\" and \"500ms\"",
+            shown::bare(&text)
+        )))
     }
 }
 

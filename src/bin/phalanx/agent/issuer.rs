@@ -32,12 +32,15 @@ impl IssuerSettings {
                 "[issuer]: it must remember which tokens were used; set state-dir under [cluster]".into()
             );
         }
-        let mut issuer = Issuer::from_pem_files(&self.cert, &self.key);
+        let refused = |error: phalanx::Error| format!("[issuer]: {error}");
+        let mut issuer = Issuer::from_pem_files(&self.cert, &self.key).map_err(refused)?;
         if let Some(lifetime) = self.lifetime {
-            issuer = issuer.and_then(|issuer| issuer.with_lifetime(lifetime.span));
+            issuer = issuer.with_lifetime(lifetime.span).map_err(refused)?;
         }
-        let issuer = issuer.map_err(|error| format!("[issuer]: {error}"))?;
-        Ok(self.grace.into_iter().fold(issuer, |issuer, grace| issuer.with_grace(grace.span)))
+        if let Some(grace) = self.grace {
+            issuer = issuer.with_grace(grace.span);
+        }
+        Ok(issuer)
     }
 
     pub(super) fn bind(&self, issuer: &Issuer, host: IpAddr) -> Result<UdpSocket, String> {

@@ -58,8 +58,10 @@ impl Log {
 
     /// Replaces the filter, and describes the change if there is one.
     pub(super) fn follow(&self, targets: Targets) -> Result<Option<String>, String> {
-        let before = self.filter.clone_current().filter(|before| *before != targets);
-        let Some(before) = before else { return Ok(None) };
+        let Some(before) = self.filter.clone_current() else { return Ok(None) };
+        if before == targets {
+            return Ok(None);
+        }
         let change = format!("log: {:?} to {:?}", before.to_string(), targets.to_string());
         self.filter.reload(targets).map_err(|error| format!("the log cannot be changed: {error}"))?;
         tracing::info!("{change}");
@@ -72,11 +74,7 @@ impl Drop for Log {
         let queue = self.queue.clone();
         let (done, written) = sync_channel(1);
         // A separate thread, because sending blocks while the queue is full.
-        let last = thread::Builder::new().spawn(move || {
-            let missed = queue.missed.swap(0, SeqCst);
-            let missing = (missed > 0).then(|| queue.missing(missed));
-            missing.into_iter().chain([Item::End(done)]).try_for_each(|item| queue.waiting.send(item))
-        });
+        let last = thread::Builder::new().spawn(move || queue.send_end(done));
         if last.is_ok() {
             let _ = written.recv_timeout(LAST_LINES);
         }
@@ -102,6 +100,16 @@ impl Queue {
     fn new(size: usize, priority: &'static str) -> (Self, Receiver<Item>) {
         let (waiting, lines) = sync_channel(size);
         (Self { waiting, missed: Arc::default(), priority }, lines)
+    }
+
+    /// Queues the count of dropped lines and the flush marker. Blocks while the queue is full.
+    fn send_end(&self, done: SyncSender<()>) {
+        let missed = self.missed.swap(0, SeqCst);
+        // Sending fails only if the writer has ended, and then nothing is left to flush.
+        if missed > 0 {
+            let _ = self.waiting.send(self.missing(missed));
+        }
+        let _ = self.waiting.send(Item::End(done));
     }
 
     fn missing(&self, lines: u64) -> Item {
@@ -144,8 +152,8 @@ fn one_line(text: &[u8]) -> Vec<u8> {
 fn write_all(lines: &Receiver<Item>, mut out: impl Write) {
     for item in lines {
         match item {
-            Item::Line(line) => drop(out.write_all(&line)), // nowhere else to report it
-            Item::End(done) => drop(done.try_send(())),
+            Item::Line(line) => _ = out.write_all(&line), // nowhere else to report it
+            Item::End(done) => _ = done.try_send(()),
         }
     }
 }

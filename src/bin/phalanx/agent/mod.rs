@@ -21,6 +21,7 @@ mod web;
 
 use std::{
     env,
+    net::UdpSocket,
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::Command,
@@ -28,7 +29,7 @@ use std::{
 };
 
 use phalanx::{
-    Cluster, Config, Started,
+    Cluster, Config, Issuer, Started,
     control::{self as library, Control, ControlSocket, Reloaded},
     for_command::Names,
     lb::{Fleet, LimitRules},
@@ -137,8 +138,10 @@ pub(crate) fn run(options: &AgentOptions, socket: Option<PathBuf>) -> Result<(),
 
 /// Replaces this process by a new run of its command. Returns only if that fails.
 fn restart() -> String {
-    let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
-    let error = env::current_exe().map_or_else(|error| error, exec);
+    let error = match env::current_exe() {
+        Ok(program) => Command::new(program).args(env::args_os().skip(1)).exec(),
+        Err(error) => error,
+    };
     format!("the node has enrolled again under a new id, and cannot restart itself ({error}); start it again")
 }
 
@@ -151,15 +154,9 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
     let config = read_config(&options.config, settings)?;
     let host = config.bind_address;
     let memory_file = settings.memory_file(&config);
-    let issuer = settings
-        .issuer
-        .as_ref()
-        .map(|own| own.load(&config).and_then(|issuer| Ok((own.bind(&issuer, host)?, issuer))));
-    let issuer = issuer.transpose()?;
+    let issuer = bind_issuer(settings, &config)?;
     let cluster = Cluster::new(config).map_err(|error| error.to_string())?;
-    let fleet = Fleet::attach_with(&cluster, settings.policy().rules(memory_file.clone()));
-    let fleet = fleet.map_err(|error| error.to_string())?;
-    fleet.set_pools(checks::pools(&settings.checks));
+    let fleet = attach_fleet(&cluster, settings, &memory_file)?;
     let names = Names::new(&fleet);
     let rules = LimitRules::attach(&cluster).map_err(|error| error.to_string())?;
     let (orders, mut ordered) = mpsc::channel(1);
@@ -169,7 +166,9 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
     // Opened before the start, so that a duplicate agent fails without disturbing the cluster.
     let socket = ControlSocket::open_with(&settings.socket(), settings.socket_readers()?)
         .map_err(|error| error.to_string())?;
-    settings.ready_file().map_or(Ok(()), |path| ReadyFile::make_room(path, host))?;
+    if let Some(path) = settings.ready_file() {
+        ReadyFile::make_room(path, host)?;
+    }
     let limit_ports = LimitPorts::bind(&cluster, &rules, settings.limit_ports(), settings.limits())?;
     let sites = web::sites(settings.metrics, settings.ui)?;
     let checks = &settings.checks;
@@ -189,7 +188,8 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
         () = signals.end() => None,
     };
     let Some(started) = started else {
-        return cluster.stop().await.map(|()| Ended::ForGood).map_err(|error| error.to_string());
+        cluster.stop().await.map_err(|error| error.to_string())?;
+        return Ok(Ended::ForGood);
     };
 
     let serving = control.serve_at(socket);
@@ -210,10 +210,11 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
 
     let _keeper = limit_ports.as_ref().map(LimitPorts::limits); // outlasts the ports, so that the stop hands buckets over
     let limiting = limit_ports.map(LimitPorts::listen).transpose();
-    let issuing = issuer.map_or(Ok(()), |(socket, issuer)| cluster.serve_issuer(issuer, socket));
-    let issuing = issuing.map_err(|error| error.to_string());
-    let ready =
-        limiting.as_ref().map_err(String::clone).and(issuing).and_then(|()| ready(settings, &started));
+    let issuing = serve_issuer(&cluster, issuer);
+    let ready = match (&limiting, &issuing) {
+        (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
+        (Ok(_), Ok(())) => ready(settings, &started),
+    };
     let reload = || reload::reload(&cluster, start, log);
     let outcome = match &ready {
         Ok(_) => supervise(&cluster, &mut signals, &mut ordered, reload).await,
@@ -230,14 +231,40 @@ async fn serve(start: &Start<'_>, log: &Log) -> Result<Ended, String> {
     }
     let stopped = cluster.stop().await.map_err(|error| error.to_string());
     drop(ordered);
-    let fault = outcome.map(StopCause::confirm).err();
+    let result = match outcome {
+        Ok(cause) => {
+            cause.confirm();
+            stopped.map(|()| how)
+        }
+        Err(fault) => Err(fault),
+    };
     end.send_replace(true);
     let all_ended = async {
         serving.close().await;
         while services.join_next().await.is_some() {}
     };
     let _ = timeout(LAST_ANSWERS, all_ended).await; // remaining tasks end with the runtime
-    fault.map_or(stopped, Err).map(|()| how)
+    result
+}
+
+/// Loads the issuer and binds its port, if the agent has one.
+fn bind_issuer(settings: &AgentSettings, config: &Config) -> Result<Option<(Issuer, UdpSocket)>, String> {
+    let Some(own) = &settings.issuer else { return Ok(None) };
+    let issuer = own.load(config)?;
+    let socket = own.bind(&issuer, config.bind_address)?;
+    Ok(Some((issuer, socket)))
+}
+
+fn serve_issuer(cluster: &Cluster, bound: Option<(Issuer, UdpSocket)>) -> Result<(), String> {
+    let Some((issuer, socket)) = bound else { return Ok(()) };
+    cluster.serve_issuer(issuer, socket).map_err(|error| error.to_string())
+}
+
+fn attach_fleet(cluster: &Cluster, settings: &AgentSettings, memory_file: &Path) -> Result<Fleet, String> {
+    let rules = settings.policy().rules(memory_file.into());
+    let fleet = Fleet::attach_with(cluster, rules).map_err(|error| error.to_string())?;
+    fleet.set_pools(checks::pools(&settings.checks));
+    Ok(fleet)
 }
 
 /// Handles signals and orders until shutdown, and returns its cause. Fails if the node stops first.
@@ -252,10 +279,13 @@ async fn supervise(
         tokio::select! {
             signal = signals.next() => match signal {
                 Signalled::End => return Ok(StopCause::Signal),
-                Signalled::Reload => drop(reload()), // it is in the log
+                Signalled::Reload => _ = reload(), // the outcome is in the log
             },
             order = ordered.recv() => match order {
-                Some(Order::Reload(done)) => drop(done.send(reload())),
+                Some(Order::Reload(done)) => {
+                    let reloaded = reload();
+                    let _ = done.send(reloaded); // the client may have gone
+                }
                 Some(Order::Leave(done)) => return Ok(StopCause::Leave(done)),
                 None => return Ok(StopCause::Signal),
             },
@@ -271,8 +301,10 @@ async fn supervise(
 /// Announces readiness through the ready file and to systemd.
 fn ready(settings: &AgentSettings, started: &Started) -> Result<Option<ReadyFile>, String> {
     let Started { node_id, address, .. } = started;
-    let file = settings.ready_file();
-    let file = file.map(|path| ReadyFile::write(path, node_id.as_str(), &address.to_string())).transpose()?;
+    let file = match settings.ready_file() {
+        Some(path) => Some(ReadyFile::write(path, node_id.as_str(), &address.to_string())?),
+        None => None,
+    };
     notify::systemd(&format!("READY=1\nSTATUS={node_id} serves at {address}"));
     Ok(file)
 }
@@ -286,7 +318,8 @@ fn read_config(path: &Path, settings: &AgentSettings) -> Result<Config, String> 
     }
     config.token_file = settings.token_file.clone().or(config.token_file);
     if let Some(issuer) = &settings.issuer {
-        config.tags.extend([issuer.load(&config)?.tag()]);
+        let (tag, value) = issuer.load(&config)?.tag();
+        config.tags.insert(tag, value);
     }
     if config.enabled {
         return Ok(config);
@@ -312,7 +345,7 @@ fn commands(
         .with_config_file(std::path::absolute(config).unwrap_or_else(|_| config.into()))
         .on_reload(move || {
             let orders = reload.clone();
-            async move { ordered(orders, Order::Reload).await.and_then(|reloaded| reloaded) }
+            async move { ordered(orders, Order::Reload).await? }
         })
         .on_leave(move || {
             let orders = leave.clone();

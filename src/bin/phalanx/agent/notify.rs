@@ -25,9 +25,11 @@ fn send(address: &OsStr, state: &[u8]) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     if let Some(name) = address.as_encoded_bytes().strip_prefix(b"@") {
         use std::os::{linux::net::SocketAddrExt, unix::net::SocketAddr};
-        return socket.send_to_addr(state, &SocketAddr::from_abstract_name(name)?).map(drop);
+        socket.send_to_addr(state, &SocketAddr::from_abstract_name(name)?)?;
+        return Ok(());
     }
-    socket.send_to(state, address).map(drop)
+    socket.send_to(state, address)?;
+    Ok(())
 }
 
 /// A file with the node's name and address that exists while the node is up.
@@ -47,7 +49,9 @@ impl ReadyFile {
         Self::check(path)?;
         let content = fs::read_to_string(path).unwrap_or_default();
         let port = content.trim_end().rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
-        if port.is_some_and(|port| UdpSocket::bind((host, port)).is_err()) {
+        if let Some(port) = port
+            && UdpSocket::bind((host, port)).is_err()
+        {
             return Ok(());
         }
         match fs::remove_file(path) {

@@ -57,17 +57,22 @@ enum Rule {
 
 /// Reads `"50%"` or `0.5`.
 fn share_of(value: &toml::Value) -> Option<f64> {
-    let percent = || Some(value.as_str()?.strip_suffix('%')?.trim().parse::<f64>().ok()? / 100.0);
-    let whole = || (value.as_integer() == Some(1)).then_some(1.0);
-    value.as_float().or_else(percent).or_else(whole).filter(|share| *share > 0.0 && *share <= 1.0)
+    let share = match value {
+        toml::Value::Float(share) => *share,
+        toml::Value::String(text) => text.strip_suffix('%')?.trim().parse::<f64>().ok()? / 100.0,
+        toml::Value::Integer(1) => 1.0,
+        _ => return None,
+    };
+    (share > 0.0 && share <= 1.0).then_some(share)
 }
 
 fn share<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<f64>, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
-    let fault = || {
-        format!("unhealthy-max = {}: use a share over 0, such as \"50%\"", shown::bare(&value.to_string()))
-    };
-    share_of(&value).map(Some).ok_or_else(|| D::Error::custom(fault()))
+    if let Some(share) = share_of(&value) {
+        return Ok(Some(share));
+    }
+    let value = shown::bare(&value.to_string());
+    Err(D::Error::custom(format!("unhealthy-max = {value}: use a share over 0, such as \"50%\"")))
 }
 
 impl<'de> Deserialize<'de> for Rule {

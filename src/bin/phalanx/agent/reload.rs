@@ -34,13 +34,14 @@ fn apply(cluster: &Cluster, start: &Start<'_>, log: &Log) -> Result<Reloaded, St
         }
         updated => (updated, Vec::new()),
     };
-    let mut changes = text(updated.map_err(|error| error.to_string())?.changes);
+    let updated = updated.map_err(|error| error.to_string())?;
+    let mut changes = text(updated.changes);
     changes.extend(log.follow(targets)?);
     waiting.extend(start.settings.fixed_changes_to(&settings));
     Ok(Reloaded::new(changes, waiting))
 }
 
-/// Resets the settings that need a restart to their running values. `update_config` refuses any missing here.
+/// Resets the settings that need a restart to their running values. `update_config` refuses one that this list lacks.
 fn without_fixed_changes(config: Config, cluster: &Cluster) -> Config {
     let kept = cluster.config();
     let mut now = config;

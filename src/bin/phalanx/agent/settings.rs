@@ -7,9 +7,9 @@ use std::{
     time::Duration,
 };
 
-use phalanx::for_command::files::beside;
 use phalanx::{
     Config,
+    for_command::files::beside,
     lb::{IpNetwork, MinReady},
 };
 use serde::{Deserialize, Deserializer, de::Error as _};
@@ -166,22 +166,8 @@ impl AgentSettings {
         let text = std::fs::read_to_string(path).map_err(|error| {
             format!("configuration {shown}: it cannot be read ({error}); check path and rights")
         })?;
-        let tables: toml::Table = toml::from_str(&text).unwrap_or_default();
-        if let Some((other, value)) = tables.iter().find(|(name, _)| !TABLES.contains(&name.as_str())) {
-            let other = shown::quoted(other);
-            return Err(if value.is_table() || value.get(0).is_some_and(toml::Value::is_table) {
-                format!("configuration {shown}: an agent has no table {other}; use [{}]", TABLES.join("], ["))
-            } else {
-                format!("configuration {shown}: {other} stands above [cluster]; write it below that line")
-            });
-        }
-        let own = tables.get("agent").and_then(toml::Value::as_table);
-        if let Some((key, _)) = own.and_then(|own| own.iter().find(|(_, value)| is_pem(value))) {
-            let key = shown::quoted(key);
-            return Err(format!(
-                "configuration {shown}: {key} of [agent] is a key or certificate; take it out"
-            ));
-        }
+        let in_file = |fault: String| format!("configuration {shown}: {fault}");
+        check_tables(&text).map_err(in_file)?;
         let File {
             agent: mut settings,
             check,
@@ -205,9 +191,9 @@ impl AgentSettings {
         settings.pools = pool;
         settings.health = health;
         for check in &mut settings.checks {
-            check.load_files(dir).map_err(|fault| format!("configuration {shown}: {fault}"))?;
+            check.load_files(dir).map_err(in_file)?;
         }
-        sources::check_names(&source).map_err(|fault| format!("configuration {shown}: {fault}"))?;
+        sources::check_names(&source).map_err(in_file)?;
         settings.sources = source;
         for source in &mut settings.sources {
             source.dir = dir.into();
@@ -215,7 +201,7 @@ impl AgentSettings {
         settings.haproxy_peer = haproxy_peer;
         settings.issuer = issuer.map(|issuer| issuer.below(dir));
         settings.balancers = balancers::BalancerSettings { haproxy, envoy, template }.below(dir);
-        settings.balancers.check().map_err(|fault| format!("configuration {shown}: {fault}"))?;
+        settings.balancers.check().map_err(in_file)?;
         settings.log()?;
         settings.check_limit_ports()?;
         if settings.ui.is_some() {
@@ -278,13 +264,15 @@ impl AgentSettings {
     pub(super) fn log(&self) -> Result<Targets, String> {
         let text = self.log.as_deref().unwrap_or("info");
         // `Targets` reads a bare word as a module, so a misspelt level would silence the log.
-        let levels =
+        let mut levels =
             text.split(',').map(|part| part.rsplit_once('=').map_or(part, |(_, level)| level).trim());
-        let mut wrong = levels.filter(|level| level.is_empty() || level.parse::<LevelFilter>().is_err());
-        let parsed = text.parse::<Targets>().ok().filter(|_| wrong.next().is_none());
-        parsed.ok_or_else(|| {
-            format!("log {text:?}: there is no such level; use error, warn, info, debug, trace or info,phalanx::net=debug")
-        })
+        let has_levels = levels.all(|level| !level.is_empty() && level.parse::<LevelFilter>().is_ok());
+        if has_levels && let Ok(targets) = text.parse::<Targets>() {
+            return Ok(targets);
+        }
+        Err(format!(
+            "log {text:?}: there is no such level; use error, warn, info, debug, trace or info,phalanx::net=debug"
+        ))
     }
 
     pub(super) fn ready_file(&self) -> Option<&Path> {
@@ -332,33 +320,38 @@ impl AgentSettings {
     /// Names two settings that cannot both listen. The metrics and the live view may share one address.
     pub(super) fn port_used_twice(&self) -> Option<String> {
         let ports: Vec<_> = self.ports().filter(|(_, address)| address.port() != 0).collect();
-        let mut pairs = ports
-            .iter()
-            .enumerate()
-            .flat_map(|(at, one)| ports[at + 1..].iter().map(move |other| (one, other)));
-        let ((one, at), (other, _)) = pairs.find(|((one, at), (other, other_at))| {
-            let overlaps = at.ip() == other_at.ip()
-                || (at.is_ipv4() == other_at.is_ipv4()
-                    && (at.ip().is_unspecified() || other_at.ip().is_unspecified()));
-            at.port() == other_at.port()
-                && overlaps
-                && !((*one, *other) == ("metrics", "ui") && at == other_at)
-        })?;
-        Some(format!("{one} and {other} both use port {}; give each a port of its own", at.port()))
+        for (index, &(one, at)) in ports.iter().enumerate() {
+            for &(other, other_at) in &ports[index + 1..] {
+                let is_one_site = one == "metrics" && other == "ui" && at == other_at;
+                if overlap(at, other_at) && !is_one_site {
+                    let port = at.port();
+                    return Some(format!(
+                        "{one} and {other} both use port {port}; give each a port of its own"
+                    ));
+                }
+            }
+        }
+        None
     }
 
     /// The settings that are valid, but are probably not what their writer meant.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let readers = self.socket_readers().ok().flatten();
-        let closed = readers.and_then(|readers| group::closed_directory(&self.socket(), readers));
-        self.checks.iter().flat_map(|check| check.warnings.iter().cloned()).chain(closed).collect()
+        let mut warnings: Vec<_> =
+            self.checks.iter().flat_map(|check| check.warnings.iter().cloned()).collect();
+        if let Ok(Some(readers)) = self.socket_readers() {
+            warnings.extend(group::closed_directory(&self.socket(), readers));
+        }
+        warnings
     }
 
     /// The differences from `new` that need a restart.
     pub(super) fn fixed_changes_to(&self, new: &Self) -> Vec<String> {
-        let pairs = self.fixed().into_iter().zip(new.fixed());
-        let changed = pairs.filter(|((_, old), (_, new))| old != new);
-        let changed = changed.map(|((key, old), (_, new))| format!("{key}: {old} to {new}"));
+        let mut changes = Vec::new();
+        for ((key, old), (_, new)) in self.fixed().into_iter().zip(new.fixed()) {
+            if old != new {
+                changes.push(format!("{key}: {old} to {new}"));
+            }
+        }
         let others = [
             ("[[check]]", self.checks != new.checks),
             ("[[source]]", self.sources != new.sources),
@@ -373,9 +366,12 @@ impl AgentSettings {
             ("[pool]", self.pools != new.pools),
             ("[health]", self.health != new.health),
         ];
-        changed
-            .chain(others.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.into()))
-            .collect()
+        for (name, differs) in others {
+            if differs {
+                changes.push(name.into());
+            }
+        }
+        changes
     }
 
     fn fixed(&self) -> [(&'static str, String); 9] {
@@ -418,4 +414,30 @@ impl AgentSettings {
             ("limits-trusted-proxies", shown(proxies)),
         ]
     }
+}
+
+/// Refuses a table that no agent has, a key outside all tables, and a pasted key or certificate in `[agent]`.
+fn check_tables(text: &str) -> Result<(), String> {
+    let tables: toml::Table = toml::from_str(text).unwrap_or_default();
+    if let Some((other, value)) = tables.iter().find(|(name, _)| !TABLES.contains(&name.as_str())) {
+        let other = shown::quoted(other);
+        return Err(if value.is_table() || value.get(0).is_some_and(toml::Value::is_table) {
+            format!("an agent has no table {other}; use [{}]", TABLES.join("], ["))
+        } else {
+            format!("{other} stands above [cluster]; write it below that line")
+        });
+    }
+    if let Some(own) = tables.get("agent").and_then(toml::Value::as_table)
+        && let Some((key, _)) = own.iter().find(|(_, value)| is_pem(value))
+    {
+        return Err(format!("{} of [agent] is a key or certificate; take it out", shown::quoted(key)));
+    }
+    Ok(())
+}
+
+/// Whether two sockets cannot both listen at these addresses.
+fn overlap(one: SocketAddr, other: SocketAddr) -> bool {
+    let has_wildcard = one.ip().is_unspecified() || other.ip().is_unspecified();
+    let has_common_ip = one.ip() == other.ip() || (has_wildcard && one.is_ipv4() == other.is_ipv4());
+    has_common_ip && one.port() == other.port()
 }

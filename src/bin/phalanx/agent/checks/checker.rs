@@ -63,14 +63,32 @@ impl Reached {
         if self.addresses.len() <= SAMPLE_LEN
             || self.sampled_at.is_none_or(|at| at.elapsed() >= SAMPLE_AGE_MAX)
         {
-            let all = || self.addresses.values().flatten().copied();
-            let mut sample: Vec<_> = all().step_by(all().count().div_ceil(SAMPLE_LEN).max(1)).collect();
-            sample.extend(all().find(|other| sample.iter().all(|taken| taken.ip() != other.ip())));
+            let known: Vec<SocketAddr> = self.addresses.values().flatten().copied().collect();
+            let mut sample = spread(&known, SAMPLE_LEN);
+            let of_new_host = known.iter().find(|other| sample.iter().all(|taken| taken.ip() != other.ip()));
+            sample.extend(of_new_host.copied());
             self.sample = sample;
             self.sampled_at = Some(clock::now());
         }
         &self.sample
     }
+
+    /// The backends to try when one is silent. They are on other hosts if there are any, and spread over all of them,
+    /// because neighbours often fail together.
+    fn controls(&mut self, silent: SocketAddr) -> Vec<SocketAddr> {
+        let mut others = self.sample().to_vec();
+        others.retain(|other| *other != silent);
+        if others.iter().any(|other| other.ip() != silent.ip()) {
+            others.retain(|other| other.ip() != silent.ip());
+        }
+        spread(&others, CONTROLS)
+    }
+}
+
+/// Up to `most` of the addresses, at even distances.
+fn spread(addresses: &[SocketAddr], most: usize) -> Vec<SocketAddr> {
+    let step = addresses.len().div_ceil(most).max(1);
+    addresses.iter().step_by(step).copied().collect()
 }
 
 impl Reach {
@@ -78,22 +96,19 @@ impl Reach {
     pub(super) fn set_backend(&self, name: &str, task: Option<&Task>) {
         let addresses = &mut lock(&self.0).addresses;
         let before = addresses.remove(name).flatten();
-        addresses.extend(task.map(|task| (name.into(), task.address.parse().ok().or(before))));
+        if let Some(task) = task {
+            addresses.insert(name.into(), task.address.parse().ok().or(before));
+        }
     }
 
     /// Tries other backends, and returns whether none answers either. The silence may then be this node's own.
     async fn probe_for_lost_route(&self, silent: SocketAddr, settings: &CheckSettings) -> bool {
-        let controls: Vec<_> = {
+        let controls = {
             let mut reached = lock(&self.0);
             if reached.at.is_some_and(|at| at.elapsed() < settings.timeout) {
                 return false;
             }
-            let sample = reached.sample();
-            // Other hosts if there are any, and spread over all of them, because neighbours often fail together.
-            let all = || sample.iter().filter(|other| **other != silent);
-            let is_one_host = all().all(|other| other.ip() == silent.ip());
-            let others = || all().filter(|other| is_one_host || other.ip() != silent.ip());
-            others().step_by(others().count().div_ceil(CONTROLS).max(1)).copied().collect()
+            reached.controls(silent)
         };
         let mut answers: JoinSet<_> =
             controls.iter().map(|at| probe::connect(*at, settings.timeout)).collect();
@@ -124,11 +139,11 @@ impl BackendChecker {
         let mut ticks = interval_at(clock::now() + every / 2 + phase(&self.name, every), every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
-            if self.fleet.health().should_check(&self.name)
-                && let Err(error) =
-                    self.fleet.health().report_after(&self.name, self.check().await, rise, fall)
-            {
-                tracing::debug!(%error, backend = self.name, "cannot publish a check result");
+            if self.fleet.health().should_check(&self.name) {
+                let health = self.check().await;
+                if let Err(error) = self.fleet.health().report_after(&self.name, health, rise, fall) {
+                    tracing::debug!(%error, backend = self.name, "cannot publish a check result");
+                }
             }
             tokio::select! {
                 _ = ticks.tick() => {}
@@ -151,7 +166,7 @@ impl BackendChecker {
         for address in addresses.into_iter().take(ADDRESSES_MAX) {
             // Boxed, so that the thousands of checkers that wait do not each hold the room for a connection.
             let mut health = Box::pin(self.check_at(address)).await;
-            health.address = port.map(|_| address);
+            health.address = port.is_some().then_some(address);
             if health.status == HealthStatus::Healthy {
                 return health;
             }
@@ -167,7 +182,9 @@ impl BackendChecker {
         let found = probe::check(address, &host, settings).await;
         {
             let mut reached = lock(&self.reach.0);
-            reached.addresses.entry(self.name.clone()).and_modify(|known| *known = Some(address));
+            if let Some(known) = reached.addresses.get_mut(&self.name) {
+                *known = Some(address);
+            }
             if matches!(found, Ok(()) | Err(CheckFailure::Backend(_) | CheckFailure::Refused(_))) {
                 reached.at = Some(clock::now());
             }

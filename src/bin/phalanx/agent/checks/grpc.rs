@@ -32,7 +32,6 @@ pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
     if reply.response.status() != StatusCode::OK {
         return Err(invalid(&format!("HTTP status {}", reply.response.status().as_u16())));
     }
-    let code_in = |headers: &HeaderMap| headers.get("grpc-status")?.to_str().ok()?.parse::<u8>().ok();
     // A call that fails at once has its trailers in the head.
     let mut code = code_in(reply.response.headers());
     let mut body = Vec::new();
@@ -54,10 +53,17 @@ pub(super) async fn judge(mut reply: HttpReply) -> io::Result<()> {
     })
 }
 
+fn code_in(headers: &HeaderMap) -> Option<u8> {
+    headers.get("grpc-status")?.to_str().ok()?.parse().ok()
+}
+
 /// Decodes a body of exactly one uncompressed message. Skips the fields that later versions may add.
 fn serving_status(body: &[u8]) -> Option<u64> {
     let (length, mut rest) = body.strip_prefix(&[0])?.split_first_chunk()?;
-    let mut status = (u32::try_from(rest.len()) == Ok(u32::from_be_bytes(*length))).then_some(0)?;
+    if u32::try_from(rest.len()) != Ok(u32::from_be_bytes(*length)) {
+        return None;
+    }
+    let mut status = 0;
     while !rest.is_empty() {
         let key = varint(&mut rest)?;
         let skipped = match key & 7 {
@@ -65,7 +71,10 @@ fn serving_status(body: &[u8]) -> Option<u64> {
                 status = varint(&mut rest)?;
                 0
             }
-            0 => varint(&mut rest).map(|_| 0)?,
+            0 => {
+                varint(&mut rest)?;
+                0
+            }
             1 => 8,
             2 => varint(&mut rest)?.try_into().ok()?,
             5 => 4,
@@ -76,8 +85,10 @@ fn serving_status(body: &[u8]) -> Option<u64> {
     Some(status)
 }
 
+/// Takes a number of up to ten bytes from the front of `rest`.
 fn varint(rest: &mut &[u8]) -> Option<u64> {
-    let bytes = rest.split_off(..=rest.iter().take(10).position(|byte| *byte < 0x80)?)?;
+    let last = rest.iter().take(10).position(|byte| *byte < 0x80)?;
+    let bytes = rest.split_off(..=last)?;
     Some(bytes.iter().rev().fold(0, |value, byte| (value << 7) | u64::from(byte & 0x7f)))
 }
 

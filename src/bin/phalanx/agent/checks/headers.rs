@@ -21,21 +21,28 @@ pub(super) fn read(given: Option<toml::Value>, host: Option<String>) -> Result<H
         }
     };
     let mut headers = HeaderMap::new();
-    for (name, value) in host.map(|host| (HOST.to_string(), host.into())).into_iter().chain(given) {
+    let host = host.map(|host| (HOST.to_string(), toml::Value::from(host)));
+    for (name, value) in host.into_iter().chain(given) {
         let name =
             HeaderName::try_from(name).map_err(|_| "a header's name has only letters, digits and dashes")?;
         if FRAMING.contains(&name.as_str()) {
             return Err(format!("header {name}: the check frames its request itself; take it out"));
         }
-        let text =
-            value.as_str().map(|text| text.trim_matches(' ')).filter(|text| name != HOST || is_word(text));
-        let value = text.and_then(|text| HeaderValue::from_str(text).ok());
-        let mut value =
-            value.ok_or_else(|| format!("header {name}: use a valid text of one line, in quotes"))?;
+        let Some(mut value) = value_of(&name, &value) else {
+            return Err(format!("header {name}: use a valid text of one line, in quotes"));
+        };
         value.set_sensitive(true);
         if headers.insert(&name, value).is_some() {
             return Err(format!("header {name}: it is given twice; keep one"));
         }
     }
     Ok(headers)
+}
+
+fn value_of(name: &HeaderName, given: &toml::Value) -> Option<HeaderValue> {
+    let text = given.as_str()?.trim_matches(' ');
+    if *name == HOST && !is_word(text) {
+        return None;
+    }
+    HeaderValue::from_str(text).ok()
 }

@@ -42,6 +42,7 @@ struct Running {
     work: AbortHandle,
 }
 
+/// The running checker of each backend.
 type All = Arc<Mutex<BTreeMap<String, Running>>>;
 
 /// The backends whose entries have changed since the scheduler last looked; `None` if any may have.
@@ -89,30 +90,35 @@ pub(super) async fn run(
 
 /// The backends that each `[[check]]` names with their addresses, as pools for the floor.
 pub(super) fn pools(checks: &[CheckSettings]) -> Vec<(String, Vec<String>)> {
-    let pool = |(index, settings): (usize, &CheckSettings)| {
-        let Selection::These(names) = &settings.of else { return None };
-        let names = names.iter().filter(|(_, address)| address.is_some()).map(|(name, _)| name.clone());
-        Some((format!("check-{}", index + 1), names.collect()))
-    };
-    checks.iter().enumerate().filter_map(pool).collect()
+    let mut pools = Vec::new();
+    for (index, settings) in checks.iter().enumerate() {
+        let Selection::These(names) = &settings.of else { continue };
+        let addressed = names.iter().filter(|(_, address)| address.is_some()).map(|(name, _)| name.clone());
+        pools.push((format!("check-{}", index + 1), addressed.collect()));
+    }
+    pools
 }
 
 /// The check of a backend. The first table that selects it and knows its address wins.
 fn task(checks: &[Arc<CheckSettings>], name: &str, entry: &Backend) -> Option<Task> {
-    let mut selecting = checks.iter().enumerate().filter(|(_, settings)| settings.selects(name, entry));
-    selecting.find_map(|(table, settings)| {
+    for (table, settings) in checks.iter().enumerate() {
+        if !settings.selects(name, entry) {
+            continue;
+        }
         let (given, pool) = match &settings.of {
-            Selection::These(names) => (names.get(name)?.as_ref(), entry.pool.as_ref()),
+            Selection::These(names) => (names.get(name).and_then(Option::as_ref), entry.pool.as_ref()),
             Selection::Pool(pool) => (None, Some(pool)),
             Selection::All => (None, entry.pool.as_ref()),
         };
-        Some(Task {
+        let Some(address) = given.or(entry.address.as_ref()) else { continue };
+        return Some(Task {
             settings: Arc::clone(settings),
-            address: given.or(entry.address.as_ref())?.clone(),
+            address: address.clone(),
             is_listed: given.is_none(),
             group: (table, pool.cloned()),
-        })
-    })
+        });
+    }
+    None
 }
 
 impl Scheduler {
@@ -143,7 +149,9 @@ impl Scheduler {
             match news {
                 Change::Changed { old: Some(old), new: Some(new), .. } if old.entry == new.entry => return,
                 Change::Changed { key, .. } => {
-                    _ = lock(changed).as_mut().map(|names| names.insert(key.clone()));
+                    if let Some(names) = lock(changed).as_mut() {
+                        names.insert(key.clone());
+                    }
                 }
                 _ => *lock(changed) = None,
             }
@@ -160,7 +168,9 @@ impl Scheduler {
         }
         turns.unsubscribe();
         listing.unsubscribe();
-        lock(&self.all).values().for_each(|running| running.work.abort());
+        for running in lock(&self.all).values() {
+            running.work.abort();
+        }
     }
 
     /// The entries of the backends to look at. One that is not listed has an empty entry.
@@ -185,8 +195,9 @@ impl Scheduler {
         let mut removed = BTreeSet::new();
         for (name, entry) in entries {
             let task = task(&self.checks, &name, &entry);
-            let is_selected = || self.checks.iter().any(|settings| settings.selects(&name, &entry));
-            if task.is_none() && is_selected() && self.unknown.insert(name.clone()) {
+            let lacks_address =
+                task.is_none() && self.checks.iter().any(|settings| settings.selects(&name, &entry));
+            if lacks_address && self.unknown.insert(name.clone()) {
                 tracing::info!(backend = name, "not checked: no address in [[check]] or in the shared list");
             }
             if lock(&self.all).get(&name).map(|running| &running.task) == task.as_ref() {
@@ -226,7 +237,8 @@ impl Scheduler {
     }
 
     fn start(&mut self, tasks: Vec<(String, Task)>) {
-        let (mut all, at_once) = (lock(&self.all), at_once(self.sizes.len()));
+        let mut all = lock(&self.all);
+        let at_once = at_once(self.sizes.len());
         for (name, task) in tasks {
             let places =
                 self.places.entry(task.group.clone()).or_insert_with(|| Semaphore::new(at_once).into());
@@ -240,7 +252,8 @@ impl Scheduler {
                 name: name.clone(),
                 task: task.clone(),
             };
-            all.insert(name, Running { task, due, work: tokio::spawn(checker.run()).abort_handle() });
+            let work = tokio::spawn(checker.run()).abort_handle();
+            all.insert(name, Running { task, due, work });
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::agent::{
     http_client::{self, HttpMode, HttpReply, HttpStream, invalid},
 };
 
-/// A failed check with its reason, by whose trouble it shows.
+/// A failed check with its reason. The variant says whether the backend or this host is to blame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum CheckFailure {
     /// The backend's host answered, and the answer is bad.
@@ -95,8 +95,11 @@ fn request(address: SocketAddr, host: &str, settings: &CheckSettings) -> hyper::
 }
 
 pub(super) async fn connect(address: SocketAddr, limit: Duration) -> Result<TcpStream, CheckFailure> {
-    let connected = timeout(limit, TcpStream::connect(address)).await;
-    connected.map_err(|_| CheckFailure::Silent(late(limit)))?.map_err(|error| failure(&error))
+    match timeout(limit, TcpStream::connect(address)).await {
+        Ok(Ok(stream)) => Ok(stream),
+        Ok(Err(error)) => Err(failure(&error)),
+        Err(_) => Err(CheckFailure::Silent(late(limit))),
+    }
 }
 
 fn failure(error: &io::Error) -> CheckFailure {
@@ -124,13 +127,18 @@ async fn ask(
         None => Box::new(stream),
     };
     match how {
-        CheckProtocol::Tcp => stream.shutdown().await.or(Ok(())),
+        CheckProtocol::Tcp => {
+            _ = stream.shutdown().await; // the connection alone has passed the check
+            Ok(())
+        }
         CheckProtocol::Grpc { .. } => {
-            grpc::judge(http_client::send(stream, HttpMode::Http2, request).await?).await
+            let reply = http_client::send(stream, HttpMode::Http2, request).await?;
+            grpc::judge(reply).await
         }
         CheckProtocol::Http { expected, body, .. } => {
             let mode = if body.is_some() { HttpMode::Http1 } else { HttpMode::StatusOnly };
-            judge(http_client::send(stream, mode, request).await?, expected, body.as_deref()).await
+            let reply = http_client::send(stream, mode, request).await?;
+            judge(reply, expected, body.as_deref()).await
         }
     }
 }

@@ -120,10 +120,11 @@ enum Service {
 
 impl Table {
     fn take_protocol(&mut self) -> Result<CheckProtocol, String> {
-        let service = self.grpc.take().and_then(|service| match service {
-            Service::Whole(is_on) => is_on.then(String::new),
-            Service::Named(name) => Some(name),
-        });
+        let service = match self.grpc.take() {
+            None | Some(Service::Whole(false)) => None,
+            Some(Service::Whole(true)) => Some(String::new()),
+            Some(Service::Named(name)) => Some(name),
+        };
         match (&self.http, &self.https, service, self.tcp) {
             (Some(path), None, None, false) | (None, Some(path), None, false) => Ok(CheckProtocol::Http {
                 path: path_of(if self.http.is_some() { "http" } else { "https" }, path)?,
@@ -147,7 +148,8 @@ impl Table {
 
     fn take_tls(&mut self, how: &CheckProtocol) -> Result<Option<CheckTls>, String> {
         let is_https = self.https.is_some();
-        let Some(mut tls) = CheckTls::from_value(self.tls.take().unwrap_or_else(|| is_https.into()))? else {
+        let given = self.tls.take().unwrap_or(toml::Value::Boolean(is_https));
+        let Some(mut tls) = CheckTls::from_value(given)? else {
             return if is_https { Err("https contradicts tls = false; use http".into()) } else { Ok(None) };
         };
         tls.alpn = match how {
@@ -172,9 +174,11 @@ impl TryFrom<Table> for CheckSettings {
                 Selection::These(names.into_iter().map(|name| (name, None)).collect())
             }
             (None, Some(Names::Addressed(names))) => {
-                let read =
-                    |(name, address): (String, String)| Ok((name, Some(address_of(&address, table.port)?)));
-                Selection::These(names.into_iter().map(read).collect::<Result<_, String>>()?)
+                let mut addresses = BTreeMap::new();
+                for (name, address) in names {
+                    addresses.insert(name, Some(address_of(&address, table.port)?));
+                }
+                Selection::These(addresses)
             }
             (Some(_), Some(_)) => return Err("a check has a pool or backends, not both".into()),
         };
@@ -189,12 +193,16 @@ impl TryFrom<Table> for CheckSettings {
         }
         let rise = times("rise", table.rise, 2)?;
         let fall = times("fall", table.fall, 3)?;
-        let port = table.port.map(|port| if port == 0 { Err("port 0 cannot be reached") } else { Ok(port) });
-        let settings =
-            Self { of, how, tls, headers, port: port.transpose()?, interval, timeout, rise, fall, warnings };
-        settings.server_name().map(tls::server_name).transpose()?;
-        if let (CheckProtocol::Grpc { .. }, Some(Err(_))) =
-            (&settings.how, settings.host().map(Authority::try_from))
+        let port = table.port;
+        if port == Some(0) {
+            return Err("port 0 cannot be reached".into());
+        }
+        let settings = Self { of, how, tls, headers, port, interval, timeout, rise, fall, warnings };
+        if let Some(name) = settings.server_name() {
+            tls::server_name(name)?;
+        }
+        if matches!(settings.how, CheckProtocol::Grpc { .. })
+            && settings.host().is_some_and(|host| Authority::try_from(host).is_err())
         {
             return Err("the host of a gRPC check is NAME or NAME:PORT".into());
         }
@@ -205,8 +213,8 @@ impl TryFrom<Table> for CheckSettings {
 impl CheckSettings {
     /// Reads the files of TLS, whose paths are relative to `dir`.
     pub(in crate::agent) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
-        let loaded = self.tls.as_mut().map_or(Ok(()), |tls| tls.load_files(dir));
-        loaded.map_err(|fault| format!("[[check]] {fault}"))
+        let Some(tls) = &mut self.tls else { return Ok(()) };
+        tls.load_files(dir).map_err(|fault| format!("[[check]] {fault}"))
     }
 
     /// The given `Host` header.
@@ -284,15 +292,19 @@ fn expected(status: Option<Status>) -> Result<Vec<RangeInclusive<u16>>, String> 
         Some(Status::One(code)) => code.to_string(),
         Some(Status::Some(text)) => text,
     };
-    let code = |code: &str| code.trim().parse().ok().filter(|code| (100..=599).contains(code));
-    let range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        Some(code(first)?..=code(last)?).filter(|range: &RangeInclusive<u16>| !range.is_empty())
-    };
-    let ranges: Option<Vec<_>> = text.split(',').map(range).collect();
+    let ranges: Option<Vec<_>> = text.split(',').map(status_range).collect();
     ranges.ok_or_else(|| {
         format!("status = {}: use codes such as 200, or \"200-299,401\"", shown::quoted(&text))
     })
+}
+
+/// Reads `200` or `200-299`.
+fn status_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let first: u16 = first.trim().parse().ok()?;
+    let last: u16 = last.trim().parse().ok()?;
+    let is_valid = first >= 100 && first <= last && last <= 599;
+    is_valid.then_some(first..=last)
 }
 
 fn span(name: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
@@ -302,18 +314,27 @@ fn span(name: &str, given: Option<GivenDuration>, default: Duration) -> Result<D
 }
 
 fn warnings(of: &Selection, spans: [(&str, Option<GivenDuration>); 2]) -> Vec<String> {
-    let long = spans.into_iter().filter_map(|(name, given)| {
-        let seconds = given.filter(|given| given.is_bare && given.span >= SUSPICIOUS)?.span.as_secs();
-        let minutes = (seconds + 30) / 60;
-        Some(format!("[[check]] has {name} = {seconds}, which is seconds: {minutes} minutes; write \"{seconds}ms\" or \"{seconds}s\""))
-    });
-    let addresses =
-        if let Selection::These(names) = of { names.values().flatten().collect() } else { Vec::new() };
-    let mistyped = addresses.into_iter().filter(|address| is_mistyped_ip(address));
-    long.chain(mistyped.map(|address| {
-        format!("[[check]] has {}, which is no IPv4 address, and is not checked", shown::quoted(address))
-    }))
-    .collect()
+    let mut warnings = Vec::new();
+    for (name, given) in spans {
+        if let Some(given) = given
+            && given.is_bare
+            && given.span >= SUSPICIOUS
+        {
+            let seconds = given.span.as_secs();
+            let minutes = (seconds + 30) / 60;
+            warnings.push(format!(
+                "[[check]] has {name} = {seconds}, which is seconds: {minutes} minutes; write \"{seconds}ms\" or \"{seconds}s\""
+            ));
+        }
+    }
+    let Selection::These(names) = of else { return warnings };
+    for address in names.values().flatten() {
+        if is_mistyped_ip(address) {
+            let address = shown::quoted(address);
+            warnings.push(format!("[[check]] has {address}, which is no IPv4 address, and is not checked"));
+        }
+    }
+    warnings
 }
 
 fn times(name: &str, given: Option<u32>, default: u32) -> Result<u32, String> {
@@ -367,7 +388,8 @@ mod tests {
     fn a_pool_selects_a_backend_by_any_of_its_pools() {
         let mut entry = Backend::default();
         entry.address = Some("10.0.0.1:80".into());
-        (entry.pool, entry.other_pools) = (Some("web".into()), vec!["api".into()]);
+        entry.pool = Some("web".into());
+        entry.other_pools = vec!["api".into()];
         let selects = |pool| read(&format!("tcp = true\npool = '{pool}'")).unwrap().selects("a", &entry);
         assert_eq!(["web", "api", "db"].map(selects), [true, true, false]);
     }

@@ -85,6 +85,7 @@ struct Loaded {
     contents: Contents,
     at: Instant,
     looked_at: Instant,
+    /// The fault of the last reload, which is not logged again.
     logged: Option<String>,
 }
 
@@ -115,7 +116,8 @@ impl CheckTls {
     /// Resolves the paths and reads the files.
     pub(super) fn load_files(&mut self, dir: &Path) -> Result<(), String> {
         resolve_paths(dir, [&mut self.ca, &mut self.cert, &mut self.key]);
-        self.config().map(drop)
+        self.config()?;
+        Ok(())
     }
 
     /// Returns the configuration for a handshake. While the files are unusable, as in the middle of a renewal, it stays as it was.
@@ -127,18 +129,22 @@ impl CheckTls {
         };
         if loaded.looked_at.elapsed() >= LOOK {
             let fault = self.reload(loaded).err();
-            if let Some(fault) = fault.as_ref().filter(|_| fault != loaded.logged) {
+            if fault != loaded.logged
+                && let Some(fault) = &fault
+            {
                 tracing::warn!(%fault, "cannot reload the TLS files of a check");
             }
             loaded.looked_at = clock::now();
             loaded.logged = fault;
         }
-        self.check_validity(loaded.validity.as_ref()).map(|()| Arc::clone(&loaded.config))
+        self.check_validity(loaded.validity.as_ref())?;
+        Ok(Arc::clone(&loaded.config))
     }
 
     fn reload(&self, loaded: &mut Loaded) -> Result<(), String> {
         let contents = self.read()?;
-        if contents != loaded.contents || self.ca.is_none() && loaded.at.elapsed() >= SYSTEM_ROOTS_AGE_MAX {
+        let has_old_roots = self.ca.is_none() && loaded.at.elapsed() >= SYSTEM_ROOTS_AGE_MAX;
+        if contents != loaded.contents || has_old_roots {
             *loaded = self.load(contents)?;
         }
         self.check_validity(loaded.validity.as_ref())
@@ -163,8 +169,8 @@ impl CheckTls {
             None => BackendVerifier::new(rustls_native_certs::load_native_certs().certs, &provider)
                 .ok_or("this system has no root certificates; install them, or set tls.ca")?,
         };
-        let (identity, validity) =
-            self.cert.as_ref().map(|_| self.identity(cert, key, &provider)).transpose()?.unzip();
+        let client = if self.cert.is_some() { Some(self.identity(cert, key, &provider)?) } else { None };
+        let (identity, validity) = client.unzip();
         self.check_validity(validity.as_ref())?;
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -210,10 +216,11 @@ impl CheckTls {
 
     /// Every backend would refuse a client certificate that has expired, and none of them would be to blame.
     fn check_validity(&self, validity: Option<&Validity>) -> Result<(), String> {
-        let Some(Validity { not_before, not_after }) = validity.filter(|it| !covers(it, UnixTime::now()))
-        else {
+        let Some(validity) = validity else { return Ok(()) };
+        if covers(validity, UnixTime::now()) {
             return Ok(());
-        };
+        }
+        let Validity { not_before, not_after } = validity;
         Err(fault(
             "cert",
             self.cert.as_deref(),
@@ -249,11 +256,15 @@ fn read(key: &str, path: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, String> {
 
 /// The certificates of a file; `None` if it has none, or a damaged one.
 fn certificates(pem: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
-    let whole = CertificateDer::pem_slice_iter(pem)
-        .map(|der| der.ok().filter(|der| parse_x509_certificate(der).is_ok()));
+    let mut all = Vec::new();
+    for der in CertificateDer::pem_slice_iter(pem) {
+        let der = der.ok()?;
+        parse_x509_certificate(&der).ok()?;
+        all.push(der);
+    }
     // The parser passes over a block that is indented, or that begins on the last line of another.
     let begun = pem.split(|byte| *byte == b'-').filter(|label| *label == b"BEGIN CERTIFICATE").count();
-    whole.collect::<Option<Vec<_>>>().filter(|all| begun > 0 && all.len() == begun)
+    (begun > 0 && all.len() == begun).then_some(all)
 }
 
 fn fault(key: &str, path: Option<&Path>, what: &str) -> String {

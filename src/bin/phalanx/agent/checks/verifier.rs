@@ -57,7 +57,8 @@ impl ServerCertVerifier for BackendVerifier {
         if self.roots.contains(shown)
             && parse_x509_certificate(shown).is_ok_and(|(_, it)| covers(it.validity(), now))
         {
-            return verify_server_name(&shown.try_into()?, name).map(|()| ServerCertVerified::assertion());
+            verify_server_name(&shown.try_into()?, name)?;
+            return Ok(ServerCertVerified::assertion());
         }
         usual.verify_server_cert(shown, intermediates, name, ocsp, now)
     }

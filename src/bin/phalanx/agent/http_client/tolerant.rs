@@ -48,13 +48,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
             reader.clone_from(context.waker());
             return Poll::Pending;
         }
-        let mut read = |out: &mut ReadBuf<'_>| match ready!(Pin::new(&mut *stream).poll_read(context, out)) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
-            result => Poll::Ready(result),
-        };
         loop {
             match reading {
-                Reading::Everything => return read(out),
+                Reading::Everything => return read_leniently(stream, context, out),
                 Reading::Substitute(rest) => {
                     out.put_slice(&rest.split_to(rest.len().min(out.remaining())));
                     return Poll::Ready(Ok(()));
@@ -62,7 +58,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TolerantStream<S> {
                 Reading::Status(head) => {
                     let mut buffer = [0; 4_096];
                     let mut more = ReadBuf::new(&mut buffer);
-                    ready!(read(&mut more))?;
+                    ready!(read_leniently(stream, context, &mut more))?;
                     head.extend(more.filled());
                     match status(head) {
                         Ok(Some(code)) => {
@@ -96,6 +92,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TolerantStream<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+/// Reads, and takes TLS that is closed without notice for the end of the stream.
+fn read_leniently<S: AsyncRead + Unpin>(
+    stream: &mut S,
+    context: &mut Context<'_>,
+    out: &mut ReadBuf<'_>,
+) -> Poll<io::Result<()>> {
+    match ready!(Pin::new(stream).poll_read(context, out)) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+        result => Poll::Ready(result),
     }
 }
 

@@ -31,7 +31,10 @@ const USAGE: &str = "use /check/DOMAIN, then any of /header=NAME, /cost=NUMBER a
 pub(super) async fn serve(stream: TcpStream, limiter: &Limiter, proxies: &[IpNetwork]) -> hyper::Result<()> {
     let handler = service_fn(|request: Request<_>| async move {
         Ok::<_, Infallible>(match parse(request.uri().path(), request.headers(), proxies) {
-            Ok((charge, denial)) => answer(limiter.check(&[charge], None).await.pop().flatten(), denial),
+            Ok((charge, denial)) => {
+                let mut rulings = limiter.check(&[charge], None).await;
+                answer(rulings.pop().flatten(), denial)
+            }
             Err(fault) => bad_request(fault),
         })
     });
@@ -89,8 +92,8 @@ fn only_value<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<&'a [u8],
 fn client(headers: &HeaderMap, proxies: &[IpNetwork]) -> Result<IpAddr, &'static str> {
     let lines = headers.get_all("x-forwarded-for").iter().rev();
     let mut client = None;
-    for address in lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(key::address)
-    {
+    let last_first = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
+    for address in last_first.map_while(key::address) {
         client = Some(address);
         if !proxies.iter().any(|network| network.contains(address)) {
             break;

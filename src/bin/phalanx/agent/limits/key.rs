@@ -2,7 +2,10 @@
 //!
 //! All balancers get the same form, so one rule and one bucket cover a fleet of different ones.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    borrow::Cow,
+    net::{IpAddr, SocketAddr},
+};
 
 use phalanx::lb::client_key;
 
@@ -14,8 +17,14 @@ pub(super) fn of<'a>(domain: &str, entries: impl IntoIterator<Item = (&'a str, i
     let mut key = domain.to_owned();
     for (name, value) in entries {
         key.extend(["/", name, "="]);
-        let client = (name == CLIENT).then(|| address(value.as_ref())).flatten().map(client_key);
-        for c in client.map_or_else(|| String::from_utf8_lossy(value.as_ref()), Into::into).chars() {
+        let text: Cow<'_, str> = if name == CLIENT
+            && let Some(client) = address(value.as_ref())
+        {
+            client_key(client).into()
+        } else {
+            String::from_utf8_lossy(value.as_ref())
+        };
+        for c in text.chars() {
             match c {
                 '=' => key.push_str("%3D"),
                 '%' => key.push_str("%25"),

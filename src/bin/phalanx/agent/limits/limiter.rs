@@ -64,13 +64,7 @@ impl Limiter {
         let arrived = clock::now();
         let wait = wait(self.wait, self.limits.usual_wait(), timeout);
         self.warn_if_short(wait, arrived);
-        let draws = self.draws(keys, |key, unlimited| {
-            if let Some(rule) = unlimited {
-                return self.meter.count(rule, CheckOutcome::Allowed);
-            }
-            self.meter.count_unmatched();
-            tracing::trace!(?key, "no limit rule matches");
-        });
+        let draws = self.draws(keys, |key, unlimited| self.count_uncharged(key, unlimited));
         let (dry_runs, enforced): (Vec<_>, Vec<_>) = draws.into_iter().partition(|draw| draw.is_dry_run);
         let decisions = self.take(&enforced, wait).await;
         if decisions.iter().all(Decision::is_allowed) {
@@ -82,11 +76,22 @@ impl Limiter {
         for (draw, decision) in enforced.iter().zip(decisions) {
             for key in &draw.keys {
                 let ruling = Ruling { rule: Arc::clone(&draw.rule), rate: draw.charge.rate, decision };
-                let both = rulings[*key].take().into_iter().chain([ruling]);
-                rulings[*key] = both.min_by_key(|it| (Reverse(it.retry_after()), it.remaining()));
+                if rulings[*key].as_ref().is_none_or(|held| ruling.is_stricter_than(held)) {
+                    rulings[*key] = Some(ruling);
+                }
             }
         }
         rulings
+    }
+
+    /// Counts a key that draws on no bucket, because its rule is `unlimited` or it has none.
+    fn count_uncharged(&self, key: &str, unlimited: Option<&str>) {
+        if let Some(rule) = unlimited {
+            self.meter.count(rule, CheckOutcome::Allowed);
+        } else {
+            self.meter.count_unmatched();
+            tracing::trace!(?key, "no limit rule matches");
+        }
     }
 
     fn warn_if_short(&self, wait: Duration, now: Instant) {
@@ -196,6 +201,11 @@ fn is_short(wait: Duration, round_trip: Duration) -> bool {
 }
 
 impl Ruling {
+    /// Whether this ruling denies for longer, or else leaves fewer tokens.
+    fn is_stricter_than(&self, other: &Self) -> bool {
+        (Reverse(self.retry_after()), self.remaining()) < (Reverse(other.retry_after()), other.remaining())
+    }
+
     pub(super) fn remaining(&self) -> u64 {
         match self.decision {
             Decision::Allowed { remaining } => remaining,

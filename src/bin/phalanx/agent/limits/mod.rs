@@ -44,12 +44,7 @@ pub(super) enum Dialect {
 impl Dialect {
     /// Binds a port without listening, so that balancers are refused instead of kept waiting while the node starts.
     pub(super) fn bind(self, address: SocketAddr) -> Result<TcpSocket, String> {
-        let bind = || {
-            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            socket.set_reuseaddr(true)?;
-            socket.bind(address).map(|()| socket)
-        };
-        bind().map_err(|error| self.cannot_listen(address, &error))
+        bound_socket(address).map_err(|error| self.cannot_listen(address, &error))
     }
 
     fn cannot_listen(self, address: SocketAddr, error: &io::Error) -> String {
@@ -78,6 +73,13 @@ impl Dialect {
     }
 }
 
+fn bound_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
+}
+
 /// The bound ports, and this node's part in the limits.
 pub(super) struct LimitPorts {
     cluster: Cluster,
@@ -95,8 +97,11 @@ impl LimitPorts {
         ports: impl Iterator<Item = (Dialect, SocketAddr)>,
         settings: LimitSettings,
     ) -> Result<Option<Self>, String> {
-        let sockets = ports.map(|(dialect, address)| Ok((dialect, address, dialect.bind(address)?)));
-        let sockets = sockets.collect::<Result<Vec<_>, String>>()?;
+        let mut sockets = Vec::new();
+        for (dialect, address) in ports {
+            let socket = dialect.bind(address)?;
+            sockets.push((dialect, address, socket));
+        }
         if sockets.is_empty() {
             return Ok(None);
         }

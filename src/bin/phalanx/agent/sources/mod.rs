@@ -40,7 +40,8 @@ pub(super) async fn run(service: Service, settings: SourceSettings) {
     let again = Notify::new();
     let asking = async {
         loop {
-            answers.send_replace(Some(Arc::new(fetch(&settings).await)));
+            let fetched = fetch(&settings).await;
+            answers.send_replace(Some(Arc::new(fetched)));
             let _ = timeout(settings.interval, again.notified()).await; // either is a reason to ask
         }
     };
@@ -77,19 +78,21 @@ fn of_dns(answer: &DnsAnswer, settings: &SourceSettings) -> Result<Vec<DeclaredB
     }
     // In DNS, a weight of 0 means "seldom", or "alike" if all have it. In the list it would switch the backend off.
     let has_weights = answer.found.values().any(|weight| *weight > 0);
-    let backend = |(at, weight): (&SocketAddr, &u16)| {
-        let mut backend =
-            settings.backend_at(SocketAddr::new(at.ip(), settings.port.unwrap_or(at.port())).to_string());
-        backend.weight = backend.weight.or(has_weights.then(|| u32::from(*weight).max(1)));
-        backend
-    };
-    let mut found: Vec<_> = answer.found.iter().map(backend).collect();
+    let mut found = Vec::new();
+    for (at, weight) in &answer.found {
+        let address = SocketAddr::new(at.ip(), settings.port.unwrap_or(at.port()));
+        let mut backend = settings.backend_at(address.to_string());
+        if has_weights && backend.weight.is_none() {
+            backend.weight = Some(u32::from(*weight).max(1));
+        }
+        found.push(backend);
+    }
     found.dedup_by(|later, first| later.name == first.name); // `port` can make two records one backend
     Ok(found)
 }
 
 impl Fetched {
-    /// The answer, unless it is only half of one: a question for IPv4 has failed, and it lacks such a listed address.
+    /// The backends that were found. Fails if the question for IPv4 has failed and a listed IPv4 address is missing.
     fn whole(&self, follower: &SourceFollower) -> Result<&[DeclaredBackend], String> {
         let found = self.found.as_ref()?;
         let Some(fault) = &self.v4_fault else { return Ok(found) };
@@ -111,7 +114,8 @@ async fn follow(
 ) {
     let mut seat = SourceSeat::new(&service.control, &settings.name);
     let mut follower = SourceFollower::new(&service.control, &settings.name, settings.drain_timeout);
-    let mut log = SourceLog { service, source: &settings.name, warned_at: [None; 2], claim: None };
+    let mut log =
+        SourceLog { service, source: &settings.name, of_fault: None, of_trouble: None, claim: None };
     let _ = answered.changed().await; // the sender lives as long as this future
     loop {
         let Some(fetched) = answered.borrow_and_update().clone() else { return };
@@ -142,29 +146,31 @@ async fn follow(
 struct SourceLog<'a> {
     service: &'a Service,
     source: &'a str,
-    /// The last warning of the present fault, and of the present trouble.
-    warned_at: [Option<Instant>; 2],
+    /// The last warning that the source fails, while it does.
+    of_fault: Option<Instant>,
+    /// The last warning that the list differs from the source, while it does.
+    of_trouble: Option<Instant>,
     claim: Option<Instant>,
 }
 
 impl SourceLog<'_> {
     fn note(&mut self, claim: Option<Instant>, fault: Option<&str>, trouble: &str) {
         let source = self.source;
-        let [of_fault, of_trouble] = &mut self.warned_at;
-        if fault.is_none() && of_fault.is_some() {
+        if fault.is_none() && self.of_fault.is_some() {
             tracing::info!(source, "the source answers again");
         }
-        if renew_warning(of_fault, fault.is_some()) {
+        if renew_warning(&mut self.of_fault, fault.is_some()) {
             tracing::warn!(source, fault, "a source fails; this agent leaves its backends as they are");
         }
-        if renew_warning(of_trouble, !trouble.is_empty()) {
+        if renew_warning(&mut self.of_trouble, !trouble.is_empty()) {
             tracing::warn!(source, reason = trouble, "the list differs from a source");
         }
-        match (std::mem::replace(&mut self.claim, claim), claim) {
+        match (self.claim, claim) {
             (None, Some(_)) => tracing::info!(source, "this agent now writes the source's backends"),
             (Some(_), None) => tracing::info!(source, "this agent no longer writes the source's backends"),
             _ => {}
         }
+        self.claim = claim;
         for (name, meaning, value) in [
             ("phalanx_source_failing", "1 while a source fails at this agent", fault.is_some()),
             ("phalanx_source_writing", "1 while this agent writes a source's backends", claim.is_some()),
@@ -178,7 +184,13 @@ impl SourceLog<'_> {
 
 /// Notes whether a condition holds. Returns whether to warn of it now.
 fn renew_warning(warned_at: &mut Option<Instant>, holds: bool) -> bool {
-    let is_due = holds && warned_at.is_none_or(|at| at.elapsed() >= WARN_AGAIN);
-    *warned_at = if is_due { Some(clock::now()) } else { warned_at.filter(|_| holds) };
+    if !holds {
+        *warned_at = None;
+        return false;
+    }
+    let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARN_AGAIN);
+    if is_due {
+        *warned_at = Some(clock::now());
+    }
     is_due
 }

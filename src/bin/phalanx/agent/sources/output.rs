@@ -33,7 +33,8 @@ pub(super) fn read(output: &[u8], settings: &SourceSettings) -> Result<Vec<Decla
         }
         let new = backend(&words, settings).map_err(at_line)?;
         // Kubernetes lists an endpoint twice while it moves between slices.
-        if found.entry(new.name.clone()).or_insert_with(|| new.clone()).address != new.address {
+        let first = found.entry(new.name.clone()).or_insert_with(|| new.clone());
+        if first.address != new.address {
             return Err(at_line(format!("{} has another address above", shown::bare(&new.name))));
         }
         if found.len() > BACKENDS_MAX {

@@ -131,13 +131,17 @@ impl SourceTable {
         if records != DnsRecords::Srv && self.port.is_none() {
             return Err("A and AAAA records have no port; add one as port = 80, or set type = \"SRV\"".into());
         }
-        let server = |text: &String| {
-            let parsed = text.parse().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)));
-            parsed.map_err(|_| format!("name-server = {}: use IP or IP:PORT", shown::quoted(text)))
-        };
-        let servers = self.name_server.iter().map(server).collect::<Result<_, _>>()?;
+        let servers =
+            self.name_server.iter().map(String::as_str).map(name_server).collect::<Result<_, _>>()?;
         Ok(SourceKind::Dns { name: name.to_ascii_lowercase(), records, servers, tcp: self.tcp })
     }
+}
+
+fn name_server(text: &str) -> Result<SocketAddr, String> {
+    if let Ok(ip) = text.parse::<IpAddr>() {
+        return Ok(SocketAddr::new(ip, 53));
+    }
+    text.parse().map_err(|_| format!("name-server = {}: use IP or IP:PORT", shown::quoted(text)))
 }
 
 fn span(key: &str, given: Option<GivenDuration>, default: Duration) -> Result<Duration, String> {
@@ -166,8 +170,10 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
 /// Refuses two sources of one name, which would remove each other's backends.
 pub(in crate::agent) fn check_names(sources: &[SourceSettings]) -> Result<(), String> {
     let mut names = BTreeSet::new();
-    let twice = sources.iter().find(|source| !names.insert(&source.name));
-    twice.map_or(Ok(()), |source| {
-        Err(format!("two sources are called {}; give each its own name", source.name))
-    })
+    for source in sources {
+        if !names.insert(&source.name) {
+            return Err(format!("two sources are called {}; give each its own name", source.name));
+        }
+    }
+    Ok(())
 }

@@ -114,14 +114,19 @@ async fn decide(
     if request.domain.is_empty() || request.descriptors.is_empty() {
         return Err(Status::invalid_argument("give a domain and at least one descriptor"));
     }
-    let charges = |is_refund| -> Vec<_> {
-        let chosen = request.descriptors.iter().filter(|it| it.is_negative_hits == is_refund);
-        chosen.map(|descriptor| charge(request, descriptor)).collect()
-    };
-    limiter.refund(&charges(true));
-    let mut decided = limiter.check(&charges(false), timeout).await.into_iter();
-    let ruling = |it: &RateLimitDescriptor| if it.is_negative_hits { None } else { decided.next().flatten() };
-    let rulings: Vec<_> = request.descriptors.iter().map(ruling).collect();
+    let mut refunds = Vec::new();
+    let mut charges = Vec::new();
+    for descriptor in &request.descriptors {
+        let keys = if descriptor.is_negative_hits { &mut refunds } else { &mut charges };
+        keys.push(charge(request, descriptor));
+    }
+    limiter.refund(&refunds);
+    let mut decided = limiter.check(&charges, timeout).await.into_iter();
+    let mut rulings = Vec::with_capacity(request.descriptors.len());
+    for descriptor in &request.descriptors {
+        let ruling = if descriptor.is_negative_hits { None } else { decided.next().flatten() };
+        rulings.push(ruling);
+    }
     Ok(response(&rulings))
 }
 
@@ -139,17 +144,16 @@ fn charge(request: &RateLimitRequest, descriptor: &RateLimitDescriptor) -> KeyCh
 
 fn response(rulings: &[Option<Ruling>]) -> RateLimitResponse {
     let retry_after = rulings.iter().flatten().filter_map(Ruling::retry_after).max();
-    let header = |seconds: u64| HeaderValue {
-        key: "retry-after".into(),
-        value: seconds.to_string(),
-        ..HeaderValue::default()
-    };
     RateLimitResponse {
         overall_code: if retry_after.is_some() { Code::OverLimit } else { Code::Ok }.into(),
         statuses: rulings.iter().map(Option::as_ref).map(status).collect(),
-        response_headers_to_add: retry_after.map(header).into_iter().collect(),
+        response_headers_to_add: retry_after.map(retry_after_header).into_iter().collect(),
         ..RateLimitResponse::default()
     }
+}
+
+fn retry_after_header(seconds: u64) -> HeaderValue {
+    HeaderValue { key: "retry-after".into(), value: seconds.to_string(), ..HeaderValue::default() }
 }
 
 /// The result for one descriptor, from which Envoy makes its `X-RateLimit` headers.
