@@ -23,10 +23,16 @@ pub(crate) fn doctor(config: &Path) -> Report {
     let crate::agent::AgentDiagnosis { faults: of_agent, warnings: further, is_running } =
         crate::agent::examine(config);
     #[cfg(not(feature = "agent"))]
-    let (of_agent, further, is_running) = (Vec::<String>::new(), Vec::new(), false);
+    let of_agent = Vec::<String>::new();
+    #[cfg(not(feature = "agent"))]
+    let further = Vec::<String>::new();
+    #[cfg(not(feature = "agent"))]
+    let is_running = false;
     let running = running(config, &diagnosis, is_running);
     // A busy port is no fault if the configured node itself is using it.
-    diagnosis.faults.retain(|fault| running.is_none() || fault.key != PORT);
+    if running.is_some() {
+        diagnosis.faults.retain(|fault| fault.key != PORT);
+    }
     let Diagnosis { faults, mut warnings, node_id, cluster, not_after, .. } = diagnosis;
     warnings.extend(further);
     let name = config.display();
@@ -46,19 +52,15 @@ pub(crate) fn doctor(config: &Path) -> Report {
         let node = node_id.as_ref().map_or("any node (shared certificate)", NodeId::as_str);
         report = report.line(format!("  {node} of cluster {cluster}, certificate valid until {}", utc(end)));
     }
-    let listed: Vec<serde_json::Value> = faults
-        .iter()
-        .map(|fault| {
-            let key = &fault.key;
-            let value = &fault.value;
-            let text = &fault.fault;
-            let remedy = &fault.remedy;
-            json!({ "key": key, "value": value, "fault": text, "remedy": remedy })
-        })
-        .chain(
-            of_agent.iter().map(|fault| json!({ "key": "agent", "value": "", "fault": fault, "remedy": "" })),
-        )
-        .collect();
+    let mut listed = Vec::new();
+    for of_node in &faults {
+        listed.push(json!({
+            "key": of_node.key, "value": of_node.value, "fault": of_node.fault, "remedy": of_node.remedy,
+        }));
+    }
+    for fault in &of_agent {
+        listed.push(json!({ "key": "agent", "value": "", "fault": fault, "remedy": "" }));
+    }
     let is_sound = listed.is_empty();
     let report = report
         .field("config", name.to_string())
@@ -78,7 +80,9 @@ pub(crate) fn doctor(config: &Path) -> Report {
 /// The address of the configured node, if it is running: its agent says so, or the process on its port presents the same
 /// name. The handshake comes last, because the node logs it as a stranger's.
 fn running(path: &Path, diagnosis: &Diagnosis, has_agent: bool) -> Option<SocketAddr> {
-    diagnosis.faults.iter().find(|fault| fault.key == PORT)?;
+    if !diagnosis.faults.iter().any(|fault| fault.key == PORT) {
+        return None;
+    }
     let config = Config::load(path).ok()?;
     let host = match config.bind_address {
         IpAddr::V4(any) if any.is_unspecified() => Ipv4Addr::LOCALHOST.into(),

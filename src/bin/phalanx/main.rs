@@ -41,11 +41,7 @@ fn main() -> ExitCode {
 ///
 /// Refuses key material, except as shared state, because messages quote arguments.
 fn options() -> Result<(Cli, String), ExitCode> {
-    let parsed = Cli::command().try_get_matches().and_then(|matches| {
-        let options = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
-        default_config::check(&matches)?;
-        Ok((options, command_name(&matches)))
-    });
+    let parsed = parse_arguments();
     // The program's own path is no argument, and a hash in it may look like a key.
     let arguments: Vec<_> =
         env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
@@ -67,7 +63,17 @@ fn options() -> Result<(Cli, String), ExitCode> {
         );
         return Err(ExitCode::from(2));
     }
-    parsed.map_err(|error| error.exit())
+    match parsed {
+        Ok(parsed) => Ok(parsed),
+        Err(error) => error.exit(),
+    }
+}
+
+fn parse_arguments() -> Result<(Cli, String), clap::Error> {
+    let matches = Cli::command().try_get_matches()?;
+    let options = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
+    default_config::check(&matches)?;
+    Ok((options, command_name(&matches)))
 }
 
 /// The field `command` of the JSON output: the subcommands as they were typed, such as `ca rotate begin`.

@@ -33,13 +33,11 @@ The package's guides. Begin with deploying.md.
 pub(crate) fn write(out: &Path) -> Result<Report, Failure> {
     let mut command = Cli::command().disable_help_subcommand(true);
     command.build(); // gives each subcommand its full name
-    let count =
-        fs::create_dir_all(out).and_then(|()| write_pages(&command, FILES, out)).map_err(|error| {
-            Failure::new(format!(
-                "{}: it cannot be written ({error}); choose another directory",
-                out.display()
-            ))
-        })?;
+    let unwritable = |error: io::Error| {
+        Failure::new(format!("{}: it cannot be written ({error}); choose another directory", out.display()))
+    };
+    fs::create_dir_all(out).map_err(unwritable)?;
+    let count = write_pages(&command, FILES, out).map_err(unwritable)?;
     Ok(Report::new(format!("wrote {count} manual pages to {}", out.display()))
         .next(format!("man -l {}", shell(&out.join("phalanx.1"))))
         .field("dir", out.display().to_string())
@@ -56,9 +54,11 @@ fn write_pages(command: &Command, ending: &str, out: &Path) -> io::Result<usize>
     page.extend(sections(&command.get_after_help().map(ToString::to_string).unwrap_or_default()).bytes());
     page.extend(ending.bytes());
     fs::write(out.join(man.get_filename()), page)?;
-    command
-        .get_subcommands()
-        .try_fold(1, |count, below| Ok(count + write_pages(below, ".SH SEE ALSO\nphalanx(1)\n", out)?))
+    let mut count = 1;
+    for below in command.get_subcommands() {
+        count += write_pages(below, ".SH SEE ALSO\nphalanx(1)\n", out)?;
+    }
+    Ok(count)
 }
 
 /// Converts the end of a help text to roff. A paragraph's first line is a heading if the next one is indented.

@@ -107,7 +107,9 @@ impl Report {
         object.insert("ok".into(), (!self.is_no).into());
         object.insert("message".into(), self.lines[0].clone().into());
         object.insert("next".into(), self.next.into());
-        object.extend(self.warning.map(|warning| ("warning".into(), warning.into())));
+        if let Some(warning) = self.warning {
+            object.insert("warning".into(), warning.into());
+        }
         object.into()
     }
 

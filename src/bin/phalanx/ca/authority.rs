@@ -51,7 +51,11 @@ pub(crate) fn publish(dir: &Path, out: &Path, with_issuers: bool) -> Result<Repo
     authority.refresh_crl()?;
     // Stored first, so that a CRL number that nodes have seen is never reused.
     authority.write_to(dir)?;
-    if with_issuers { authority.write_crl_with_issuers(out) } else { authority.write_crl(out) }?;
+    if with_issuers {
+        authority.write_crl_with_issuers(out)?;
+    } else {
+        authority.write_crl(out)?;
+    }
     let mut report = Report::new(format!("wrote the revocation list {}", out.display()));
     let mut lists = Vec::new();
     for found in Inspected::read_file(out)? {

@@ -6,8 +6,10 @@ use std::{
     path::Path,
 };
 
-use phalanx::for_command::{files::Replacement, settings_of_issuer};
-use phalanx::{NodeId, Token};
+use phalanx::{
+    NodeId, Token,
+    for_command::{files::Replacement, settings_of_issuer},
+};
 
 use crate::report::{Failure, Report, shell, utc};
 
@@ -91,11 +93,13 @@ fn read_token(file: Option<&Path>) -> Result<Token, Failure> {
 
 /// Creates a file whole or not at all, and never replaces one.
 pub(super) fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
-    let written = Replacement::anew(path, 0o666).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.publish_if_absent()
-    });
-    written.map_err(|error| {
+    publish_new(path, text).map_err(|error| {
         Failure::new(format!("{}: it cannot be written ({error}); check the directory", path.display()))
     })
+}
+
+fn publish_new(path: &Path, text: &str) -> io::Result<()> {
+    let mut file = Replacement::anew(path, 0o666)?;
+    file.write_all(text.as_bytes())?;
+    file.publish_if_absent()
 }

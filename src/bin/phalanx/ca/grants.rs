@@ -38,13 +38,14 @@ pub(super) fn adoption<'a>(
     authority: &Authority,
     mut revoked: impl Iterator<Item = &'a Grants>,
 ) -> Option<String> {
-    revoked.any(|grants| !grants.is_empty()).then(|| {
-        format!(
-            "another operator's agent should be running when the list is distributed, because it adopts the orders of \
-             the revoked certificates; phalanx roles there lists them for review (operators on record: {})",
-            listed(&authority.operators())
-        )
-    })
+    if revoked.all(Grants::is_empty) {
+        return None;
+    }
+    Some(format!(
+        "another operator's agent should be running when the list is distributed, because it adopts the orders of \
+         the revoked certificates; phalanx roles there lists them for review (operators on record: {})",
+        listed(&authority.operators())
+    ))
 }
 
 /// The grants for the end of a line, or nothing.

@@ -50,8 +50,12 @@ fn of_certificate(found: &InspectedCertificate) -> (Vec<String>, Value) {
         format!("    public key   {public_key}"),
         format!("    fingerprint  {fingerprint}"),
     ];
-    lines.extend((!grants.is_empty()).then(|| format!("    grants       {grants}")));
-    lines.extend(fault.as_ref().map(|fault| format!("    fault        {fault}; no node would admit it")));
+    if !grants.is_empty() {
+        lines.push(format!("    grants       {grants}"));
+    }
+    if let Some(fault) = fault {
+        lines.push(format!("    fault        {fault}; no node would admit it"));
+    }
     let item = json!({
         "kind": "certificate", "name": name, "subject": subject, "issuer": issuer, "serial": serial,
         "not_before": not_before, "not_after": not_after, "is_authority": is_authority, "key": key,
@@ -99,7 +103,9 @@ fn of_request(found: &InspectedRequest) -> (Vec<String>, Value) {
     if *asks_for_authority {
         lines.push("    asks for     the rights of an authority (ignored when it is signed)".into());
     }
-    lines.extend(fault.as_ref().map(|fault| format!("    fault        {fault}")));
+    if let Some(fault) = fault {
+        lines.push(format!("    fault        {fault}"));
+    }
     let item = json!({
         "kind": "signing-request", "subject": subject, "asks_for": asks_for,
         "asks_for_authority": asks_for_authority, "key": key, "public_key_sha256": public_key, "fault": fault,
@@ -114,7 +120,9 @@ fn of_key(found: &InspectedKey) -> (Vec<String>, Value) {
         format!("    key          {key}"),
         format!("    public key   {public_key}"),
     ];
-    lines.extend(fault.as_ref().map(|fault| format!("    fault        {fault}")));
+    if let Some(fault) = fault {
+        lines.push(format!("    fault        {fault}"));
+    }
     let item = json!({ "kind": "private-key", "key": key, "public_key_sha256": public_key, "fault": fault });
     (lines, item)
 }

@@ -35,7 +35,7 @@ pub(crate) fn create(new: &NewIssuer) -> Result<Report, Failure> {
     let issuer = authority.create_issuer_granted(name, address, validity, &grants)?;
     let node = node_of(name)?;
     if let Some(zone) = &new.zone {
-        authority.pin_zone(&node, Some(zone.as_str()).filter(|zone| !zone.is_empty()))?;
+        authority.pin_zone(&node, (!zone.is_empty()).then_some(zone.as_str()))?;
     }
     if new.operator {
         authority.grant_next(&node, &Grants::operator());
@@ -74,10 +74,10 @@ pub(crate) fn renew(dir: &Path, name: &str, out: &Path, days: u32) -> Result<Rep
     let node = node_of(name)?;
     refuse_foreign_key(out, &node)?;
     let mut of_agent = authority.issued();
-    of_agent.retain(|leaf| leaf.node_id.as_ref() == Some(&node));
-    let of_agent =
-        of_agent.into_iter().filter(|leaf| matches!(leaf.standing, Standing::Valid | Standing::Expired));
-    authority.grant_next(&node, &of_agent.map(|leaf| leaf.grants).collect());
+    of_agent.retain(|leaf| {
+        leaf.node_id.as_ref() == Some(&node) && matches!(leaf.standing, Standing::Valid | Standing::Expired)
+    });
+    authority.grant_next(&node, &of_agent.into_iter().map(|leaf| leaf.grants).collect());
     let validity = Validity::days(days);
     let issuer = authority.create_issuer_granted(name, &old.address, validity, &old.grants)?;
     let identity = write_files(&authority, dir, &issuer, validity, out)?;
@@ -205,34 +205,47 @@ pub(crate) fn revoke(revoking: &Revoking, what: &str) -> Result<Report, Failure>
     let mut grants: Vec<_> = meant().into_iter().map(|issuer| issuer.grants).collect();
     for issuer in meant() {
         authority.revoke_issuer(&issuer.serial)?;
-        // Its agent's certificate was made with it, and lay beside its key.
-        let node = Some(node_of(&issuer.name)?);
-        let issued = authority.issued();
-        for own in issued.iter().filter(|it| {
-            // The key of an expired operator can still backdate an order.
-            let has_rights =
-                it.standing == Standing::Valid || (it.standing == Standing::Expired && !it.grants.is_empty());
-            it.node_id == node && it.not_after == issuer.not_after && has_rights
-        }) {
-            authority.revoke_serial(&own.serial)?;
-            grants.push(own.grants.clone());
-        }
+        grants.extend(revoke_agent(&authority, &issuer)?);
     }
     operators.store(&authority, revoking)?;
     let warning = "once the list is published, every node whose certificate comes from this issuer is shut out, until it \
                    enrols again with a valid token";
-    let has_issuer = |token: &TokenInfo| {
-        let is_left =
-            |issuer: &IssuerInfo| issuer.standing == Standing::Valid && issuer.grants.covers(&token.grants);
-        !is_bound_to(token, &meant()) && authority.issuers().iter().any(is_left)
+    let warning = match adoption(&authority, grants.iter()) {
+        Some(adoption) => format!("{warning}; {adoption}"),
+        None => warning.into(),
     };
-    let adoption = adoption(&authority, grants.iter());
+    let revoked = meant();
+    let is_orphaned = |token: &TokenInfo| is_bound_to(token, &revoked) || !has_issuer(&authority, token);
     Ok(Report::new(format!("revoked the issuer {what}, and its agent"))
-        .lines(meant().iter().map(line))
-        .lines(token::ending(&authority, "these tokens have no issuer now", |token| !has_issuer(token)))
-        .warning(Some(adoption.map_or_else(|| warning.into(), |adoption| format!("{warning}; {adoption}"))))
-        .field("revoked", meant().iter().map(described).collect::<Vec<_>>())
+        .lines(revoked.iter().map(line))
+        .lines(token::ending(&authority, "these tokens have no issuer now", is_orphaned))
+        .warning(Some(warning))
+        .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
+}
+
+/// Revokes the certificate of an issuer's agent, which was made with the issuer and lay beside its key. Returns the grants
+/// of each revoked certificate.
+fn revoke_agent(authority: &Authority, issuer: &IssuerInfo) -> Result<Vec<Grants>, Failure> {
+    let node = node_of(&issuer.name)?;
+    let mut grants = Vec::new();
+    for leaf in authority.issued() {
+        let is_of_agent = leaf.node_id.as_ref() == Some(&node) && leaf.not_after == issuer.not_after;
+        // The key of an expired operator can still backdate an order.
+        let has_rights = leaf.standing == Standing::Valid
+            || (leaf.standing == Standing::Expired && !leaf.grants.is_empty());
+        if is_of_agent && has_rights {
+            authority.revoke_serial(&leaf.serial)?;
+            grants.push(leaf.grants);
+        }
+    }
+    Ok(grants)
+}
+
+/// Whether a valid issuer may give the token's grants.
+fn has_issuer(authority: &Authority, token: &TokenInfo) -> bool {
+    let issuers = authority.issuers();
+    issuers.iter().any(|issuer| issuer.standing == Standing::Valid && issuer.grants.covers(&token.grants))
 }
 
 fn line(issuer: &IssuerInfo) -> String {

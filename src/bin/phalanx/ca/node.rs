@@ -25,7 +25,7 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
             terms.grant.iter().map(|it| format!(" --grant {}", shell(it.to_string().as_ref()))).collect();
         return Err(Failure::new(format!(
             "node {id}: it has a certificate already ({serial}, valid until {}); to replace it: phalanx \
-                 node renew {id}{} --out {out}{dir}; two nodes may not share an id",
+             node renew {id}{} --out {out}{dir}; two nodes may not share an id",
             utc(leaf.not_after),
             grants.concat()
         )));
@@ -49,7 +49,7 @@ pub(crate) fn issue(dir: &Path, id: &str, out: &Path, terms: &Terms) -> Result<R
 /// Sets the requested zone and grants, and returns the validity of the node's next certificate.
 fn agree(authority: &Authority, id: &NodeId, terms: &Terms) -> Result<Validity, phalanx::Error> {
     if let Some(zone) = &terms.zone {
-        authority.pin_zone(id, Some(zone.as_str()).filter(|zone| !zone.is_empty()))?;
+        authority.pin_zone(id, (!zone.is_empty()).then_some(zone.as_str()))?;
     }
     if !terms.grant.is_empty() {
         authority.grant_next(id, &terms.grant.iter().cloned().collect());
@@ -149,8 +149,10 @@ pub(crate) fn revoke(
     let dir = &revoking.home.dir;
     let authority = Authority::load(dir)?;
     let operators = OperatorsBefore::of(&authority);
-    let id = what.filter(|_| cert.is_none()).and_then(|what| NodeId::new(what).ok());
-    let enrolled = id.filter(|id| force || authority.tokens().iter().any(|token| token.may_enrol(id)));
+    let enrolled = match (what, cert) {
+        (Some(what), None) => enrolled_id(&authority, what, force),
+        _ => None,
+    };
     let revoked = match (what, cert) {
         (_, Some(cert)) => vec![authority.revoke_certificate_file(cert)?],
         (Some(what), None) => {
@@ -171,7 +173,9 @@ pub(crate) fn revoke(
         }
         (None, None) => Vec::new(), // clap asks for one of the two
     };
-    enrolled.as_ref().map_or(Ok(()), |id| authority.revoke_id(id))?;
+    if let Some(id) = &enrolled {
+        authority.revoke_id(id)?;
+    }
     operators.store(&authority, revoking)?;
     let report = match revoked.len() {
         _ if enrolled.is_some() => Report::new(format!(
@@ -190,23 +194,33 @@ pub(crate) fn revoke(
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
 }
 
+/// The id that `what` names, if a token on record can have enrolled it, or with `force`.
+fn enrolled_id(authority: &Authority, what: &str, force: bool) -> Option<NodeId> {
+    let id = NodeId::new(what).ok()?;
+    let is_enrolled = force || authority.tokens().iter().any(|token| token.may_enrol(&id));
+    is_enrolled.then_some(id)
+}
+
 /// The advice after revoking certificates, or an enrolled id, with grants.
 fn advice(authority: &Authority, revoked: &[Issued], enrolled: Option<&NodeId>) -> Option<String> {
     let mut tokens = authority.tokens();
     tokens.retain(|token| enrolled.is_some_and(|id| token.may_enrol(id)));
     let grants = revoked.iter().map(|leaf| &leaf.grants).chain(tokens.iter().map(|token| &token.grants));
     let adoption = adoption(authority, grants)?;
-    let is_left = |other: &Issued| {
-        matches!(other.standing, Standing::Valid | Standing::Expired)
-            && !other.grants.is_empty()
-            && revoked.iter().any(|leaf| leaf.node_id == other.node_id)
-    };
-    Some(match authority.issued().into_iter().find(is_left).and_then(|other| other.node_id) {
+    let left = authority.issued().into_iter().find(|other| keeps_grants(other, revoked));
+    Some(match left.and_then(|other| other.node_id) {
         Some(id) => {
             format!("{id} keeps its grants by other certificates, until you revoke its id; {adoption}")
         }
         None => adoption,
     })
+}
+
+/// Whether a certificate still gives grants to the node of a revoked one.
+fn keeps_grants(other: &Issued, revoked: &[Issued]) -> bool {
+    matches!(other.standing, Standing::Valid | Standing::Expired)
+        && !other.grants.is_empty()
+        && revoked.iter().any(|leaf| leaf.node_id == other.node_id)
 }
 
 fn looks_like_serial(text: &str) -> bool {
@@ -303,7 +317,7 @@ impl<'a> Fresh<'a> {
         let serial = &self.serial;
         Failure::new(format!(
             "{error}; certificate {serial} is on record, but nobody has it: once that is fixed, phalanx \
-                 node renew {id}, and phalanx node revoke {serial}"
+             node renew {id}, and phalanx node revoke {serial}"
         ))
     }
 }

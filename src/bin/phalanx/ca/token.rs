@@ -26,8 +26,13 @@ fn create(options: &TokenOptions) -> Result<Report, Failure> {
     } else {
         TokenTerms::for_node(name)
     };
-    let terms = options.zone.iter().fold(terms.valid_for(options.lifetime), TokenTerms::in_zone);
-    let terms = options.issuer.iter().fold(terms, TokenTerms::at_issuer);
+    let mut terms = terms.valid_for(options.lifetime);
+    if let Some(zone) = &options.zone {
+        terms = terms.in_zone(zone);
+    }
+    if let Some(issuer) = &options.issuer {
+        terms = terms.at_issuer(issuer);
+    }
     let terms = terms.with_grants(options.grant.iter().cloned().collect());
     let authority = Authority::load(&options.home.dir)?;
     let doubt = options.zone.as_deref().and_then(|zone| unknown_zone(&authority, zone));
@@ -98,15 +103,21 @@ fn revoke(revoking: &Revoking, what: &str, with_nodes: bool) -> Result<Report, F
     }
     let before = authority.tokens();
     for serial in &serials {
-        if with_nodes { authority.revoke_token_with_nodes(serial) } else { authority.revoke_token(serial) }?;
+        if with_nodes {
+            authority.revoke_token_with_nodes(serial)?;
+        } else {
+            authority.revoke_token(serial)?;
+        }
     }
     operators.store(&authority, revoking)?;
     let mut revoked = authority.tokens();
     revoked.retain(|token| serials.contains(&token.serial) || !before.contains(token));
+    let advice =
+        if with_nodes { adoption(&authority, revoked.iter().map(|token| &token.grants)) } else { None };
     let nodes = if with_nodes { "are revoked too" } else { "stay; --with-nodes revokes them" };
     Ok(Report::new(format!("revoked {what}; the nodes that have enrolled with it {nodes}"))
         .lines(revoked.iter().map(line))
-        .warning(adoption(&authority, revoked.iter().map(|token| &token.grants)).filter(|_| with_nodes))
+        .warning(advice)
         .field("revoked", revoked.iter().map(described).collect::<Vec<_>>())
         .field("with_nodes", with_nodes)
         .next(format!("phalanx crl publish --out crl.pem{}", dir_option(dir))))
