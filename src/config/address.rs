@@ -37,7 +37,8 @@ impl Seed {
     /// `dns+srv://name` and `dns+srv://server:port/name`. `Err` is a fault and its remedy.
     pub(crate) fn parse(text: &str) -> Result<Self, (String, String)> {
         if let Ok(address) = text.parse::<SocketAddr>() {
-            return check_target(address.ip(), Some(address.port())).map(|()| Self::Address(address));
+            check_target(address.ip(), Some(address.port()))?;
+            return Ok(Self::Address(address));
         }
         let remedy = || "use ip:port, [ipv6]:port or host:port".to_owned();
         if text.is_empty() {
@@ -53,10 +54,12 @@ impl Seed {
             let place = place.split('/').next().unwrap_or(place);
             return Err(("it is a URL".into(), format!("write it as {}", shown::bare(place))));
         }
-        if let Some((first, rest)) =
-            text.split_once([',', ';', ' ']).filter(|(first, rest)| first.contains(':') && rest.contains(':'))
+        if let Some((first, rest)) = text.split_once([',', ';', ' '])
+            && first.contains(':')
+            && rest.contains(':')
         {
-            let [first, rest] = [first, rest].map(|part| shown::quoted(part.trim()));
+            let first = shown::quoted(first.trim());
+            let rest = shown::quoted(rest.trim());
             return Err((
                 "it is more than one address".into(),
                 format!("write each by itself: {first}, {rest}"),
@@ -70,8 +73,9 @@ impl Seed {
                 "write it as [::1]:7946".into(),
             ));
         }
-        let Some((host, port)) = text.rsplit_once(':').filter(|_| !text.ends_with(']')) else {
-            return Err(("it has no port".into(), format!("write it as {}:7946", shown::bare(text))));
+        let (host, port) = match text.rsplit_once(':') {
+            Some(parts) if !text.ends_with(']') => parts,
+            _ => return Err(("it has no port".into(), format!("write it as {}:7946", shown::bare(text)))),
         };
         let is_plain = port.bytes().all(|byte| byte.is_ascii_digit()); // `parse` takes a sign too
         let Some(port) = port.parse::<u16>().ok().filter(|port| *port > 0 && is_plain) else {
@@ -146,16 +150,18 @@ fn fault_in_host(host: &str) -> Option<String> {
     }
     // A numeric last label means an IP address (RFC 3696 §2), and a valid one would have parsed.
     let last = name.rsplit('.').next().unwrap_or(name);
-    last.bytes()
-        .all(|byte| byte.is_ascii_digit())
-        .then(|| format!("{} is not an IPv4 address", shown::quoted(name)))
+    if last.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Some(format!("{} is not an IPv4 address", shown::quoted(name)));
+    }
+    None
 }
 
 impl Advertise {
     /// Parses an IP address or a name, with an optional port. `Err` is a fault and its remedy.
     pub(crate) fn parse(text: &str) -> Result<Self, (String, String)> {
         if let Ok(ip) = text.parse() {
-            return check_target(ip, None).map(|()| Self { host: Host::Ip(ip), port: None });
+            check_target(ip, None)?;
+            return Ok(Self { host: Host::Ip(ip), port: None });
         }
         if text.contains(':') {
             return match Seed::parse(text)? {

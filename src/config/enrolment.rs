@@ -33,8 +33,9 @@ impl Config {
             && self.identity.is_none()
             && (self.has_token() || dir.join("cert.pem").exists())
         {
-            [self.tls.ca, self.tls.cert, self.tls.key] =
-                ["ca.pem", "cert.pem", "key.pem"].map(|name| Some(dir.join(name)));
+            self.tls.ca = Some(dir.join("ca.pem"));
+            self.tls.cert = Some(dir.join("cert.pem"));
+            self.tls.key = Some(dir.join("key.pem"));
             self.tls.crl.get_or_insert_with(|| dir.join("crl.pem"));
         }
         self
@@ -79,9 +80,14 @@ impl Config {
     /// Reads the token, if the node needs it.
     #[cfg(feature = "authority")]
     pub(super) fn pending_enrolment(&self) -> Result<Option<PendingEnrolment>, Error> {
+        if !self.enabled || self.identity.is_some() || !self.has_token() {
+            return Ok(None);
+        }
+        let Some(files) = self.tls.files() else { return Ok(None) };
         let now = clock::wall_now();
-        let files = self.tls.files().filter(|_| self.enabled && self.identity.is_none() && self.has_token());
-        let Some(files) = files.filter(|files| needs_token(&files.cert, now)) else { return Ok(None) };
+        if !needs_token(&files.cert, now) {
+            return Ok(None);
+        }
         let token = self.read_token()?;
         let zone = token.info().zone.clone();
         let newcomer = Arc::new(Newcomer::new(token, files, now)?);

@@ -11,8 +11,10 @@ use std::{
 use toml::de::DeValue;
 
 use super::{Config, Profile, Sign};
-use crate::Roles;
-use crate::util::{human::duration, shown};
+use crate::{
+    Roles,
+    util::{human::duration, shown},
+};
 
 /// A fault and its remedy.
 pub(super) type FaultAndRemedy = (String, &'static str);

@@ -41,7 +41,7 @@ impl Config {
         let mut faults = FaultList::default();
         let mut config = Self::default();
         read_toml(&Source { text, path: None, profile: None }, &mut config, &mut faults);
-        config.unless(faults)
+        config.unless_faulty(faults)
     }
 
     /// Reads a file, then applies the `PHALANX_*` environment variables on top.
@@ -86,7 +86,7 @@ impl Config {
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, Error> {
         let (config, faults) = Self::load_leniently(path, variables)?;
-        config.unless(FaultList(faults))
+        config.unless_faulty(FaultList(faults))
     }
 
     /// Returns the configuration together with its syntax and type faults; a faulty setting keeps its default. Fails
@@ -125,12 +125,12 @@ impl Config {
     ) -> Result<Self, Error> {
         let mut faults = FaultList::default();
         read_variables(variables, &mut self, &mut faults);
-        self.unless(faults)
+        self.unless_faulty(faults)
     }
 
     /// Fails if there are faults, adding those of individual values. Contradictions are not checked while keys are
     /// unread.
-    fn unless(self, mut faults: FaultList) -> Result<Self, Error> {
+    fn unless_faulty(self, mut faults: FaultList) -> Result<Self, Error> {
         if faults.0.is_empty() {
             return Ok(self);
         }
@@ -142,7 +142,8 @@ impl Config {
 fn read_toml(source: &Source<'_>, config: &mut Config, faults: &mut FaultList) {
     let (document, errors) = DeTable::parse_recoverable(source.text);
     if !errors.is_empty() {
-        return add_syntax_faults(source, &errors, faults); // the recovered document is only a guess
+        add_syntax_faults(source, &errors, faults);
+        return; // the recovered document is only a guess
     }
     match document.get_ref().get("cluster").map(|value| (value.get_ref(), value.span())) {
         Some((DeValue::Table(table), _)) => {
@@ -171,7 +172,8 @@ fn read_toml(source: &Source<'_>, config: &mut Config, faults: &mut FaultList) {
 fn add_syntax_faults(source: &Source<'_>, errors: &[toml::de::Error], faults: &mut FaultList) {
     if let Some((fault, remedy)) = syntax::other_format(source.text) {
         let name = source.path.map_or_else(|| "the text".into(), shown::path);
-        return faults.add("configuration", name, fault, remedy);
+        faults.add("configuration", name, fault, remedy);
+        return;
     }
     // Only the whole text may reveal that a line is part of a key.
     let may_be_key = shown::may_be_key(source.text);
@@ -260,7 +262,8 @@ fn read_variables(
         let name = name.to_string_lossy();
         let text = value.to_string_lossy();
         if name == enrolment::VARIABLE {
-            config.token = Some(value.as_encoded_bytes().to_vec().into()).filter(|_| !text.is_empty());
+            config.token =
+                if text.is_empty() { None } else { Some(value.as_encoded_bytes().to_vec().into()) };
             continue;
         }
         let Some(key) = file_keys().find(|key| variable(key) == name) else {
@@ -277,7 +280,7 @@ fn read_variables(
             continue;
         };
         let slot = slot(key).unwrap_or(ConfigField::Code);
-        let done = match (slot, value.to_str().map(unquoted)) {
+        let given = match (slot, value.to_str().map(unquoted)) {
             (_, Some("")) => {
                 empty.push(name.into_owned());
                 continue;
@@ -286,7 +289,7 @@ fn read_variables(
             (ConfigField::File(_), None) => Ok(Given::Path(PathBuf::from(&value))),
             (_, None) => Err(("it is not UTF-8".into(), "correct the variable")),
         };
-        match done.and_then(|given| slot.put(config, given, None)) {
+        match given.and_then(|given| slot.put(config, given, None)) {
             Ok(()) => set.push((key, name.into_owned())),
             Err((fault, remedy)) => faults.add(name, shown::quoted(&text), fault, remedy),
         }
@@ -321,7 +324,8 @@ fn is_misspelt(name: &str, value: &str) -> bool {
     let near = file_keys().find(is_near).and_then(slot);
     let Some(slot) = near.filter(|slot| slot.has_syntax()) else { return false };
     let mut config = Config::default();
-    let put = Given::from_text(unquoted(value), slot).and_then(|given| slot.put(&mut config, given, None));
+    let Ok(given) = Given::from_text(unquoted(value), slot) else { return false };
+    let put = slot.put(&mut config, given, None);
     put.is_ok() && config.faults_of_values().is_empty()
 }
 

@@ -61,13 +61,21 @@ fn is_misspelt_cluster(name: &str, table: &DeTable<'_>) -> bool {
 /// The keys of a top-level table that are missing from its namesake in `[cluster]`.
 fn lost_in(name: &str, table: &DeTable<'_>, cluster: &DeTable<'_>) -> Vec<String> {
     let within = cluster.get(name).and_then(|value| value.get_ref().as_table());
-    let is_missing = |key: &str| within.is_none_or(|within| !within.contains_key(key));
-    let is_lost = |key: &&str| match name {
-        "tls" => is_setting(&format!("tls.{key}")) && is_missing(key),
-        "tags" => within.is_none(),
-        _ => false,
-    };
-    table.keys().map(|key| key.get_ref().as_ref()).filter(is_lost).map(str::to_owned).collect()
+    let mut lost = Vec::new();
+    for key in table.keys() {
+        let key: &str = key.get_ref().as_ref();
+        let is_lost = match name {
+            "tls" => {
+                is_setting(&format!("tls.{key}")) && within.is_none_or(|within| !within.contains_key(key))
+            }
+            "tags" => within.is_none(),
+            _ => false,
+        };
+        if is_lost {
+            lost.push(key.to_owned());
+        }
+    }
+    lost
 }
 
 /// Warns of lines below `[cluster.tags]` that were probably meant as settings.
@@ -111,12 +119,13 @@ pub(super) fn remedy(name: &str) -> Option<String> {
 /// The remedy for a text without `[cluster]`.
 pub(super) fn remedy_without_table(source: &Source<'_>, document: &DeTable<'_>) -> String {
     let mut tables = document.iter().filter(|(_, value)| value.get_ref().as_table().is_some());
-    let is_meant = |name: &str| {
-        let name = name.to_lowercase();
-        name.contains("cluster") || name == "phalanx" || name == "node"
-    };
-    match tables.find(|(name, _)| is_meant(name.get_ref())) {
+    match tables.find(|(name, _)| may_mean_cluster(name.get_ref())) {
         Some((name, _)) => format!("write [cluster] in {}", source.place(name.span().start)),
         None => "put the settings under [cluster]".into(),
     }
+}
+
+fn may_mean_cluster(table: &str) -> bool {
+    let name = table.to_lowercase();
+    name.contains("cluster") || name == "phalanx" || name == "node"
 }

@@ -34,31 +34,45 @@ const OTHER_NAMES: [(&str, &str); 28] = [
 
 /// The key closest to `name`, if any is close.
 pub(super) fn nearest<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
-    // No key is as long.
+    // No key has 48 characters, and the edit distance of a long name is costly.
     let name: String =
         name.chars().take(48).collect::<String>().to_ascii_lowercase().replace(['_', '.', ' '], "-");
     let is_about_file = name.ends_with("-file") || name.ends_with("-path");
     let name = ["-file", "-path"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
-    let bare = name.strip_prefix("tls-").unwrap_or(name);
-    let plain = |key: &str| key.replace('.', "-");
-    let written_otherwise = || keys.iter().copied().find(|key| plain(key) == name);
-    let of_others = || {
-        let (_, key) = OTHER_NAMES.iter().find(|(other, _)| *other == name || *other == bare)?;
-        keys.iter().copied().find(|known| known == key)
-    };
-    let in_part = || {
-        // The key with the fewest other words.
-        let has_all =
-            |key: &&str| name.split('-').all(|word| plain(key).split('-').any(|other| other == word));
-        keys.iter().copied().filter(has_all).min_by_key(|key| plain(key).split('-').count())
-    };
-    let misspelt = || {
-        let letters: Vec<char> = name.chars().collect();
-        let near = keys.iter().copied().map(|key| (distance(&letters, &plain(key)), key));
-        near.min_by_key(|(distance, _)| *distance).filter(|(distance, _)| *distance <= letters.len() / 3)
-    };
-    let key = written_otherwise().or_else(of_others).or_else(in_part).or_else(|| Some(misspelt()?.1))?;
+    let key = keys
+        .iter()
+        .copied()
+        .find(|key| plain(key) == name)
+        .or_else(|| by_other_name(name, keys))
+        .or_else(|| by_words(name, keys))
+        .or_else(|| by_spelling(name, keys))?;
     Some(if key == "seeds" && is_about_file { "seeds-file" } else { key })
+}
+
+/// A key with dashes in place of its dots.
+fn plain(key: &str) -> String {
+    key.replace('.', "-")
+}
+
+/// The key that other systems call `name`.
+fn by_other_name<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
+    let bare = name.strip_prefix("tls-").unwrap_or(name);
+    let (_, key) = OTHER_NAMES.iter().find(|(other, _)| *other == name || *other == bare)?;
+    keys.iter().copied().find(|known| known == key)
+}
+
+/// The key that has all words of `name`, and the fewest others.
+fn by_words<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
+    let has_all = |key: &&str| name.split('-').all(|word| plain(key).split('-').any(|other| other == word));
+    keys.iter().copied().filter(has_all).min_by_key(|key| plain(key).split('-').count())
+}
+
+/// The key that the fewest edits make of `name`, if they change at most a third of it.
+fn by_spelling<'a>(name: &str, keys: &[&'a str]) -> Option<&'a str> {
+    let letters: Vec<char> = name.chars().collect();
+    let near = keys.iter().copied().map(|key| (distance(&letters, &plain(key)), key));
+    let (edits, key) = near.min_by_key(|(edits, _)| *edits)?;
+    (edits <= letters.len() / 3).then_some(key)
 }
 
 /// The edit distance, counting insertions, deletions, substitutions and adjacent swaps.

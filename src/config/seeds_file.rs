@@ -11,29 +11,38 @@ pub(crate) fn seeds_in(bytes: &[u8]) -> Vec<Result<Seed, String>> {
     let text = text(bytes).replace("\r\n", "\n");
     // If the file may be a key, no line of it is quoted.
     let may_be_key = shown::may_be_key(&text) || text.contains('\u{2}'); // DER's tag of a key's version
-    let lines = text.split(['\n', '\r']).enumerate();
-    let parts = lines.flat_map(|(at, line)| {
+    let mut seeds = Vec::new();
+    for (number, line) in (1_usize..).zip(text.split(['\n', '\r'])) {
         let line = line.split('#').next().unwrap_or(line);
-        let parts = line.split([',', ';', ' ', '\t']).map(|part| part.trim_matches(['"', '\'', '\u{a0}']));
-        parts.filter(|part| !matches!(*part, "" | "-")).map(move |part| (at + 1, part))
-    });
-    let read = |(line, part): (usize, &str)| match Seed::parse(part) {
-        Ok(seed) => Ok(seed),
-        Err(_) if may_be_key => Err(format!("line {line}: it is not an address, and may be a part of a key")),
-        Err((fault, remedy)) => Err(format!("line {line}, {}: {fault}; {remedy}", shown::quoted(part))),
-    };
-    parts.map(read).collect()
+        for part in line.split([',', ';', ' ', '\t']) {
+            let part = part.trim_matches(['"', '\'', '\u{a0}']);
+            if matches!(part, "" | "-") {
+                continue;
+            }
+            seeds.push(match Seed::parse(part) {
+                Ok(seed) => Ok(seed),
+                Err(_) if may_be_key => {
+                    Err(format!("line {number}: it is not an address, and may be a part of a key"))
+                }
+                Err((fault, remedy)) => {
+                    Err(format!("line {number}, {}: {fault}; {remedy}", shown::quoted(part)))
+                }
+            });
+        }
+    }
+    seeds
+}
+
+fn utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> String {
+    let units = bytes.chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
+    String::from_utf16_lossy(&units.collect::<Vec<_>>())
 }
 
 /// Decodes UTF-8 or UTF-16, dropping byte order marks.
 fn text(bytes: &[u8]) -> String {
-    let utf16 = |read: fn([u8; 2]) -> u16| -> String {
-        let units = bytes.chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
-        String::from_utf16_lossy(&units.collect::<Vec<_>>())
-    };
     let text = match bytes {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
+        [0xff, 0xfe, ..] => utf16(bytes, u16::from_le_bytes),
+        [0xfe, 0xff, ..] => utf16(bytes, u16::from_be_bytes),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
     text.replace('\u{feff}', "")

@@ -69,7 +69,7 @@ pub(super) fn other_format(text: &str) -> Option<(&'static str, &'static str)> {
     None
 }
 
-/// The remedy for a line with a syntax error.
+/// The remedy for a line with a syntax error. `fault` is the parser's message, since its errors have no kinds.
 pub(super) fn remedy(line: &str, fault: &str) -> String {
     const INVISIBLE: [char; 6] = ['\u{feff}', '\u{a0}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{2060}'];
     const CURLY: [char; 9] = ['“', '”', '„', '‟', '«', '»', '‘', '’', '´'];

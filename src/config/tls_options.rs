@@ -28,10 +28,13 @@ pub struct TlsOptions {
 impl TlsOptions {
     /// Names the trust roots, the node's certificate and its key. With [`Config::identity`], start from `default`.
     pub fn from_files(ca: impl Into<PathBuf>, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        let ca = Some(ca.into());
-        let cert = Some(cert.into());
-        let key = Some(key.into());
-        TlsConfig { ca, cert, key, ..TlsConfig::default() }.into()
+        TlsConfig {
+            ca: Some(ca.into()),
+            cert: Some(cert.into()),
+            key: Some(key.into()),
+            ..TlsConfig::default()
+        }
+        .into()
     }
 
     /// Names the file of revocation lists: see [`TlsConfig::crl`].

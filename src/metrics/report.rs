@@ -228,13 +228,15 @@ impl Reporter {
         gauge!(name.to_owned(), self.labels(labels)).set(value as f64);
     }
 
+    /// Sets the gauges that this update has not measured to zero, and forgets them.
     fn drop_gone(&mut self) {
-        let (fresh, gone) = std::mem::take(&mut self.gauges).into_iter().partition(|(_, fresh)| *fresh);
-        self.gauges = fresh;
-        self.gauges.values_mut().for_each(|fresh| *fresh = false);
-        for (name, labels) in gone.into_keys() {
-            let labels: Vec<_> = labels.iter().map(|(key, value)| (*key, value.as_str())).collect();
-            gauge!(name, self.labels(&labels)).set(0.0);
+        for ((name, labels), was_set) in std::mem::take(&mut self.gauges) {
+            if was_set {
+                self.gauges.insert((name, labels), false);
+            } else {
+                let labels: Vec<_> = labels.iter().map(|(key, value)| (*key, value.as_str())).collect();
+                gauge!(name, self.labels(&labels)).set(0.0);
+            }
         }
     }
 

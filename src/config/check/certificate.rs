@@ -33,9 +33,16 @@ impl Config {
     }
 
     pub(super) fn find_identity(&self, faults: &mut FaultList) -> Option<Identity> {
+        if self.identity.is_some() {
+            return self.identity.clone();
+        }
         // `find_faults` reports files that are not set, and a faulty rule.
-        let files = self.tls.files().filter(|_| self.names.is_none() || self.name_rule().is_some());
-        self.identity.clone().or_else(|| load(&files?, self.name_rule().as_ref(), faults))
+        let files = self.tls.files()?;
+        let rule = self.name_rule();
+        if self.names.is_some() && rule.is_none() {
+            return None;
+        }
+        load(&files, rule.as_ref(), faults)
     }
 
     pub(super) fn find_node_id(
@@ -78,7 +85,8 @@ impl Config {
         faults: &mut FaultList,
     ) -> Option<String> {
         let of_token = match (identity, enrolment) {
-            (Some(identity), _) => identity.zone().filter(|_| identity.is_enrolled()),
+            (Some(identity), _) if identity.is_enrolled() => identity.zone(),
+            (Some(_), _) => None,
             (None, enrolment) => enrolment.and_then(|enrolment| enrolment.zone.as_deref()),
         };
         let zone = self.zone.as_deref().or(of_token);
@@ -90,7 +98,9 @@ impl Config {
                 format!("the node's token pins the zone {pinned:?}"),
                 "leave the key out",
             );
-        } else if let Some(Err(error)) = identity.map(|identity| identity.check_zone(zone)) {
+        } else if let Some(identity) = identity
+            && let Err(error) = identity.check_zone(zone)
+        {
             faults.add_error("zone", value, &error);
         }
         zone.map(Into::into)
@@ -100,11 +110,16 @@ impl Config {
 impl TlsConfig {
     pub(super) fn find_faults(&self, enabled: bool, has_token: bool, faults: &mut FaultList) {
         let files = [("tls.ca", &self.ca), ("tls.cert", &self.cert), ("tls.key", &self.key)];
-        let given = |wanted: bool| {
-            let keys = files.iter().filter(move |(_, path)| path.is_some() == wanted);
-            keys.map(|(key, _)| *key).collect::<Vec<_>>()
-        };
-        match (given(true).as_slice(), self.crl.is_some()) {
+        let mut given = Vec::new();
+        let mut missing = Vec::new();
+        for (key, path) in files {
+            if path.is_some() {
+                given.push(key);
+            } else {
+                missing.push(key);
+            }
+        }
+        match (given.as_slice(), self.crl.is_some()) {
             ([], _) if enabled && has_token => faults.add(
                 "tls",
                 "none",
@@ -126,7 +141,7 @@ impl TlsConfig {
             ([], false) | ([_, _, _], _) => {}
             (present, _) => {
                 let present = if present.is_empty() { "tls.crl".into() } else { present.join(" and ") };
-                for key in given(false) {
+                for key in missing {
                     let fault = format!("it is required with {present}");
                     faults.add(key, "none", fault, "tls.ca, tls.cert and tls.key belong together");
                 }
@@ -150,26 +165,36 @@ fn load(paths: &FilePaths, rule: Option<&NameRule>, faults: &mut FaultList) -> O
         return None;
     }
     let without_lists = FilePaths { crl: None, ..paths.clone() };
-    let identity = Files::read(&without_lists)
-        .and_then(|files| files.load(rule))
-        .map_err(|error| {
+    let identity = match Files::read(&without_lists).and_then(|files| files.load(rule)) {
+        Ok(identity) => identity,
+        Err(error) => {
             let (name, path) = blamed(&error, &files);
             faults.add_error(name, path.display(), &error);
-        })
-        .ok()?;
+            return None;
+        }
+    };
     let Some(crl) = crl else { return Some(identity) };
-    identity.with_crl_file(crl).map_err(|error| faults.add_error("tls.crl", crl.display(), &error)).ok()
+    match identity.with_crl_file(crl) {
+        Ok(identity) => Some(identity),
+        Err(error) => {
+            faults.add_error("tls.crl", crl.display(), &error);
+            None
+        }
+    }
 }
 
 /// The file that an error names, or else the certificate, which everything must match.
 fn blamed<'a>(error: &Error, files: &[(&'static str, &'a Path); 3]) -> (&'static str, &'a Path) {
     let [_, cert, _] = *files;
-    let is_about = |path: &Path| match error {
+    // The longest path first: one may be the beginning of another.
+    let named = files.iter().copied().filter(|(_, path)| is_about(error, path));
+    named.min_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len())).unwrap_or(cert)
+}
+
+fn is_about(error: &Error, path: &Path) -> bool {
+    match error {
         Error::File { path: named, .. } => named == path,
         Error::Identity { what, .. } => what.contains(&shown::path(path)),
         _ => false,
-    };
-    // The longest path first: one may be the beginning of another.
-    let named = files.iter().copied().filter(|(_, path)| is_about(path));
-    named.min_by_key(|(_, path)| std::cmp::Reverse(path.as_os_str().len())).unwrap_or(cert)
+    }
 }

@@ -1,7 +1,5 @@
 //! Warns of settings that are valid but probably unintended.
 
-use std::path::PathBuf;
-
 use crate::{
     Identity, Roles, StateType,
     config::{
@@ -18,7 +16,10 @@ impl Config {
     pub(in crate::config) fn warnings(&self, identity: Option<&Identity>) -> Vec<String> {
         let mut warnings = self.remarks.clone();
         warnings.extend(identity.map(Identity::warnings).unwrap_or_default());
-        if let Some(files) = self.tls.files().filter(|_| self.enabled && self.identity.is_none()) {
+        if self.enabled
+            && self.identity.is_none()
+            && let Some(files) = self.tls.files()
+        {
             warnings.extend(left_out(&files));
         }
         warnings.extend(self.misspelt_types());
@@ -61,13 +62,19 @@ impl Config {
     fn misspelt_types(&self) -> Vec<String> {
         let built_in = StateType::BUILT_IN.map(|of| of.to_string());
         let built_in = built_in.each_ref().map(String::as_str);
-        let near = |name: &String| {
-            let near = nearest::nearest(name, &built_in).filter(|near| near != name)?;
-            Some(format!("sign-types: {} is not a built-in type; did you mean {near}?", shown::quoted(name)))
-        };
-        let is_idle = self.roles == Roles::Off && !self.guard_types.is_empty();
-        let idle = is_idle.then(|| "guard-types guards nothing while roles = \"off\"".to_owned());
-        self.sign_types.iter().filter_map(near).chain(idle).collect()
+        let mut warnings = Vec::new();
+        for name in &self.sign_types {
+            if let Some(near) = nearest::nearest(name, &built_in)
+                && near != name.as_str()
+            {
+                let name = shown::quoted(name);
+                warnings.push(format!("sign-types: {name} is not a built-in type; did you mean {near}?"));
+            }
+        }
+        if self.roles == Roles::Off && !self.guard_types.is_empty() {
+            warnings.push("guard-types guards nothing while roles = \"off\"".to_owned());
+        }
+        warnings
     }
 
     /// Warns of unexpanded placeholders in paths and the zone.
@@ -81,24 +88,30 @@ impl Config {
             ("tls.key", key),
             ("tls.crl", crl),
         ];
-        let text =
-            |(key, path): (_, &Option<PathBuf>)| Some((key, path.as_ref()?.to_string_lossy().into_owned()));
-        let texts = files.into_iter().filter_map(text).chain(self.zone.clone().map(|zone| ("zone", zone)));
-        let is_unfilled = |text: &str| {
-            text.contains("${")
-                || text.contains("{{")
-                || text.split('/').any(|part| part.starts_with(['~', '$']))
-        };
-        let warning = |(key, text): (&str, String)| {
-            let why = match key {
-                _ if is_unfilled(&text) => "it is used literally, placeholders are not expanded",
-                "zone" if text.contains(['"', '\'', '#']) => {
-                    "quotes and comments in it are a part of the name"
-                }
-                _ => return None,
-            };
-            Some(format!("{key} = {}: {why}", shown::quoted(&text)))
-        };
-        texts.filter_map(warning).collect()
+        let mut warnings = Vec::new();
+        for (key, path) in files {
+            if let Some(path) = path {
+                warnings.extend(taken_literally(key, &path.to_string_lossy()));
+            }
+        }
+        if let Some(zone) = &self.zone {
+            warnings.extend(taken_literally("zone", zone));
+        }
+        warnings
     }
+}
+
+/// A warning if a value looks as if its writer expected a shell or a template to process it.
+fn taken_literally(key: &str, text: &str) -> Option<String> {
+    let has_placeholder = text.contains("${")
+        || text.contains("{{")
+        || text.split('/').any(|part| part.starts_with(['~', '$']));
+    let why = if has_placeholder {
+        "it is used literally, placeholders are not expanded"
+    } else if key == "zone" && text.contains(['"', '\'', '#']) {
+        "quotes and comments in it are a part of the name"
+    } else {
+        return None;
+    };
+    Some(format!("{key} = {}: {why}", shown::quoted(text)))
 }
